@@ -58,7 +58,7 @@
 //!    socket's limit on pending requests until it is resolved.
 //! 3. `hub` and `session` check the permission, the ack id and the limits. They either refuse the request
 //!    (R4) or propose a record.
-//! 4. `driver::ShardDriver` combines the records proposed in one iteration of its loop into a single append.
+//! 4. `driver::HubDriver` combines the records proposed in one iteration of its loop into a single append.
 //! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
 //!    before that (R3). Every shard then reads the record back in log order.
 //! 6. `hub::apply::state` validates the record. A duplicate left by a retried append is ignored (R8).

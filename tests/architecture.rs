@@ -103,8 +103,8 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("wire", &[]),
 ];
 
-/// The files that may have an `impl Shard`. Other code gets an `ApplyContext` or a `LiveContext` instead.
-const SHARD_IMPL_FILES: &[&str] = &[
+/// The files that may have an `impl Hub`. Other code gets an `ApplyContext` or a `LiveContext` instead.
+const HUB_IMPL_FILES: &[&str] = &[
     "protocol/src/hub/checkpoint/mod.rs",
     "protocol/src/hub/inspect/list.rs",
     "protocol/src/hub/inspect/query.rs",
@@ -256,11 +256,11 @@ fn only_the_listed_files_implement_shard() {
     let mut files = rust_files("protocol/src");
     files.retain(|(file, text)| {
         production_lines(file, text)
-            .any(|(_, line)| line.starts_with("impl") && names_word(line, "Shard"))
+            .any(|(_, line)| line.starts_with("impl") && names_word(line, "Hub"))
     });
     let files: Vec<&str> = files.iter().map(|(file, _)| file.as_str()).collect();
     assert_eq!(
-        files, SHARD_IMPL_FILES,
+        files, HUB_IMPL_FILES,
         "add a feature in protocol/src/hub/features instead"
     );
 }
@@ -270,9 +270,9 @@ fn the_apply_side_and_the_features_see_only_their_context() {
     for (dir, banned) in [
         (
             "protocol/src/hub/apply",
-            &["Shard", "ShardConfig", "LiveContext"][..],
+            &["Hub", "HubConfig", "LiveContext"][..],
         ),
-        ("protocol/src/hub/features", &["Shard"]),
+        ("protocol/src/hub/features", &["Hub"]),
     ] {
         for (file, text) in rust_files(dir) {
             for (number, line) in production_lines(&file, &text) {

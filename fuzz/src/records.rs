@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use oncewire_protocol::filter::{Filter, Subject};
-use oncewire_protocol::hub::{Input, Shard, ShardId};
+use oncewire_protocol::hub::{Hub, Input, ShardId};
 use oncewire_protocol::log::{
     Body, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Record, Time, TransactionItem,
 };
@@ -127,7 +127,7 @@ pub fn log(data: &[u8]) {
         })
         .collect();
     let end = Offset(2 * log.len() as u64);
-    log.push((end, Arc::new(Shard::booted_record(BOOT, Time(0), false))));
+    log.push((end, Arc::new(Hub::booted_record(BOOT, Time(0), false))));
     let mut at_once = fold(&[&log], Time(0));
     let (front, back) = log.split_at(usize::from(*cut).min(log.len()));
     let mut in_portions = fold(&[front, back], Time(1 << 40));
@@ -185,9 +185,9 @@ fn is_valid(payload: &Payload, metadata: &Metadata) -> bool {
     decode_upstream(Encoding::Protobuf, FrameKind::Binary, &encoded).is_ok()
 }
 
-fn fold(batches: &[&[(Offset, Arc<Record>)]], now: Time) -> Shard {
+fn fold(batches: &[&[(Offset, Arc<Record>)]], now: Time) -> Hub {
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
-    let mut hub = Shard::new(settings(), ShardId::UNSHARDED, BOOT, budget);
+    let mut hub = Hub::new(settings(), ShardId::UNSHARDED, BOOT, budget);
     for portion in batches {
         hub.handle(now, Input::Records(portion.to_vec()));
         while hub.has_pending_records() {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, Shard, SubscriptionStatus};
+use oncewire_protocol::hub::{Hub, LEVEL_EXACTLY_ONCE, SubscriptionStatus};
 use oncewire_protocol::log::{DeliveryCounts, Offset};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
@@ -40,7 +40,7 @@ pub struct DeliveryAudit {
 impl DeliveryAudit {
     /// Audits the shards of a hub that is not being served, without pausing. Returns `None` if the hub's
     /// feature level is too low for an audit, that is, below `LEVEL_EXACTLY_ONCE`.
-    pub fn of_shards(shards: &[Shard]) -> Option<Self> {
+    pub fn of_shards(shards: &[Hub]) -> Option<Self> {
         let mut audit = Self::sum(shards.iter().map(Self::of_hub_state))?;
         audit.subscription_imbalance = shards.first().map_or(0, subscription_imbalance);
         for shard in shards {
@@ -56,7 +56,7 @@ impl DeliveryAudit {
 
     /// Returns the amounts that a shard adds to the hub's `published` and `suppressed` counts, or `None` if
     /// the feature level is too low.
-    fn of_hub_state(shard: &Shard) -> Option<(u64, u64)> {
+    fn of_hub_state(shard: &Hub) -> Option<(u64, u64)> {
         let counts = shard.audit_hub();
         (shard.rules_status().level >= LEVEL_EXACTLY_ONCE)
             .then_some((counts.published, counts.suppressed))
@@ -100,7 +100,7 @@ impl DeliveryAudit {
 }
 
 /// Adds up the imbalances of a hub's subscriptions. All shards have the same subscriptions.
-fn subscription_imbalance(shard: &Shard) -> u64 {
+fn subscription_imbalance(shard: &Hub) -> u64 {
     shard
         .subscriptions(None, usize::MAX)
         .iter()
@@ -135,7 +135,7 @@ impl HubHandle {
         // the offset of the shard that is furthest ahead, and the queries below see the request in every
         // shard.
         for Offset(applied) in self
-            .query_all_shards(Shard::applied_offset)
+            .query_all_shards(Hub::applied_offset)
             .await?
             .into_iter()
             .flatten()

@@ -1,7 +1,7 @@
 //! Reads pages of a group's old messages. [`PageReader`] decides what to read, and this module fetches the
 //! records from the log, in the caller's task.
 
-use oncewire_protocol::hub::{HistoryPage, PageError, PageReader, PageStart, Shard};
+use oncewire_protocol::hub::{HistoryPage, Hub, PageError, PageReader, PageStart};
 use oncewire_protocol::wire::GroupName;
 
 use super::scanner::ScanError;
@@ -38,7 +38,7 @@ impl Engine {
         // concurrent scans also limits the number of unfinished pages in memory.
         let mut permit = None;
         loop {
-            let plan = move |shard: &Shard| (shard.plan_page(&mut reader), reader);
+            let plan = move |shard: &Hub| (shard.plan_page(&mut reader), reader);
             let scan_start;
             (scan_start, reader) = hub
                 .query_shard(&hub.0.shards[0], plan)

@@ -2,13 +2,13 @@
 //! writers.
 //!
 //! Each shard is owned by one task. The protocol crate's
-//! [`ShardDriver`](oncewire_protocol::driver::ShardDriver) decides what happens and in which order, and the
+//! [`HubDriver`](oncewire_protocol::driver::HubDriver) decides what happens and in which order, and the
 //! task provides I/O and timers. Other tasks reach a shard through its inbox. The only session state that is
 //! shared with them is the outbox, which the socket's writer reads from.
 //!
 //! * `hubs/` keeps the registry of hubs, and starts, closes and removes them.
 //! * `handle/` is the interface to a running hub: sessions, commands and queries.
-//! * `shard/` is the task of one shard.
+//! * `task/` is the task of one shard.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
@@ -32,10 +32,10 @@ mod hubs;
 mod principal;
 mod rules;
 mod scanner;
-mod shard;
 mod stats;
 mod subscription_warnings;
 mod subscriptions;
+mod task;
 mod unavailable;
 
 pub use audit::DeliveryAudit;
@@ -69,7 +69,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
+use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::session::{
     MemoryBudget, OutboxLimits, RequestLimits, SessionLimits, UserSessions, is_within_group_limits,
@@ -299,16 +299,16 @@ impl Engine {
 }
 
 /// Returns the part of a hub's configuration that the protocol crate needs.
-pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
+pub fn hub_config(config: &Config, name: &HubName) -> HubConfig {
     let hub_config = config.hub(name.as_str());
     let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-    let mut response_bytes_max = ShardConfig::default().response_bytes_max;
+    let mut response_bytes_max = HubConfig::default().response_bytes_max;
     if config.store == crate::config::Store::Nats {
         // An event handler's response may be stored in the log, so it must fit the `max_payload` of the NATS
         // servers. Only the maximum size of a message is known to fit, so limit responses to that size.
         response_bytes_max = response_bytes_max.min(config.message_bytes_max());
     }
-    ShardConfig {
+    HubConfig {
         outbox: OutboxLimits {
             messages_max: hub_config.outbox_messages_max,
             bytes_max: hub_config.outbox_bytes_max,

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, RulesStatus, Shard, WantedRules};
+use oncewire_protocol::hub::{Hub, LEVEL_EXACTLY_ONCE, RulesStatus, WantedRules};
 use oncewire_protocol::log::Rules;
 use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
@@ -378,7 +378,7 @@ impl Engine {
         } else {
             possible
         };
-        let count = |shard: &Shard| (shard.message_id_count(), shard.history_size().messages);
+        let count = |shard: &Hub| (shard.message_id_count(), shard.history_size().messages);
         let (ids, messages) = hub.query_shard(&hub.0.shards[0], count).await?;
         let deletes = describe_deletions(&status.rules, &rules, ids, messages);
         let changes = describe_rule_changes(&status.rules, &rules);
@@ -452,10 +452,7 @@ impl Engine {
 impl HubHandle {
     /// Returns the level and rules of the shard that is furthest behind.
     async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
-        let statuses = self
-            .query_all_shards(Shard::rules_status)
-            .await?
-            .into_iter();
+        let statuses = self.query_all_shards(Hub::rules_status).await?.into_iter();
         statuses
             .min_by_key(|status| (status.level, status.configured_offset))
             .ok_or(CommandError::Unavailable)

@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::{CommandId, Input, PullRequest, Shard, SubscriptionStatus};
+use oncewire_protocol::hub::{CommandId, Hub, Input, PullRequest, SubscriptionStatus};
 use oncewire_protocol::log::{LogEpoch, SubscriptionError, Time};
 use oncewire_protocol::wire::{HubName, Message, SubscriptionName};
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::shard::{Inbox, ShardMessage, send_from_drop};
+use super::task::{HubMessage, Inbox, send_from_drop};
 use super::{CommandError, Engine, HubHandle};
 use crate::config::Config;
 
@@ -98,7 +98,7 @@ impl Engine {
         };
         let (reply, mut reply_rx) = oneshot::channel();
         shard
-            .send(ShardMessage::Pull(Box::new(request), reply))
+            .send(HubMessage::Pull(Box::new(request), reply))
             .await
             .map_err(|_| CommandError::Unavailable)?;
         let mut guard = CancelPullOnDrop(Some((shard, id)));
@@ -187,7 +187,7 @@ impl HubHandle {
     }
 }
 
-fn all_subscriptions(shard: &Shard) -> Vec<SubscriptionStatus> {
+fn all_subscriptions(shard: &Hub) -> Vec<SubscriptionStatus> {
     shard.subscriptions(None, usize::MAX)
 }
 

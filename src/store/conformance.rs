@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::stream::{StreamExt, TryStreamExt};
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 
@@ -41,7 +41,7 @@ async fn open(store: &dyn Store) -> Arc<dyn Log> {
 
 /// Returns a record that is identified by its time.
 fn record(time: u64) -> Arc<Record> {
-    Arc::new(Shard::booted_record(BootId(1), Time(time), false))
+    Arc::new(Hub::booted_record(BootId(1), Time(time), false))
 }
 
 fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {

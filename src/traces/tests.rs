@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use oncewire_protocol::hub::{Observer as _, Shard};
+use oncewire_protocol::hub::{Hub, Observer as _};
 use oncewire_protocol::log::{BootId, SessionIdentity, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
 use opentelemetry::trace::Status;
@@ -145,7 +145,7 @@ fn the_oldest_traced_record_is_evicted_at_the_limit() {
     let traces = MessageTracer::new(tracer(0).0, &HubName::new("chat").unwrap());
     let records: Vec<_> = (0..)
         .take(RECORDS_MAX + 1)
-        .map(|boot| Shard::booted_record(BootId(boot), Time(0), false))
+        .map(|boot| Hub::booted_record(BootId(boot), Time(0), false))
         .collect();
     records
         .iter()

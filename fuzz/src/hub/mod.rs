@@ -28,7 +28,7 @@ mod subscriptions;
 mod world;
 
 use arbitrary::{Arbitrary, Unstructured};
-use oncewire_protocol::hub::ShardConfig;
+use oncewire_protocol::hub::HubConfig;
 use oncewire_protocol::session::OutboxLimits;
 
 pub use replay::{BOOT, outcome};
@@ -52,14 +52,14 @@ pub fn hub(data: &[u8]) {
 }
 
 /// Returns settings with limits that a small log never reaches.
-pub fn settings() -> ShardConfig {
-    ShardConfig {
+pub fn settings() -> HubConfig {
+    HubConfig {
         outbox: OutboxLimits {
             messages_max: usize::MAX,
             bytes_max: usize::MAX,
         },
         ack_window_ids: 1000,
         groups_per_session_max: 100,
-        ..ShardConfig::default()
+        ..HubConfig::default()
     }
 }

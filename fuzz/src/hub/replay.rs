@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::{Input, OpenId, Output, ResumeOptions, ResumeRequest, Shard, ShardId};
+use oncewire_protocol::hub::{Hub, Input, OpenId, Output, ResumeOptions, ResumeRequest, ShardId};
 use oncewire_protocol::log::{
     AppendKey, Body, BootId, FailureCertainty, Key, Offset, Published, Record, Time,
 };
@@ -56,7 +56,7 @@ pub fn check(model: &Model, cut: u8) {
         (vec![cut, cut / 2], 1, Time(1 << 50)),
         (vec![cut], 2, Time(0)),
     ] {
-        let hubs: Vec<Shard> = (0..shards)
+        let hubs: Vec<Hub> = (0..shards)
             .map(|index| {
                 fold(
                     &log,
@@ -69,10 +69,10 @@ pub fn check(model: &Model, cut: u8) {
                 )
             })
             .collect();
-        let held: usize = hubs.iter().map(Shard::session_count).sum();
+        let held: usize = hubs.iter().map(Hub::session_count).sum();
         assert_eq!(held, expected.len(), "{shards} shards");
         assert_eq!(
-            hubs.iter().map(Shard::pending_notifications).sum::<usize>(),
+            hubs.iter().map(Hub::pending_notifications).sum::<usize>(),
             untold,
             "{shards} shards"
         );
@@ -95,7 +95,7 @@ fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: 
     let last = log.last().map_or(0, |(offset, _)| offset.0);
     log.push((
         Offset(last + 1),
-        Arc::new(Shard::booted_record(BOOT, Time(0), true)),
+        Arc::new(Hub::booted_record(BOOT, Time(0), true)),
     ));
     for (counter, name) in (1..).zip(GROUPS) {
         let Ok(group) = GroupName::new(name) else {
@@ -141,8 +141,8 @@ fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: 
     }
 }
 
-fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time) -> Shard {
-    let mut hub = Shard::new(
+fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time) -> Hub {
+    let mut hub = Hub::new(
         settings(),
         shard,
         BOOT,
@@ -170,7 +170,7 @@ fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time
 }
 
 /// Resumes each of these sessions that the live shard has, at time zero, and returns the messages sent to it.
-pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
+pub fn outcome(hub: &mut Hub, names: &[(String, Subprotocol)]) -> Outcome {
     let mut outcome = Outcome::new();
     for (name, subprotocol) in names {
         let connection_id = ConnectionId::new(name);

@@ -6,9 +6,9 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::hub::{
-    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, LogScan, NewSession,
-    OpenError, OpenId, OpenRequest, Output, PullRequest, ResumeOptions, ResumeRequest, Shard,
-    ShardConfig, ShardId, SocketEnd, WantedRules,
+    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Hub, HubConfig, Input,
+    LogScan, NewSession, OpenError, OpenId, OpenRequest, Output, PullRequest, ResumeOptions,
+    ResumeRequest, ShardId, SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
     Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, LogEpoch,
@@ -60,9 +60,9 @@ enum PendingAttach {
 
 pub struct World {
     pub model: Model,
-    shard: Shard,
+    hub: Hub,
     budget: Arc<MemoryBudget>,
-    settings: ShardConfig,
+    settings: HubConfig,
     now: Time,
     latest: Time,
     /// The amount by which the wall clock has gone back since the boot.
@@ -89,7 +89,7 @@ pub struct World {
 
 impl World {
     pub fn new(limits: &Limits) -> Self {
-        let settings = ShardConfig {
+        let settings = HubConfig {
             outbox: OutboxLimits {
                 messages_max: limits.messages.pick([2, 200, 10_000]),
                 bytes_max: limits.bytes.pick([200, 20_000, 1 << 24]),
@@ -103,7 +103,7 @@ impl World {
             session_retention_seconds: RETENTION_SECONDS,
             groups_per_session_max: limits.groups.pick([1, 2, 100]),
             closes_on_event_failure: limits.closes_on_event_failure,
-            ..ShardConfig::default()
+            ..HubConfig::default()
         };
         let budget = Arc::new(MemoryBudget::new(limits.budget.pick([
             1000,
@@ -114,7 +114,7 @@ impl World {
         let model = Model::new(settings.groups_per_session_max);
         let mut world = Self {
             model,
-            shard: Shard::new(
+            hub: Hub::new(
                 settings.clone(),
                 ShardId::UNSHARDED,
                 BootId(0),
@@ -403,11 +403,11 @@ impl World {
     pub fn check_balance(&self) {
         if self.applied == self.model.log.len() {
             assert_eq!(
-                self.model.subscriptions.compare(&self.shard, LogEpoch(0)),
+                self.model.subscriptions.compare(&self.hub, LogEpoch(0)),
                 Ok(())
             );
         }
-        let (counts, _) = self.shard.audit_sessions(0);
+        let (counts, _) = self.hub.audit_sessions(0);
         assert_eq!(counts.imbalance, 0, "{counts:?}");
     }
 
@@ -419,7 +419,7 @@ impl World {
             is_agreed: true,
             may_delete: true,
         };
-        self.shard
+        self.hub
             .rules_status()
             .next_action(&wanted)
             .into_iter()
@@ -505,7 +505,7 @@ impl World {
                 continue;
             }
             if self
-                .shard
+                .hub
                 .poll_timeout()
                 .is_none_or(|at| at.0 > self.now.0 + HEALING_ROUND_MS)
             {
@@ -529,23 +529,23 @@ impl World {
             None,
             "a message waits for no reason"
         );
-        assert_eq!(self.shard.session_count(), self.model.sessions.len());
+        assert_eq!(self.hub.session_count(), self.model.sessions.len());
         self.model.check_streams();
         self.check_balance();
         // Of the deliveries before the level, the audit keeps only those that were still waiting then.
-        let owed = self.shard.audit_sessions(0).0.owed as usize;
+        let owed = self.hub.audit_sessions(0).0.owed as usize;
         let all = self.model.owed();
         assert!(
             (all - self.model.owed_before_level..=all).contains(&owed),
             "{owed} of {all} are owed"
         );
         assert_eq!(
-            self.shard.audit_hub().published,
+            self.hub.audit_hub().published,
             self.model.published.unwrap_or(0) as u64
         );
         assert_eq!(
             (
-                self.shard.pending_notifications(),
+                self.hub.pending_notifications(),
                 self.model.pending_notifications.len()
             ),
             (0, 0),
@@ -608,7 +608,7 @@ impl World {
         let from = self.applied.saturating_sub(duplicates);
         self.applied = to;
         self.handle(Input::Records(self.model.log[from..to].to_vec()));
-        while self.shard.has_pending_records() {
+        while self.hub.has_pending_records() {
             self.handle(Input::Continue);
         }
     }
@@ -616,10 +616,10 @@ impl World {
     fn wait(&mut self, ms: u64) {
         self.now = self.now.plus_ms(ms);
         self.latest = self.latest.max(self.now);
-        if self.shard.poll_timeout().is_some_and(|at| at <= self.now) {
+        if self.hub.poll_timeout().is_some_and(|at| at <= self.now) {
             self.handle(Input::Timeout);
             assert!(
-                self.shard.poll_timeout().is_none_or(|at| at > self.now),
+                self.hub.poll_timeout().is_none_or(|at| at > self.now),
                 "an expired timer was not cleared"
             );
         }
@@ -644,7 +644,7 @@ impl World {
         );
         self.now = wall.max(self.model.last_time());
         let boot = BootId(self.boots);
-        self.shard = Shard::new(
+        self.hub = Hub::new(
             self.settings.clone(),
             ShardId::UNSHARDED,
             boot,
@@ -654,23 +654,23 @@ impl World {
         self.handle(Input::SetNotifyDisconnected(
             self.handlers.wants_disconnected,
         ));
-        self.model.land(&Arc::new(Shard::booted_record(
+        self.model.land(&Arc::new(Hub::booted_record(
             boot,
             self.now,
             self.handlers.wants_disconnected,
         )));
         self.apply(usize::MAX, 0);
-        assert!(self.shard.is_live());
+        assert!(self.hub.is_live());
         self.handlers.check_restored(&self.model);
     }
 
     pub(super) fn handle(&mut self, input: Input) {
-        self.shard.handle(self.now, input);
+        self.hub.handle(self.now, input);
         let mut context = Context::from_waker(Waker::noop());
-        if self.shard.poll_wakeup(&mut context).is_ready() {
-            self.shard.handle(self.now, Input::Wakeup);
+        if self.hub.poll_wakeup(&mut context).is_ready() {
+            self.hub.handle(self.now, Input::Wakeup);
         }
-        while let Some(output) = self.shard.poll_output() {
+        while let Some(output) = self.hub.poll_output() {
             match output {
                 // An aborted call may still respond.
                 Output::AbortCall(_) => {}
@@ -717,7 +717,7 @@ impl World {
                 }
             }
         }
-        self.shard.wake_writers();
+        self.hub.wake_writers();
     }
 
     /// Checks that a session does not expire while it has a socket.

@@ -3,7 +3,7 @@
 //! The caller supplies I/O and time. The gateway does that with tasks and channels and the simulation with a
 //! single loop, so both run the same driver code.
 
-mod shard;
+mod hub;
 pub mod socket;
 
-pub use shard::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
+pub use hub::{AppendHandle, HubDriver, HubOutput, ReplaySummary};

@@ -18,8 +18,8 @@ use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
-    Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason,
-    LiveContext, MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig,
+    Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, HubConfig,
+    IgnoreReason, LiveContext, MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable,
     ValidatedRecord, Verdict,
 };
 use crate::log::{
@@ -379,7 +379,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
 /// itself.
 pub fn check_group_limits(
     sessions: &SessionTable,
-    config: &ShardConfig,
+    config: &HubConfig,
     selection: &Selection,
     groups: &[GroupName],
 ) -> Result<(), Refusal> {

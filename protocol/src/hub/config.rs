@@ -31,7 +31,7 @@ impl ShardId {
 /// The configuration of a hub's shards. A record's effect on shared state never depends on it: the values
 /// that the fold needs are copied into records, such as a session's `Opened` record (R5).
 #[derive(Debug, Clone)]
-pub struct ShardConfig {
+pub struct HubConfig {
     /// Limits on each session's outbox.
     pub outbox: OutboxLimits,
     /// Limits on each socket's pending requests, and on the replies that wait to be sent to it.
@@ -62,7 +62,7 @@ pub struct ShardConfig {
     pub response_bytes_max: usize,
 }
 
-impl Default for ShardConfig {
+impl Default for HubConfig {
     fn default() -> Self {
         Self {
             outbox: OutboxLimits {

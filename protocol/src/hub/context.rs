@@ -18,8 +18,8 @@ use super::features::subscriptions::backpressure::Backpressure;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};
 use super::{
-    AppendId, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose, Role,
-    SessionKey, SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
+    AppendId, HubConfig, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose,
+    Role, SessionKey, SessionTable, Stats, Timers, ValidatedRecord,
 };
 use crate::log::{
     Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
@@ -316,7 +316,7 @@ pub struct LiveContext<'a> {
     pub boot: BootId,
     /// True if the application should get a `disconnected` event for sessions that this shard's records end.
     pub notify_disconnected: bool,
-    pub config: &'a ShardConfig,
+    pub config: &'a HubConfig,
     pub rate_limits: &'a RateLimits,
     /// The epoch of the hub's log. It is part of every position that clients and the application are given.
     pub epoch: &'a LogEpoch,

@@ -72,7 +72,7 @@ pub enum Input {
     /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
-    /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has returned `Ready`: clients have acknowledged
+    /// [`Hub::poll_wakeup`](super::Hub::poll_wakeup) has returned `Ready`: clients have acknowledged
     /// messages, or the shard has work to do for an eviction.
     Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
@@ -82,7 +82,7 @@ pub enum Input {
     FlushAckFloors,
     /// The next records from the log, in order and without gaps. They are queued behind any earlier records
     /// that the shard has not applied yet. To keep that queue short, a driver sends none while
-    /// [`Shard::has_pending_records`](super::Shard::has_pending_records) is true.
+    /// [`Hub::has_pending_records`](super::Hub::has_pending_records) is true.
     Records(Vec<(Offset, Arc<Record>)>),
     /// Continue applying the queued records. A shard interrupts that work after each batch, so that the
     /// driver can serve other work (R15).
@@ -100,7 +100,7 @@ pub enum Input {
     /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
     /// clients may be unable to resume. Afterwards every session's retention period restarts.
     SetIsolated(bool),
-    /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
+    /// The deadline from [`Hub::poll_timeout`](super::Hub::poll_timeout) has passed.
     Timeout,
 }
 

@@ -1,8 +1,8 @@
 //! One shard of a hub: its sessions, group index, timers and fan-out.
 //!
 //! A shard folds its hub's whole log but keeps only its own sessions (see [`ShardId`]). It is a synchronous
-//! state machine without I/O. The driver calls [`Shard::handle`] with one input, drains
-//! [`Shard::poll_output`], and then calls [`Shard::wake_writers`]. While [`Shard::has_pending_records`]
+//! state machine without I/O. The driver calls [`Hub::handle`] with one input, drains
+//! [`Hub::poll_output`], and then calls [`Hub::wake_writers`]. While [`Hub::has_pending_records`]
 //! returns true, the driver passes [`Input::Continue`] in each turn of its loop.
 //!
 //! The code has two sides, each with its own context (see `context`):
@@ -44,7 +44,7 @@ pub use apply::scheduler::FOLD_STEPS_MAX;
 pub use checkpoint::checkpointer::{CheckpointStep, Checkpointer};
 pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
-pub use config::{ShardConfig, ShardId};
+pub use config::{HubConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
@@ -118,8 +118,8 @@ use timer::{Timer, Timers};
 
 /// The state machine for one shard of a hub. Applies records to its sessions and proposes new records.
 #[derive(Debug)]
-pub struct Shard {
-    config: ShardConfig,
+pub struct Hub {
+    config: HubConfig,
     rate_limits: RateLimits,
     /// The epoch of the hub's log. It is part of every `Position` that is given to clients and to the
     /// application.
@@ -157,11 +157,11 @@ pub struct Shard {
     observer: Option<Box<dyn Observer>>,
 }
 
-impl Shard {
+impl Hub {
     /// Creates an empty shard. It accepts no sockets until this boot's *start record*, `Booted` or
     /// `NodeStarted`, has been applied.
     pub fn new(
-        config: ShardConfig,
+        config: HubConfig,
         id: ShardId,
         boot: BootId,
         process_budget: Arc<MemoryBudget>,
@@ -199,7 +199,7 @@ impl Shard {
         Self::booted_record_after(boot, now, notify_disconnected, 0, None)
     }
 
-    /// Like [`Shard::booted_record`], after a downtime or a restore. `downtime_ms` is the time from the log's
+    /// Like [`Hub::booted_record`], after a downtime or a restore. `downtime_ms` is the time from the log's
     /// last record to the start of the process. If the log was restored from a backup, `backup_epoch` is the
     /// backup's epoch, and the record ends all sessions.
     pub fn booted_record_after(
@@ -225,7 +225,7 @@ impl Shard {
 
     /// Returns the start record with which a boot joins a shared log.
     ///
-    /// The driver appends it at the same point in a hub's startup as [`Shard::booted_record`]. `observed_end`
+    /// The driver appends it at the same point in a hub's startup as [`Hub::booted_record`]. `observed_end`
     /// is the log's end offset just before the append. The record has no effect if a boot of the gateway
     /// `node` has started or ended since then. The shard reports that as [`Output::StartRecordStale`], and
     /// the driver appends another record with a later `observed_end`.

@@ -21,7 +21,7 @@
 //!
 //! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. Its
 //! declaration can't have an `example`. Read its value with [`Config::hub`]. If the protocol crate needs the
-//! value, pass it on in `engine::shard_config`, or in [`Config::rules`] if the key is a hub rule.
+//! value, pass it on in `engine::hub_config`, or in [`Config::rules`] if the key is a hub rule.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
 //! enum's values, which the generated reference adds. After a change, run

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncewire_protocol::cluster::{HubFailureDetector, Suspicion};
-use oncewire_protocol::hub::{CommandError, HolderCounts, Input, Shard};
+use oncewire_protocol::hub::{CommandError, HolderCounts, Hub, Input};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::MembershipState;
-use crate::engine::shard::ShardMessage;
+use crate::engine::task::HubMessage;
 use crate::engine::{Engine, HubClusterCounts, HubHandle};
 use crate::store::{LogHealth, ProbeResult};
 use crate::telemetry::{LabelValue as _, NodeSuspicion};
@@ -137,7 +137,7 @@ impl Engine {
             for shard in &hub.0.shards {
                 // The send fails only if the shard has ended, and then no session needs to know.
                 let _ = shard
-                    .send(ShardMessage::Input(Input::SetIsolated(is_isolated)))
+                    .send(HubMessage::Input(Input::SetIsolated(is_isolated)))
                     .await;
             }
             tokio::select! {
@@ -161,19 +161,19 @@ impl HubHandle {
     async fn declare_gone(&self, boot: BootId) {
         // The send fails only if the shard has ended, and then it can't append anything.
         let _ = self.0.shards[0]
-            .send(ShardMessage::Input(Input::DeclareGone(boot)))
+            .send(HubMessage::Input(Input::DeclareGone(boot)))
             .await;
     }
 
     async fn peers(&self) -> Result<Peers, CommandError> {
-        let mut live_nodes = self.query_shard(&self.0.shards[0], Shard::nodes).await?;
+        let mut live_nodes = self.query_shard(&self.0.shards[0], Hub::nodes).await?;
         live_nodes.retain(|node| node.is_live);
         live_nodes.sort_unstable_by_key(|node| node.joined_offset);
         let mut peers = Peers {
             live_nodes,
             ..Peers::default()
         };
-        let query = |shard: &Shard| (shard.holder_counts(), shard.oldest_awaited_release());
+        let query = |shard: &Hub| (shard.holder_counts(), shard.oldest_awaited_release());
         for (ownership, awaited_releases) in self.query_all_shards(query).await? {
             peers.awaited_releases.extend(awaited_releases);
             peers.ownership.local += ownership.local;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::FutureExt;
-use oncewire_protocol::hub::{CheckpointStep, Checkpointer, Shard, StoragePressure};
+use oncewire_protocol::hub::{CheckpointStep, Checkpointer, Hub, StoragePressure};
 use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -128,7 +128,7 @@ impl Compactor {
     /// Starts a trim of the log if one is now possible. Returns the shard's next checkpoint step, which is
     /// `Idle` for an in-memory log, and wakes the other shards if a round starts. Call it after each
     /// iteration of the shard task's loop.
-    pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
+    pub(super) fn step(self: &Arc<Self>, shard: &Hub) -> CheckpointStep {
         match &self.strategy {
             // A shard is live from when this boot's start record takes effect until the boot is gone. Before
             // the start record, the hub's clock may not have started. A boot that is gone must not write.
@@ -215,7 +215,7 @@ impl Compactor {
 
     /// Returns the time at which `step` must be called again if nothing else happens, or `None` if no
     /// checkpoint work is scheduled.
-    pub(super) fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
+    pub(super) fn poll_timeout(&self, shard: &Hub) -> Option<Time> {
         match &self.strategy {
             Strategy::Checkpointed(checkpointer) => checkpointer.poll_timeout(shard),
             Strategy::InMemory(_) => None,
@@ -224,7 +224,7 @@ impl Compactor {
 
     /// Starts any trim that the completed checkpoints allow. Then returns true if no trim is in flight, and
     /// no checkpoint round is running or scheduled.
-    pub(super) fn is_idle(self: &Arc<Self>, shard: &Shard) -> bool {
+    pub(super) fn is_idle(self: &Arc<Self>, shard: &Hub) -> bool {
         self.trim_checkpointed(shard);
         let has_no_trim = !self.trim_state.lock().is_in_flight;
         let has_no_round = match &self.strategy {
@@ -236,7 +236,7 @@ impl Compactor {
 
     /// Requests a trim of the records that the completed checkpoints have made unnecessary, but not past the
     /// log start.
-    fn trim_checkpointed(self: &Arc<Self>, shard: &Shard) {
+    fn trim_checkpointed(self: &Arc<Self>, shard: &Hub) {
         // `request_trim` requires that `shard` has applied the records before this offset. It has, because
         // every shard took part in the checkpoint round that produced the offset.
         let checkpointed_before = self.trim_state.lock().checkpointed_before;
@@ -248,7 +248,7 @@ impl Compactor {
     /// Requests a trim up to `before` or the log start, whichever is lower, unless an earlier request went as
     /// far. The trim starts now, or after the one that is in flight. `shard` must have applied all records
     /// before `before`.
-    fn request_trim(self: &Arc<Self>, before: Offset, shard: &Shard) {
+    fn request_trim(self: &Arc<Self>, before: Offset, shard: &Hub) {
         let before = shard
             .log_start()
             .map_or(before, |log_start| log_start.min(before));

@@ -10,10 +10,10 @@ use oncewire_protocol::session::{Ping, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
 
-use super::HubState;
+use super::HandleState;
 use crate::engine::HubClock;
-use crate::engine::shard::{AttachReply, Inbox, ShardMessage, send_from_drop};
 use crate::engine::stats::SocketCountGuard;
+use crate::engine::task::{AttachReply, HubMessage, Inbox, send_from_drop};
 
 /// A socket's handle to its session. Dropping it without [`AttachedSocket::close`] tells the session that the
 /// connection was lost.
@@ -36,7 +36,7 @@ impl AttachedSocket {
             user_id,
         }: AttachReply,
         shard: Inbox,
-        hub: &HubState,
+        hub: &HandleState,
     ) -> Self {
         let _count_guard = SocketCountGuard::new(&hub.counts);
         Self {
@@ -69,7 +69,7 @@ impl AttachedSocket {
     /// until their outcome is known.
     pub fn submit(&self, requests: Vec<Request>) -> impl Future<Output = ()> {
         // Send outside the async block, so that the future does not have to store the requests.
-        let pending_send = self.send(ShardMessage::Input(submit(&self.attachment, requests)));
+        let pending_send = self.send(HubMessage::Input(submit(&self.attachment, requests)));
         async move {
             if let Some(pending_send) = pending_send {
                 pending_send.await;
@@ -80,7 +80,7 @@ impl AttachedSocket {
     /// Tells the shard that the client has answered `ping`. That proves that the client has received the
     /// acks, and the reports of ended streams, that were sent before the ping.
     pub async fn submit_pong(&self, ping: Ping) {
-        if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(
+        if let Some(pending_send) = self.send(HubMessage::Input(Input::Pong(
             self.attachment.session,
             ping,
         ))) {
@@ -117,14 +117,14 @@ impl AttachedSocket {
     pub async fn report_end(&self, end: SocketEnd) {
         let _ = self
             .shard
-            .send(ShardMessage::Input(self.closed_input(end)))
+            .send(HubMessage::Input(self.closed_input(end)))
             .await;
     }
 
     /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send. The
     /// future is rarely needed, and is boxed to keep every socket's task small. A closed inbox is ignored,
     /// because a shard's sockets end with it.
-    fn send(&self, message: ShardMessage) -> Option<BoxFuture<'_, ()>> {
+    fn send(&self, message: HubMessage) -> Option<BoxFuture<'_, ()>> {
         match self.shard.try_send(message) {
             Ok(()) | Err(TrySendError::Closed(_)) => None,
             Err(TrySendError::Full(message)) => Some(self.shard.send(message).map(drop).boxed()),

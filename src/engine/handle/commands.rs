@@ -8,9 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use oncewire_protocol::hub::{
-    self, Action, CommandError, CommandId, CommandOutcome, Member, Shard,
-};
+use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Hub, Member};
 use oncewire_protocol::log::{
     Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection,
     SubscriptionError,
@@ -18,7 +16,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
 use super::{HubHandle, request};
-use crate::engine::shard::{Inbox, ShardMessage};
+use crate::engine::task::{HubMessage, Inbox};
 use crate::traces::SpanIds;
 
 /// A command is *costly* if its filter, the expression that selects its sessions, costs more than this per
@@ -214,7 +212,7 @@ impl HubHandle {
         };
         let command = Box::new(hub::Command { action, ..command });
         let (outcome, applied) = request(shard, |reply| {
-            ShardMessage::Command(command, SpanIds::current(), reply)
+            HubMessage::Command(command, SpanIds::current(), reply)
         })
         .await?;
         if let Some(Offset(applied)) = applied {
@@ -274,7 +272,7 @@ impl HubHandle {
         count_max: usize,
     ) -> Result<Vec<Member>, CommandError> {
         self.catch_up().await?;
-        let query = move |shard: &Shard| shard.list_members(&group, after.as_ref(), count_max);
+        let query = move |shard: &Hub| shard.list_members(&group, after.as_ref(), count_max);
         let mut members = self.query_all_shards(query).await?.concat();
         members.sort_unstable_by(|a, b| a.connection_id.cmp(&b.connection_id));
         members.truncate(count_max);
@@ -333,7 +331,7 @@ impl HubHandle {
         }
         let selection = selection.clone();
         let groups = groups.to_vec();
-        let check = move |shard: &Shard| {
+        let check = move |shard: &Hub| {
             shard.check_memberships(&selection, &groups)?;
             Ok(shard.check_group_limits(&selection, &groups).err())
         };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{
-    CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard, SubscriptionDetails,
+    CommandError, Hub, LIST_PAGE_MAX, Page, SessionSummary, SubscriptionDetails,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
@@ -52,8 +52,7 @@ impl HubHandle {
             let mut cursor = None;
             loop {
                 let group = group.cloned();
-                let query =
-                    move |shard: &Shard| shard.list_sessions(cursor.as_ref(), group.as_ref());
+                let query = move |shard: &Hub| shard.list_sessions(cursor.as_ref(), group.as_ref());
                 let page = self.query_shard(shard, query).await?;
                 throttle.pause_after(&page).await;
                 page.rows.into_iter().for_each(&mut visit);

@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, Shard, ShardId,
+    Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, ShardId,
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
 use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
-use super::shard::{AttachReply, Inbox, Query, ShardMessage};
 use super::stats::LiveCounts;
+use super::task::{AttachReply, HubMessage, Inbox, Query};
 use super::{CommandError, HubClock, NewSession, Principal};
 use crate::store::Log;
 
@@ -37,10 +37,10 @@ const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A handle to a running hub. Cheap to clone.
 #[derive(Clone)]
-pub struct HubHandle(pub(super) Arc<HubState>);
+pub struct HubHandle(pub(super) Arc<HandleState>);
 
 /// The state that all handles to a hub share.
-pub(super) struct HubState {
+pub(super) struct HandleState {
     pub epoch: LogEpoch,
     pub clock: HubClock,
     /// True if the hub's log survives a restart of the process.
@@ -121,7 +121,7 @@ impl HubHandle {
             return Ok(false);
         };
         let shard = self.shard_of(&connection_id);
-        let evict = ShardMessage::Input(Input::Evict(connection_id));
+        let evict = HubMessage::Input(Input::Evict(connection_id));
         shard
             .send(evict)
             .await
@@ -220,7 +220,7 @@ impl HubHandle {
     /// Returns true if the hub has no sessions, nothing in flight, and no checkpoint or trim left to do. The
     /// check starts a trim that is due. The result may be stale unless this is the only handle.
     pub(super) async fn is_idle(&self) -> bool {
-        self.request_all(ShardMessage::IsIdle)
+        self.request_all(HubMessage::IsIdle)
             .await
             .into_iter()
             .all(|is_idle| is_idle == Ok(true))
@@ -229,7 +229,7 @@ impl HubHandle {
     /// Waits until no shard has a session or a record in flight. Returns false if a shard ends first. Unlike
     /// [`HubHandle::is_idle`], it ignores a checkpoint that is due.
     pub(super) async fn wait_until_empty(&self) -> bool {
-        while let Ok(shards) = self.query_all_shards(Shard::is_idle).await {
+        while let Ok(shards) = self.query_all_shards(Hub::is_idle).await {
             if !shards.contains(&false) {
                 return true;
             }
@@ -242,7 +242,7 @@ impl HubHandle {
     /// `LIST_PAGE_MAX` sessions. Also returns `None` if a session has no user, because its principal is then
     /// the client's address, which is not stored.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
-        let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
+        let shard_principals = |shard: &Hub| -> Option<Vec<_>> {
             let page = shard.list_sessions(None, None);
             let users = page
                 .rows
@@ -257,7 +257,7 @@ impl HubHandle {
     /// Waits until the shards have finished all pending requests. In a cluster it then appends the record
     /// that declares `boot` gone, and waits for the shards to end. `boot` must be this gateway's own boot.
     pub(super) async fn finish_and_leave(&self, boot: BootId) {
-        self.request_all(ShardMessage::Drain).await;
+        self.request_all(HubMessage::Drain).await;
         if self.0.shared_log.is_some() {
             self.leave(boot).await;
         }
@@ -267,13 +267,13 @@ impl HubHandle {
     /// the log.
     pub(super) async fn stop_shards(self) {
         // A shard signals that it has stopped by dropping the reply's sender, so the results don't matter.
-        self.request_all(ShardMessage::Stop).await;
+        self.request_all(HubMessage::Stop).await;
     }
 
     /// Runs a read-only query on every shard, like [`HubHandle::query_shard`].
     pub(super) async fn query_all_shards<T: Send + 'static>(
         &self,
-        query: impl Fn(&Shard) -> T + Clone + Send + 'static,
+        query: impl Fn(&Hub) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, CommandError> {
         let queries = self
             .0
@@ -287,12 +287,12 @@ impl HubHandle {
     pub(super) async fn query_shard<T: Send + 'static>(
         &self,
         shard: &Inbox,
-        query: impl FnOnce(&Shard) -> T + Send + 'static,
+        query: impl FnOnce(&Hub) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
         let not_before = Some(Offset(self.0.query_min_offset.load(Ordering::Acquire)));
         let message = |reply: oneshot::Sender<T>| {
-            let run = Box::new(move |shard: &Shard| drop(reply.send(query(shard))));
-            ShardMessage::Query(Query { not_before, run })
+            let run = Box::new(move |shard: &Hub| drop(reply.send(query(shard))));
+            HubMessage::Query(Query { not_before, run })
         };
         request(shard, message).await
     }
@@ -300,7 +300,7 @@ impl HubHandle {
     /// Sends a message to every shard, and waits for all replies.
     async fn request_all<T>(
         &self,
-        message: fn(oneshot::Sender<T>) -> ShardMessage,
+        message: fn(oneshot::Sender<T>) -> HubMessage,
     ) -> Vec<Result<T, CommandError>> {
         join_all(self.0.shards.iter().map(|shard| request(shard, message))).await
     }
@@ -318,7 +318,7 @@ impl HubHandle {
 /// Sends a message to a shard and waits for its reply. Fails if the shard has ended.
 async fn request<T>(
     shard: &Inbox,
-    message: impl FnOnce(oneshot::Sender<T>) -> ShardMessage,
+    message: impl FnOnce(oneshot::Sender<T>) -> HubMessage,
 ) -> Result<T, CommandError> {
     let (reply, reply_rx) = oneshot::channel();
     shard
@@ -331,13 +331,13 @@ async fn request<T>(
 /// Sends an open or a resume to a shard, and waits until the socket is attached.
 async fn attach(
     shard: &Inbox,
-    hub: &HubState,
+    hub: &HandleState,
     open_id: OpenId,
     input: Input,
 ) -> Result<AttachedSocket, OpenError> {
     let (reply, reply_rx) = oneshot::channel();
     shard
-        .send(ShardMessage::Open(open_id, input, reply))
+        .send(HubMessage::Open(open_id, input, reply))
         .await
         .map_err(|_| OpenError::Unavailable)?;
     let mut pending = PendingAttach {
@@ -356,7 +356,7 @@ async fn attach(
 struct PendingAttach<'a> {
     reply_rx: oneshot::Receiver<Result<AttachReply, OpenError>>,
     shard: &'a Inbox,
-    hub: &'a HubState,
+    hub: &'a HandleState,
 }
 
 impl Drop for PendingAttach<'_> {

@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 
@@ -149,7 +149,7 @@ impl Engine {
         let is_idle = handle.is_idle().await;
         let has_sessions = !is_idle
             && !handle
-                .query_all_shards(Shard::session_count)
+                .query_all_shards(Hub::session_count)
                 .await
                 .is_ok_and(|counts| counts.iter().all(|&n| n == 0));
         drop(handle);
@@ -193,7 +193,7 @@ impl Engine {
     pub(super) async fn check_what_to_keep(&self, name: &HubName, handle: &HubHandle) -> Keep {
         let now = handle.0.clock.now();
         let query =
-            move |shard: &Shard| (shard.has_lasting_state(now), shard.subscription_count() > 0);
+            move |shard: &Hub| (shard.has_lasting_state(now), shard.subscription_count() > 0);
         let (has_lasting_state, has_subscriptions) = handle
             .query_shard(&handle.0.shards[0], query)
             .await

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
-use oncewire_protocol::hub::{Input, PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard, ShardConfig};
+use oncewire_protocol::hub::{Hub, HubConfig, Input, PENDING_NOTIFICATIONS_MAX, RestoredHub};
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::session::HubId;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::compactor::Compactor;
-use crate::engine::handle::HubState;
-use crate::engine::shard::{HubContext, Inbox, ReplayedShard, ShardMessage, ShardTask};
+use crate::engine::handle::HandleState;
 use crate::engine::stats::LiveCounts;
+use crate::engine::task::{HubContext, HubMessage, HubTask, Inbox, ReplayedShard};
 use crate::engine::{
-    Engine, EngineState, HubClock, HubHandle, HubUnavailable, restore, shard_config,
+    Engine, EngineState, HubClock, HubHandle, HubUnavailable, hub_config, restore,
 };
 use crate::store::{Log, StoreError, StoreErrorCause};
 
@@ -104,7 +104,7 @@ impl Engine {
                     return std::future::pending().await;
                 }
                 let start_record = |seen| {
-                    Shard::node_started_record(
+                    Hub::node_started_record(
                         boot,
                         node.name.clone(),
                         seen,
@@ -130,12 +130,12 @@ impl Engine {
             // The shards need the epoch for the positions that they check and report. They get it only now,
             // because a log that was restored from a backup changes its epoch after the start record.
             inbox
-                .send(ShardMessage::Input(Input::SetEpoch(epoch)))
+                .send(HubMessage::Input(Input::SetEpoch(epoch)))
                 .await
                 .map_err(|_| HubUnavailable::Starting)?;
         }
         let sessions: usize = session_counts.iter().sum();
-        let handle = HubHandle(Arc::new(HubState {
+        let handle = HubHandle(Arc::new(HandleState {
             epoch,
             clock,
             is_persistent: log.is_persistent(),
@@ -205,15 +205,15 @@ impl Engine {
         }
         let shard_count = config.hub_shards;
         let budget = &budget.for_hub(HubId::of(name));
-        let shard_config = ShardConfig {
+        let hub_config = HubConfig {
             is_log_in_memory: !log.is_persistent(),
-            ..shard_config(config, name)
+            ..hub_config(config, name)
         };
         let RestoredHub {
             shards,
             checkpointer,
             applied,
-        } = restore(&**log, &shard_config, shard_count, boot, budget, limits).await?;
+        } = restore(&**log, &hub_config, shard_count, boot, budget, limits).await?;
         // Without a checkpoint, read a persistent log from offset 0, not from its oldest remaining record. If
         // the log was trimmed and its checkpoints are lost, the read then fails instead of building an
         // incomplete state.
@@ -231,7 +231,7 @@ impl Engine {
         let mut live_replies = Vec::new();
         let seen_offset = hub.seen_offset.subscribe();
         for shard in shards {
-            let shard = ShardTask::spawn(self, &hub, shard, from..end);
+            let shard = HubTask::spawn(self, &hub, shard, from..end);
             inboxes.push(shard.inbox);
             folded_replies.push(shard.folded_rx);
             live_replies.push(shard.live_rx);
@@ -322,7 +322,7 @@ async fn append_boot_record(
         None
     };
     let record =
-        Shard::booted_record_after(boot, now, notify_disconnected, downtime_ms, backup_epoch);
+        Hub::booted_record_after(boot, now, notify_disconnected, downtime_ms, backup_epoch);
     log.append(vec![Arc::new(record)]).await?;
     if log.is_backup() {
         // The log comes from a backup. Change the epoch only after its sessions are ended, so that a crash in

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, RestoredHub, ShardConfig};
+use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, HubConfig, RestoredHub};
 use oncewire_protocol::log::{BootId, CheckpointError};
 use oncewire_protocol::session::MemoryBudget;
 
@@ -18,7 +18,7 @@ use crate::store::Log;
 /// Fails if the log can't be read or the checkpoints do not match it.
 pub async fn restore(
     log: &dyn Log,
-    config: &ShardConfig,
+    config: &HubConfig,
     shard_count: u16,
     boot: BootId,
     budget: &Arc<MemoryBudget>,

@@ -5,8 +5,8 @@ mod replay;
 mod session_ends;
 mod throughput;
 
+pub(super) use replay::HubReplay;
 pub use replay::ReplayProgress;
-pub(super) use replay::ShardReplay;
 pub use session_ends::{EndedSession, USER_BYTES_SHOWN_MAX};
 pub(super) use session_ends::{RecentSessionEnds, SessionEndReporter};
 pub use throughput::{Throughput, ThroughputMeter};

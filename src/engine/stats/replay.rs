@@ -23,9 +23,9 @@ impl ReplayProgress {
     }
 
     /// Registers a shard that replays the offsets `from..end`.
-    pub(crate) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> ShardReplay {
+    pub(crate) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> HubReplay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
-        ShardReplay {
+        HubReplay {
             progress: Arc::clone(self),
             remaining: from.0..end.0,
         }
@@ -33,13 +33,13 @@ impl ReplayProgress {
 }
 
 /// Adds one shard's replay to the combined progress.
-pub(crate) struct ShardReplay {
+pub(crate) struct HubReplay {
     progress: Arc<ReplayProgress>,
     /// The offsets that the shard has yet to replay.
     remaining: Range<u64>,
 }
 
-impl ShardReplay {
+impl HubReplay {
     /// Records that the shard has read its log up to and including `last`.
     pub(crate) fn advance_to(&mut self, last: Offset) {
         let next = self.remaining.end.min(last.0 + 1);

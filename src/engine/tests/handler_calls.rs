@@ -10,7 +10,7 @@ use oncewire_protocol::wire::EventName;
 use tokio::sync::watch;
 
 use super::*;
-use crate::engine::shard::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
+use crate::engine::task::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
 /// Long enough for any step on a busy machine.
@@ -411,7 +411,7 @@ async fn a_busy_inbox_does_not_starve_handler_responses() {
         let hub = hub.clone();
         async move {
             loop {
-                let queries = (0..2 * crate::engine::shard::TURN_INPUTS_MAX)
+                let queries = (0..2 * crate::engine::task::TURN_INPUTS_MAX)
                     .map(|_| hub.has_sessions(oncewire_protocol::log::Audience::All));
                 futures_util::future::join_all(queries).await;
             }

@@ -461,7 +461,7 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
     let day = Duration::from_secs(24 * 60 * 60);
     let first = store(directory.path()).await;
     let log = first.open(&hub_name()).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted_record(
+    log.append(vec![Arc::new(Hub::booted_record(
         BootId(1),
         wall_clock(),
         false,
@@ -667,7 +667,7 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     let log = interrupted.open(&hub_name()).await.unwrap();
     assert!(log.is_backup());
     assert_eq!(log.epoch().await.unwrap(), epoch);
-    log.append(vec![Arc::new(Shard::booted_record_after(
+    log.append(vec![Arc::new(Hub::booted_record_after(
         BootId(7),
         wall_clock(),
         true,
@@ -735,7 +735,7 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     back_up(&original, backup_dir.path()).await;
     let partly_started = store(backup_dir.path()).await;
     let log = partly_started.open(&other).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted_record_after(
+    log.append(vec![Arc::new(Hub::booted_record_after(
         BootId(7),
         wall_clock(),
         false,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{Attachment, OpenError, Shard, SocketEnd};
+use oncewire_protocol::hub::{Attachment, Hub, OpenError, SocketEnd};
 use oncewire_protocol::log::{Body, FailureCertainty, Offset, Permission, Record, SessionIdentity};
 use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
@@ -18,7 +18,7 @@ use oncewire_protocol::wire::{
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::shard::INBOX_INPUTS_MAX;
+use super::task::INBOX_INPUTS_MAX;
 use super::*;
 use crate::store::{Interceptor, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
@@ -671,7 +671,7 @@ impl std::task::Wake for WakeRecorder {
 
 #[tokio::test]
 async fn writers_are_woken_after_a_limited_number_of_inputs() {
-    for inputs in [shard::TURN_INPUTS_MAX, shard::TURN_INPUTS_MAX + 1] {
+    for inputs in [task::TURN_INPUTS_MAX, task::TURN_INPUTS_MAX + 1] {
         let fixture = TestEngine::new(1);
         let hub = fixture.hub().await;
         let subscriber = open(&hub, "s", &["room"]).await;
@@ -694,7 +694,7 @@ async fn writers_are_woken_after_a_limited_number_of_inputs() {
         receive(&publisher, inputs).await;
         assert_eq!(
             recorder.1.lock().first(),
-            Some(&shard::TURN_INPUTS_MAX),
+            Some(&task::TURN_INPUTS_MAX),
             "of {inputs}"
         );
         assert_eq!(outbox.lock().message_count(), inputs);

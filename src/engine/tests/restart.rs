@@ -204,7 +204,7 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
         .open(&hub_name())
         .await
         .unwrap();
-    log.append(vec![Arc::new(Shard::booted_record(
+    log.append(vec![Arc::new(Hub::booted_record(
         BootId(1),
         wall_clock(),
         false,

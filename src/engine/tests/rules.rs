@@ -638,7 +638,7 @@ async fn a_limit_on_the_feature_level_that_comes_too_late_is_noticed() {
 async fn a_single_gateway_exits_at_a_level_above_its_version() {
     let directory = TempDir::new().unwrap();
     let store = store(directory.path()).await;
-    let booted = Shard::booted_record(BootId(1), wall_clock(), false);
+    let booted = Hub::booted_record(BootId(1), wall_clock(), false);
     let mut level = Record {
         body: Body::Level(RECORD_VERSION + 1),
         ..booted.clone()
@@ -668,7 +668,7 @@ fn a_stored_response_is_no_larger_than_what_nats_is_known_to_accept() {
             http_body_bytes_max: 0,
             ..without_ids()
         };
-        shard_config(&config, &hub_name()).response_bytes_max
+        hub_config(&config, &hub_name()).response_bytes_max
     };
     let disk = crate::config::Store::Disk;
     let nats = crate::config::Store::Nats;

@@ -18,7 +18,7 @@ impl World {
         records: Vec<Arc<Record>>,
     ) {
         let append_outcome = self.draw_outcome(records.len());
-        if let Appender::Shard(shard, appending) = &appender {
+        if let Appender::Hub(shard, appending) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
             let is_in_doubt = |append: &AppendId| doubts.contains(&(*shard, *append));
             match append_outcome.failure() {
@@ -107,7 +107,7 @@ impl World {
                 self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Shard(shard, appending) => {
+            Appender::Hub(shard, appending) => {
                 self.on_append_finished(at, shard, appending, outcome)
             }
         }

@@ -334,7 +334,7 @@ impl World {
         let shard = alone
             .shards
             .get(alone.shard_of(connection_id))
-            .map(|shard| shard.shard());
+            .map(|shard| shard.hub());
         let fold = self.hubs[hub]
             .observer
             .as_ref()
@@ -456,10 +456,7 @@ impl World {
         let publisher = publisher.filter(|_| is_first && answer.is_ok());
         if let Some(audience) = closed {
             self.cover(Path::ClosedByApplication);
-            if self.nodes[at].shards[shard]
-                .shard()
-                .has_session_in(&audience)
-            {
+            if self.nodes[at].shards[shard].hub().has_session_in(&audience) {
                 self.fail(Failure::Driver(format!(
                     "{audience:?} still exists after it was closed"
                 )));
@@ -489,7 +486,7 @@ impl World {
         let Ok(lounge) = GroupName::new(MANAGED_GROUP) else {
             return;
         };
-        let shard = self.nodes[at].shards[shard].shard();
+        let shard = self.nodes[at].shards[shard].hub();
         let members = shard.list_members(&lounge, None, usize::MAX);
         let is_wrong = |name: &&String| {
             let id = ConnectionId::new(name);

@@ -1,6 +1,6 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
-use oncewire_protocol::hub::{Shard, ShardId};
+use oncewire_protocol::hub::{Hub, ShardId};
 use oncewire_protocol::log::{DeliveryCounts, LEVEL_MIN, Offset};
 use oncewire_protocol::wire::ConnectionId;
 
@@ -47,7 +47,7 @@ impl World {
             self.cover(Path::ResumedWhileLagging);
         }
         let boot = self.nodes[at].boot();
-        let applied = self.nodes[at].shards[shard].shard().applied_offset();
+        let applied = self.nodes[at].shards[shard].hub().applied_offset();
         let session = self.hubs[at.hub].oracle.sessions.get(id);
         if !session.is_some_and(|session| session.was_held_by(boot, arrived_at, applied)) {
             let what = format!(
@@ -67,7 +67,7 @@ impl World {
     /// Checks that a shard's audit balances. Unless the shard is in the middle of a replay or a record, also
     /// compares its counts with the oracle's.
     pub(crate) fn audit(&mut self, at: HubLocation, shard: usize) {
-        let shard = self.nodes[at].shards[shard].shard();
+        let shard = self.nodes[at].shards[shard].hub();
         let mut counts = DeliveryCounts::default();
         let mut cursor = Some(0);
         while let Some((batch, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
@@ -93,7 +93,7 @@ impl World {
 
 /// Compares a shard's level and counts with the oracle's at the shard's offset. Returns true if the oracle
 /// allowed only one value for `owed`, and that was not 0.
-fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
+fn compare(shard: &Hub, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     let applied = shard.applied_offset();
     let raises = &oracle.raised_at[..oracle
         .raised_at

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::{
-    CheckpointLoader, CheckpointStep, Checkpointer, RestoredHub, ShardConfig,
+    CheckpointLoader, CheckpointStep, Checkpointer, HubConfig, RestoredHub,
 };
 use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
 use oncewire_protocol::session::MemoryBudget;
@@ -94,7 +94,7 @@ impl World {
         else {
             return;
         };
-        let term = node.shards[shard].shard().term();
+        let term = node.shards[shard].hub().term();
         let boot = node.boot();
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
@@ -108,7 +108,7 @@ impl World {
         }
         if let Some(before) = trim {
             self.cover(Path::LogTrimmed);
-            let log_start = self.nodes[at].shards[shard].shard().log_start();
+            let log_start = self.nodes[at].shards[shard].hub().log_start();
             let trimmed_before = log_start.map_or(before, |log_start| log_start.min(before));
             if self.hubs[at.hub]
                 .oracle
@@ -139,7 +139,7 @@ impl World {
                 continue;
             };
             self.cover(Path::CrashWithCheckpoint);
-            let term = self.nodes[at].shards[shard].shard().term();
+            let term = self.nodes[at].shards[shard].hub().term();
             let stored_permille = self.random.pick(&[0, 1000, 500]);
             changes.retain(|_| self.random.permille(stored_permille));
             self.hubs[at.hub].log.change_checkpoints(term, changes);
@@ -150,7 +150,7 @@ impl World {
     pub(crate) fn restore(
         &mut self,
         hub: usize,
-        settings: &ShardConfig,
+        settings: &HubConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
@@ -188,7 +188,7 @@ impl World {
     fn try_restore(
         &mut self,
         hub: usize,
-        settings: &ShardConfig,
+        settings: &HubConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use oncewire_protocol::driver::ReplaySummary;
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{Body, HubTime, IdempotencyKey, Record, RequestDigest, Time};
 
 use crate::Failure;
@@ -159,7 +159,7 @@ impl World {
         }
         let node = &mut self.nodes[at];
         let takes_disconnected = self.profile.wants_disconnected[at.hub];
-        node.boot_record = Some(Arc::new(Shard::booted_record(
+        node.boot_record = Some(Arc::new(Hub::booted_record(
             node.boot(),
             now,
             takes_disconnected,
@@ -246,7 +246,7 @@ impl World {
             self.nodes[at]
                 .shards
                 .iter()
-                .any(|shard| shard.shard().is_duplicate_request(key, now))
+                .any(|shard| shard.hub().is_duplicate_request(key, now))
         };
         // Repeatable requests are evicted by count, not by age.
         let is_short = |(_, key): &&(usize, IdempotencyKey)| {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Input, Shard};
+use oncewire_protocol::hub::{Hub, Input};
 use oncewire_protocol::log::{Body, BootId, NodeName, Offset, Record};
 
 use crate::Failure;
@@ -45,13 +45,13 @@ impl World {
             return;
         };
         let seen = self.nodes[at].shards[0]
-            .shard()
+            .hub()
             .applied_offset()
             .map_or(0, |applied| applied.0 + 1);
         let boot = self.nodes[at].boot();
         let takes = self.profile.wants_disconnected[at.hub];
         let mut started =
-            Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
+            Hub::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
         let rollout = self.rollout.as_ref().filter(|_| self.nodes[at.node].is_old);
         if let (Body::NodeStarted(started), Some(rollout)) = (&mut started.body, rollout) {
             started.record_version = rollout.old_version;
@@ -117,7 +117,7 @@ impl World {
     /// ones. A gateway is isolated while it can't read the log.
     pub(crate) fn check_peers(&mut self, at: HubLocation) {
         let own = self.nodes[at].boot();
-        for other in self.nodes[at].shards[0].shard().nodes() {
+        for other in self.nodes[at].shards[0].hub().nodes() {
             let node = self
                 .nodes
                 .iter()
@@ -149,7 +149,7 @@ impl World {
 
     /// Returns true if a shard in a cluster has not applied all records of the log.
     pub(crate) fn is_lagging(&self, at: HubLocation, shard: usize) -> bool {
-        let applied = self.nodes[at].shards[shard].shard().applied_offset();
+        let applied = self.nodes[at].shards[shard].hub().applied_offset();
         self.hubs[at.hub]
             .observer
             .as_ref()
@@ -177,7 +177,7 @@ impl World {
         else {
             return;
         };
-        let shard = self.nodes[at].shards[shard].shard();
+        let shard = self.nodes[at].shards[shard].hub();
         let (Some(own), Some(observed)) = (
             shard.comparable_state(shard.id()),
             observer.fold.comparable_state(shard.id()),

@@ -3,7 +3,7 @@
 //! Each seed enables a different subset of the faults, because disabling some lets the others reach deeper
 //! states.
 
-use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
+use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::session::{OutboxLimits, RequestLimits};
 
 use crate::random::Random;
@@ -154,7 +154,7 @@ pub struct FaultProfile {
     /// Shards of each hub.
     pub shards: [u16; 2],
     /// Settings of each hub.
-    pub settings: [ShardConfig; 2],
+    pub settings: [HubConfig; 2],
     /// The memory budget for messages.
     pub budget_bytes: usize,
     /// Honest reliable clients of each hub.
@@ -344,7 +344,7 @@ impl FaultProfile {
 
     /// Returns true if the hub has no reason to end a session whose client keeps resuming.
     pub fn keeps_sessions(&self, hub: usize) -> bool {
-        let ShardConfig {
+        let HubConfig {
             session_retention_seconds,
             retention_after_close_seconds,
             ..
@@ -388,7 +388,7 @@ fn checkpoints(random: &mut Random) -> CheckpointConfig {
 
 /// Draws a hub's settings. Half of the hubs get generous limits and retention, so that any loss there is a
 /// bug.
-fn settings(random: &mut Random) -> ShardConfig {
+fn settings(random: &mut Random) -> HubConfig {
     let is_generous = random.permille(500);
     let draw = |random: &mut Random, small: &[usize], large| {
         if is_generous || random.permille(500) {
@@ -397,7 +397,7 @@ fn settings(random: &mut Random) -> ShardConfig {
             random.pick(small)
         }
     };
-    ShardConfig {
+    HubConfig {
         outbox: OutboxLimits {
             messages_max: draw(random, &[150, 40, 12], MESSAGES_MAX),
             bytes_max: draw(random, &[8_000], BYTES_MAX),
@@ -414,7 +414,7 @@ fn settings(random: &mut Random) -> ShardConfig {
         closes_on_event_failure: random.permille(200),
         // Some of the handler's replies are larger.
         response_bytes_max: 1_000,
-        ..ShardConfig::default()
+        ..HubConfig::default()
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
 use oncewire_protocol::hub::{
-    CallId, ConnectedEvent, EventError, HandlerResponse, Input, Shard, UserEvent,
+    CallId, ConnectedEvent, EventError, HandlerResponse, Hub, Input, UserEvent,
 };
 use oncewire_protocol::log::{
     BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState,
@@ -281,7 +281,7 @@ impl World {
     ) {
         let id = disconnected.subject.identity.connection_id.clone();
         let node = &self.nodes[at];
-        let state = node.shards[shard].shard();
+        let state = node.shards[shard].hub();
         if self.is_gone(at.hub, node.boot()) {
             // The leader must send the event, regardless of what this boot still does.
             return;
@@ -405,7 +405,7 @@ impl World {
             ));
         }
         let at = HubLocation::all(self.nodes.len())
-            .find(|at| self.nodes[*at].sum(Shard::pending_notifications) > 0)?;
+            .find(|at| self.nodes[*at].sum(Hub::pending_notifications) > 0)?;
         Some(format!("{at}: `disconnected` events are pending"))
     }
 

@@ -1,6 +1,6 @@
 //! The second half of a run: faults stop, all messages must arrive, and the world must become idle.
 
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::Time;
 use oncewire_recorder::quiesced;
 
@@ -214,7 +214,7 @@ impl World {
                 Actor::Malicious(_) | Actor::Raw(_) => false,
             };
             let clients = self.actors.iter().flatten().filter(is_its).count();
-            let sessions = hub.sum(Shard::session_count);
+            let sessions = hub.sum(Hub::session_count);
             if sessions != clients {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
@@ -231,7 +231,7 @@ impl World {
                     || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
             // The leader keeps a subscription's timer even if the message that needed it has ended.
-            let has_subscriptions = hub.sum(Shard::subscription_count) > 0;
+            let has_subscriptions = hub.sum(Hub::subscription_count) > 0;
             if !has_subscriptions
                 && hub
                     .first_timer()

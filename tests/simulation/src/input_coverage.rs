@@ -58,7 +58,7 @@ impl World {
                 let is_its = |id: &AppendId| matches!(id, AppendId::Batch { session, .. } if *session == key);
                 let has_its = |append: &Append| match &append.appender {
                     Appender::Boot => false,
-                    Appender::Shard(_, appending) => appending.ids().iter().any(is_its),
+                    Appender::Hub(_, appending) => appending.ids().iter().any(is_its),
                 };
                 if self.nodes[at].appends.iter().any(has_its) {
                     self.cover(Path::TakeoverWithRequests);

@@ -19,7 +19,7 @@ pub enum Appender {
     /// The process itself, for its `Booted` record.
     Boot,
     /// A shard.
-    Shard(usize, AppendHandle),
+    Hub(usize, AppendHandle),
 }
 
 /// The outcome of an append.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{AppendId, Checkpointer, Shard, ShardId};
+use oncewire_protocol::hub::{AppendId, Checkpointer, Hub, ShardId};
 use oncewire_protocol::log::{BootId, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -20,7 +20,7 @@ use crate::process::ShardNode;
 pub const HUBS: usize = 2;
 
 /// The state of a hub that is independent of any gateway.
-pub struct Hub {
+pub struct SharedHub {
     /// Its name.
     pub name: &'static str,
     /// Its log.
@@ -139,8 +139,8 @@ impl HubNode {
     }
 
     /// Sums `count` over the shards.
-    pub fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
-        self.shards.iter().map(|shard| count(shard.shard())).sum()
+    pub fn sum(&self, count: impl Fn(&Hub) -> usize) -> usize {
+        self.shards.iter().map(|shard| count(shard.hub())).sum()
     }
 
     /// Returns the earliest deadline of the shards' timers.
@@ -157,11 +157,11 @@ impl HubNode {
             return Some("appends in flight");
         }
         self.shards.iter().find_map(|shard| {
-            if !shard.shard().is_live() {
+            if !shard.hub().is_live() {
                 Some("a shard is not live")
             } else if shard.cursor < log.durable_count() || shard.has_backlog() {
                 Some("a shard is behind")
-            } else if !shard.shard().are_ack_floors_flushed() {
+            } else if !shard.hub().are_ack_floors_flushed() {
                 Some("a shard has ack floors to append")
             } else {
                 None

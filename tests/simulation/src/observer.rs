@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Input, Shard, ShardConfig, ShardId};
+use oncewire_protocol::hub::{Hub, HubConfig, Input, ShardId};
 use oncewire_protocol::log::{Audience, Body, BootId, EndReason, Offset, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -13,7 +13,7 @@ use crate::coverage::Path;
 /// An independent reader of a cluster's log.
 pub struct Observer {
     /// A shard that applies each record as it is stored. It never restarts and never appends.
-    pub fold: Shard,
+    pub fold: Hub,
     /// Boots that are or were live.
     started_boots: BTreeSet<BootId>,
     /// For each opened session, the records that attached it, by boot and counter, with the offset of their
@@ -22,9 +22,9 @@ pub struct Observer {
 }
 
 impl Observer {
-    pub fn new(settings: ShardConfig) -> Self {
+    pub fn new(settings: HubConfig) -> Self {
         let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
-        let fold = Shard::new(settings, ShardId::UNSHARDED, BootId(0), budget);
+        let fold = Hub::new(settings, ShardId::UNSHARDED, BootId(0), budget);
         Self {
             fold,
             started_boots: BTreeSet::new(),
@@ -49,7 +49,7 @@ impl Observer {
         record: &Arc<Record>,
     ) -> Result<Option<Path>, &'static str> {
         let boot = record.key.append.boot;
-        let has_session = |fold: &Shard| {
+        let has_session = |fold: &Hub| {
             record
                 .body
                 .connection_id()

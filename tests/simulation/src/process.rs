@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use oncewire_protocol::driver::{AppendHandle, ShardDriver, ShardOutput};
-use oncewire_protocol::hub::{CallKind, CommandId, Input, OpenId, Shard, ShardConfig};
+use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput};
+use oncewire_protocol::hub::{CallKind, CommandId, Hub, HubConfig, Input, OpenId};
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
 use oncewire_protocol::wire::ConnectionId;
@@ -25,7 +25,7 @@ const DRAIN_TIMEOUT_MS: u64 = 5_000;
 
 /// A shard's driver and its pending inputs.
 pub struct ShardNode {
-    pub(crate) driver: ShardDriver,
+    pub(crate) driver: HubDriver,
     inbox: VecDeque<InboxItem>,
     is_run_scheduled: bool,
     pub(crate) is_tail_scheduled: bool,
@@ -53,7 +53,7 @@ enum InboxItem {
 
 impl ShardNode {
     /// Creates a shard that reads the log from index `cursor`, and yields after `fold_steps` steps.
-    pub fn new(mut shard: Shard, log: &Log, cursor: usize, fold_steps: usize) -> Self {
+    pub fn new(mut shard: Hub, log: &Log, cursor: usize, fold_steps: usize) -> Self {
         shard.set_fold_steps_max(fold_steps);
         let from = shard
             .applied_offset()
@@ -64,7 +64,7 @@ impl ShardNode {
             .and_then(|index| log.offset_at(index));
         let end = last.map_or(Offset(0), |last| Offset(last.0 + 1));
         Self {
-            driver: ShardDriver::new(shard, from, end, true),
+            driver: HubDriver::new(shard, from, end, true),
             inbox: VecDeque::new(),
             is_run_scheduled: false,
             is_tail_scheduled: false,
@@ -79,8 +79,8 @@ impl ShardNode {
     }
 
     /// The shard itself.
-    pub fn shard(&self) -> &Shard {
-        self.driver.shard()
+    pub fn hub(&self) -> &Hub {
+        self.driver.hub()
     }
 
     /// Returns true if any input or record is waiting.
@@ -88,7 +88,7 @@ impl ShardNode {
         !self.batch.is_empty()
             || !self.inbox.is_empty()
             || !self.finished_appends.is_empty()
-            || self.shard().has_pending_records()
+            || self.hub().has_pending_records()
     }
 }
 
@@ -119,7 +119,7 @@ impl World {
             };
             // Existing sessions keep the window that they were opened with.
             let ack_window_ids = ack_window_ids(&mut self.random);
-            let settings = ShardConfig {
+            let settings = HubConfig {
                 ack_window_ids,
                 ..self.profile.settings[at.hub].clone()
             };
@@ -212,7 +212,7 @@ impl World {
             }
             return self.schedule_in((1, 20), retry);
         };
-        let has_ended = |shard: &ShardNode| shard.is_drained && shard.shard().is_live();
+        let has_ended = |shard: &ShardNode| shard.is_drained && shard.hub().is_live();
         let is_done = self.nodes[node]
             .hubs
             .iter()
@@ -281,7 +281,7 @@ impl World {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at].shards[shard];
         node.is_run_scheduled = false;
-        let has_records = !node.batch.is_empty() || node.shard().has_pending_records();
+        let has_records = !node.batch.is_empty() || node.hub().has_pending_records();
         if !node.driver.accepts_records() {
             // Inputs that arrive meanwhile are validated before the waiting records are applied.
             self.cover(Path::RecordsWaited);
@@ -332,7 +332,7 @@ impl World {
             return node.driver.drain(now);
         };
         if let Input::Resume(resuming) = &input {
-            let arrived_at = node.shard().applied_offset();
+            let arrived_at = node.hub().applied_offset();
             node.resuming.insert(
                 resuming.open_id.0,
                 (resuming.connection_id.clone(), arrived_at),
@@ -349,23 +349,23 @@ impl World {
     fn run_driver_outputs(&mut self, at: HubLocation, shard: usize) {
         while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
             match output {
-                ShardOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
-                ShardOutput::TooOld(_) if self.nodes[at.node].is_old => {
+                HubOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
+                HubOutput::TooOld(_) if self.nodes[at.node].is_old => {
                     self.cover(Path::TooOld);
                     return self.end_process(at.node);
                 }
-                ShardOutput::TooOld(_) => self.fail(Failure::Driver(format!(
+                HubOutput::TooOld(_) => self.fail(Failure::Driver(format!(
                     "{at} is new, but exits as too old"
                 ))),
-                ShardOutput::Replayed(folded) => self.on_shard_folded(at, folded),
-                ShardOutput::Live if shard == 0 => self.check_rules_soon(at),
-                ShardOutput::Live => {}
-                ShardOutput::Append(appending, records) => {
-                    self.append(at, Appender::Shard(shard, appending), records);
+                HubOutput::Replayed(folded) => self.on_shard_folded(at, folded),
+                HubOutput::Live if shard == 0 => self.check_rules_soon(at),
+                HubOutput::Live => {}
+                HubOutput::Append(appending, records) => {
+                    self.append(at, Appender::Hub(shard, appending), records);
                 }
-                ShardOutput::Opened(OpenId(conn), outcome) => {
+                HubOutput::Opened(OpenId(conn), outcome) => {
                     let node = &mut self.nodes[at].shards[shard];
-                    let is_live = node.shard().is_live();
+                    let is_live = node.hub().is_live();
                     let resume = node.resuming.remove(&conn);
                     self.count_opened(is_live, resume.is_some(), &outcome);
                     if let Some((connection_id, arrived_at)) = resume.filter(|_| outcome.is_ok()) {
@@ -381,27 +381,27 @@ impl World {
                         },
                     );
                 }
-                ShardOutput::CommandDone(CommandId(command), outcome) => {
+                HubOutput::CommandDone(CommandId(command), outcome) => {
                     self.on_command_done(at, shard, command, outcome);
                 }
-                ShardOutput::Call(call, event) if call.kind == CallKind::Invocation => {
+                HubOutput::Call(call, event) if call.kind == CallKind::Invocation => {
                     self.invoke_handler(at, shard, call, &event);
                 }
-                ShardOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
-                ShardOutput::Connected(connected) => self.connected(*connected),
-                ShardOutput::Disconnected(disconnected) => {
+                HubOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
+                HubOutput::Connected(connected) => self.connected(*connected),
+                HubOutput::Disconnected(disconnected) => {
                     self.disconnected(at, shard, &disconnected)
                 }
-                ShardOutput::Ended(_) => {}
-                ShardOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
-                ShardOutput::Scan(scan) => self.start_scan(at, shard, scan),
-                ShardOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
-                ShardOutput::StartRecordStale if shard == 0 => {
+                HubOutput::Ended(_) => {}
+                HubOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
+                HubOutput::Scan(scan) => self.start_scan(at, shard, scan),
+                HubOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
+                HubOutput::StartRecordStale if shard == 0 => {
                     self.cover(Path::StartTooLate);
                     self.append_node_started(at);
                 }
-                ShardOutput::StartRecordStale => {}
-                ShardOutput::DeclaredGone => {
+                HubOutput::StartRecordStale => {}
+                HubOutput::DeclaredGone => {
                     self.cover(Path::OwnEndRead);
                     return self.end_process(at.node);
                 }
@@ -435,7 +435,7 @@ impl World {
         let node = &mut shards[shard];
         let step = checkpointer
             .as_ref()
-            .and_then(|rounds| rounds.poll_timeout(node.driver.shard()));
+            .and_then(|rounds| rounds.poll_timeout(node.driver.hub()));
         let timeout = node.driver.poll_timeout(step);
         if node.timer != timeout {
             node.timer = timeout;

@@ -207,7 +207,7 @@ impl World {
             may_delete: is_healed || self.random.permille(500),
         };
         let action = self.nodes[at].shards[0]
-            .shard()
+            .hub()
             .rules_status()
             .next_action(&wanted);
         let is_raising = matches!(action, Some(Action::RaiseLevel(_)));

@@ -104,7 +104,7 @@ impl World {
     /// Compares a shard's subscriptions with the oracle's, if both have applied the same records.
     pub(crate) fn compare_subscriptions(&mut self, at: HubLocation, shard: usize) {
         let oracle = &self.hubs[at.hub].oracle;
-        let shard = self.nodes[at].shards[shard].shard();
+        let shard = self.nodes[at].shards[shard].hub();
         if oracle.level() < 5
             || !shard.is_live()
             || shard.applied_offset() != Some(oracle.last_offset)

@@ -20,7 +20,7 @@ use crate::heal::Stage;
 use crate::invocations::CalledInvocations;
 use crate::log::Log;
 use crate::network::{Conn, UpgradeResponse};
-use crate::node::{Hub, HubLocation, Node};
+use crate::node::{HubLocation, Node, SharedHub};
 use crate::observer::Observer;
 use crate::oracle::Oracle;
 use crate::presence_events::ReceivedEvents;
@@ -177,7 +177,7 @@ pub struct World {
     /// The time when the process last ended, and the age above which a sequence ack must have been in the log
     /// by then, both in milliseconds. `None` if there is no such guarantee.
     pub(crate) ended_at: Option<(u64, u64)>,
-    pub(crate) hubs: Vec<Hub>,
+    pub(crate) hubs: Vec<SharedHub>,
     pub(crate) outage_until: u64,
     /// The pending commands, each with its gateway and its application request, if any.
     pub(crate) commands: BTreeMap<u64, (usize, Option<u64>)>,
@@ -231,7 +231,7 @@ impl World {
             let observer = profile
                 .is_cluster
                 .then(|| Observer::new(profile.settings[index].clone()));
-            Hub {
+            SharedHub {
                 name,
                 log: Log::default(),
                 oracle: Oracle::default(),

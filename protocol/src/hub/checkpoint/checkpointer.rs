@@ -88,7 +88,7 @@ use parking_lot::Mutex;
 
 use super::inventory::{Inventory, StoredChunk};
 use super::rounds::{FinalStep, Rounds};
-use crate::hub::{CheckpointConfig, Shard, StoragePressure};
+use crate::hub::{CheckpointConfig, Hub, StoragePressure};
 use crate::log::{
     CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests,
 };
@@ -120,7 +120,7 @@ struct ShardState {
     /// The hash and size of each of the shard's chunks, as last stored. Entry `i` is chunk `shard index + i *
     /// shard count`.
     chunks: Vec<StoredChunk>,
-    /// Two readings of [`Shard::applied_bytes`], the total size of the records applied. The first is from the
+    /// Two readings of [`Hub::applied_bytes`], the total size of the records applied. The first is from the
     /// start of the latest round, and measures the log's growth since then. The second is from the start of
     /// the last completed round before that one, and measures how much of the log is still untrimmed.
     round_start_bytes: [u64; 2],
@@ -212,7 +212,7 @@ impl Checkpointer {
 
     /// Performs one checkpoint step for a shard, between two of its turns. The work stays within the
     /// configured limits, except that a single chunk, message or page is never split.
-    pub fn step(&self, now: Time, shard: &Shard) -> CheckpointStep {
+    pub fn step(&self, now: Time, shard: &Hub) -> CheckpointStep {
         let index = usize::from(shard.id().index);
         let Some(shard_state) = self.shard_states.get(index) else {
             return CheckpointStep::Idle;
@@ -322,7 +322,7 @@ impl Checkpointer {
     /// Returns the time at which the shard must take a step to start the next round, even if nothing else
     /// happens. Returns `None` during a round, if the shard can't be checkpointed now, or if no round is
     /// needed.
-    pub fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
+    pub fn poll_timeout(&self, shard: &Hub) -> Option<Time> {
         let shard_state = self.shard_states.get(usize::from(shard.id().index))?.lock();
         let rounds = self.rounds.lock();
         if rounds.is_in_round() || !shard.can_checkpoint() {
@@ -336,7 +336,7 @@ impl Checkpointer {
     /// shard has nothing left to visit or copy.
     fn visit_chunks(
         &self,
-        shard: &Shard,
+        shard: &Hub,
         shard_state: &mut ShardState,
         copy_up_to: Option<Offset>,
     ) -> CheckpointStep {

@@ -11,11 +11,11 @@ mod rounds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Shard, ShardId};
+use super::{Hub, ShardId};
 use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
 use crate::session::{Session, SharedMessage};
 
-impl Shard {
+impl Hub {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, for tests to
     /// compare. It has the hub part, and those of this shard's chunks that belong to `shard_id`. Returns
     /// `None` unless `is_at_single_offset` holds, for example while a record is partly applied.

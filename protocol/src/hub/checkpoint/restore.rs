@@ -22,7 +22,7 @@ use crate::hub::features::history::buffers::StoredHistoryPages;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
-    Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId,
+    Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, ShardId,
     classify,
 };
 use crate::log::{
@@ -51,7 +51,7 @@ pub struct CheckpointLoader {
 /// The second stage of a restore: reads the log to rebuild the messages that the sessions need.
 #[derive(Debug)]
 pub struct MessageResolver {
-    shards: Vec<(Shard, NeededMessages)>,
+    shards: Vec<(Hub, NeededMessages)>,
     /// The parts of the checkpoint that the first stage has loaded.
     parts: CheckpointLoader,
 }
@@ -60,7 +60,7 @@ pub struct MessageResolver {
 #[derive(Debug)]
 pub struct RestoredHub {
     /// The shards, in index order.
-    pub shards: Vec<Shard>,
+    pub shards: Vec<Hub>,
     /// The checkpointer, initialized with the parts that are already stored.
     pub checkpointer: Checkpointer,
     /// The shards must fold the log after this offset, or the whole log if it is `None`.
@@ -123,7 +123,7 @@ impl CheckpointLoader {
     /// refers to, or if the checkpoint covers or refers to an offset at or after `log_end`.
     pub fn into_resolver(
         mut self,
-        config: &ShardConfig,
+        config: &HubConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
@@ -161,7 +161,7 @@ impl CheckpointLoader {
                 index,
                 count: shards,
             };
-            let shard = Shard::new(config.clone(), id, boot, Arc::clone(budget));
+            let shard = Hub::new(config.clone(), id, boot, Arc::clone(budget));
             let own_chunks = self
                 .chunks
                 .iter()
@@ -298,7 +298,7 @@ impl MessageResolver {
 
 /// Adds a chunk's sessions and feature state to its shard.
 fn restore_chunk(
-    shard: &mut Shard,
+    shard: &mut Hub,
     chunk: u16,
     mut checkpoint: ChunkCheckpoint,
     needed: &NeededMessages,

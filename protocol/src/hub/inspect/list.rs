@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::hub::Shard;
+use crate::hub::Hub;
 use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
@@ -71,7 +71,7 @@ pub struct Member {
     pub user_id: Option<UserId>,
 }
 
-impl Shard {
+impl Hub {
     /// Returns up to `count_max` of a group's members in this shard, in connection id order, starting after
     /// the id `after`. Sessions that are finishing their last requests or ending are left out.
     pub fn list_members(

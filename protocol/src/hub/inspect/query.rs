@@ -5,8 +5,8 @@ use crate::hub::features::dedup::window::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, PageError, PageReader,
-    Purpose, RulesStatus, SessionHandle, Shard, ShardId, SubscriptionDetails, SubscriptionStatus,
+    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, Hub, PageError, PageReader,
+    Purpose, RulesStatus, SessionHandle, ShardId, SubscriptionDetails, SubscriptionStatus,
     commands,
 };
 use crate::log::{
@@ -16,7 +16,7 @@ use crate::log::{
 use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
 
-impl Shard {
+impl Hub {
     /// Returns this shard's id.
     pub fn id(&self) -> ShardId {
         self.sessions.shard_id()
@@ -153,7 +153,7 @@ impl Shard {
             .collect()
     }
 
-    /// Returns the same as [`Shard::subscription`], together with the open messages and the workers.
+    /// Returns the same as [`Hub::subscription`], together with the open messages and the workers.
     pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
         let subscription = self.state.subscriptions()?.get(name)?;
         Some(SubscriptionDetails::new(
@@ -209,7 +209,7 @@ impl Shard {
     }
 
     /// Returns true if records are still waiting to be applied, or history to be pruned. The driver must then
-    /// serve other work and call [`Shard::handle`] with [`Input::Continue`](crate::hub::Input::Continue), and
+    /// serve other work and call [`Hub::handle`] with [`Input::Continue`](crate::hub::Input::Continue), and
     /// must supply no new records meanwhile.
     pub fn has_pending_records(&self) -> bool {
         !self.scheduler.is_idle() || self.state.needs_pruning()

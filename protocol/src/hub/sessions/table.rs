@@ -13,7 +13,7 @@ use indexmap::IndexMap;
 use slotmap::SlotMap;
 
 use crate::hub::ownership::counts::OwnershipTracker;
-use crate::hub::{SessionKey, ShardConfig, ShardId};
+use crate::hub::{HubConfig, SessionKey, ShardId};
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MessageRef, Offset, Opened, Ownership, PresenceKind,
     SessionCheckpoint, chunk_of,
@@ -95,7 +95,7 @@ impl SessionTable {
     pub fn new(
         shard_id: ShardId,
         boot: BootId,
-        config: &ShardConfig,
+        config: &HubConfig,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
         Self {

@@ -1,7 +1,7 @@
 //! R14: sequence acks are recorded in the log, so a restart does not redeliver acknowledged messages.
 
 use super::harness::*;
-use crate::hub::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX, Input, OpenError, ShardConfig};
+use crate::hub::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX, HubConfig, Input, OpenError};
 use crate::log::FailureCertainty::{Definite, Indefinite};
 use crate::log::{AckFloor, Body, EndReason, Offset};
 use crate::session::OutboxLimits;
@@ -13,7 +13,7 @@ fn with_messages_max(messages_max: usize) -> World {
         bytes_max: usize::MAX,
     };
     World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -24,7 +24,7 @@ fn with_messages_max(messages_max: usize) -> World {
 /// Passes pending sequence acks to the shard, as the driver would.
 fn process_acks(world: &mut World) {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-    while world.shard.poll_wakeup(&mut context).is_ready() {
+    while world.hub.poll_wakeup(&mut context).is_ready() {
         world.handle(Input::Wakeup);
     }
 }
@@ -110,14 +110,14 @@ fn an_ack_floor_is_written_after_a_second_and_identifies_the_session_by_offset()
     assert_eq!(
         (
             world.pending_record_count(),
-            world.shard.are_ack_floors_flushed()
+            world.hub.are_ack_floors_flushed()
         ),
         (0, true),
         "no ack floor has changed"
     );
     send_sequence_ack(&mut world, &bob, 2);
     assert_eq!(
-        world.shard.poll_timeout(),
+        world.hub.poll_timeout(),
         None,
         "an ack that frees nothing sets no timer"
     );
@@ -190,7 +190,7 @@ fn a_sessions_own_record_carries_its_ack_floor() {
     assert_eq!(acks, [Some(2), None]);
     world.commit_all();
     ack_floor(&mut world);
-    assert!(logged_ack_floors(&world).is_empty() && world.shard.are_ack_floors_flushed());
+    assert!(logged_ack_floors(&world).is_empty() && world.hub.are_ack_floors_flushed());
     world.restart();
     let alice = world.resume(&alice);
     assert_eq!(world.read_frames(&alice), ["3 3"]);
@@ -229,7 +229,7 @@ fn acking_over_a_quarter_of_the_limit_writes_the_ack_floor_immediately() {
         2,
         "the next follows at once"
     );
-    assert_eq!(world.shard.poll_timeout(), None);
+    assert_eq!(world.hub.poll_timeout(), None);
 }
 
 #[test]
@@ -304,12 +304,12 @@ fn on_shutdown_ack_floors_are_written_immediately_and_not_retried() {
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     send_sequence_ack(&mut world, &bob, 4);
     world.handle(Input::FlushAckFloors);
-    assert!(!world.shard.are_ack_floors_flushed());
+    assert!(!world.hub.are_ack_floors_flushed());
     world.commit_all();
     assert_eq!(
         (
             logged_ack_floors(&world).len(),
-            world.shard.are_ack_floors_flushed()
+            world.hub.are_ack_floors_flushed()
         ),
         (2, true)
     );
@@ -323,7 +323,7 @@ fn on_shutdown_ack_floors_are_written_immediately_and_not_retried() {
     assert_eq!(
         (
             world.pending_record_count(),
-            world.shard.are_ack_floors_flushed()
+            world.hub.are_ack_floors_flushed()
         ),
         (0, true)
     );
@@ -341,8 +341,8 @@ fn an_ending_session_gets_no_ack_floor() {
     assert!(logged_ack_floors(&world).is_empty());
     assert_eq!(
         (
-            world.shard.session_count(),
-            world.shard.sessions.by_opened_offset().len()
+            world.hub.session_count(),
+            world.hub.sessions.by_opened_offset().len()
         ),
         (1, 1)
     );
@@ -362,8 +362,8 @@ fn unreliable_sessions_have_no_ack_floors() {
     world.read_frames(&plain);
     assert_eq!(
         (
-            world.shard.poll_timeout(),
-            world.shard.sessions.by_opened_offset().len()
+            world.hub.poll_timeout(),
+            world.hub.sessions.by_opened_offset().len()
         ),
         (None, 1)
     );
@@ -395,7 +395,7 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
         world.restart();
         world.commit_all();
         assert_eq!(
-            world.shard.session_count(),
+            world.hub.session_count(),
             2,
             "{:?}",
             world.record_summaries()
@@ -406,7 +406,7 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
     send_sequence_ack(&mut world, &bob, 16);
     let alice = world.resume(&alice);
     publish_each(&mut world, &alice, 17..=24);
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
     publish_each(&mut world, &alice, [25]);
     assert_eq!(
         world.record_summaries().last().unwrap(),
@@ -419,7 +419,7 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
 fn after_a_restart_an_outbox_holds_at_most_twice_its_limit() {
     let (mut world, alice, bob) = restarted(8, 8);
     publish_each(&mut world, &alice, 9..=16);
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
     publish_each(&mut world, &alice, [17]);
     assert_eq!(
         world.record_summaries().last().unwrap(),
@@ -436,10 +436,10 @@ fn the_doubled_limit_lasts_until_all_restored_messages_are_acknowledged() {
     publish_each(&mut world, &alice, 9..=12);
     send_sequence_ack(&mut world, &bob, 1);
     publish_each(&mut world, &alice, [13]);
-    assert_eq!(world.shard.session_count(), 2, "12 messages are queued");
+    assert_eq!(world.hub.session_count(), 2, "12 messages are queued");
     send_sequence_ack(&mut world, &bob, 8);
     publish_each(&mut world, &alice, 14..=16);
-    assert_eq!(world.shard.session_count(), 2, "8 messages are queued");
+    assert_eq!(world.hub.session_count(), 2, "8 messages are queued");
     publish_each(&mut world, &alice, [17]);
     assert_eq!(
         world.record_summaries().last().unwrap(),
@@ -466,7 +466,7 @@ fn restored_messages_cause_no_eviction_for_one_retention_period() {
     });
     publish_each(&mut world, &alice, 61..=100);
     assert!(world.budget.used_bytes() > budget_bytes);
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
     world.wait_ms(RETENTION_MS);
     world.commit_all();
     assert_eq!(

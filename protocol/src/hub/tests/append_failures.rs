@@ -211,7 +211,7 @@ fn a_failed_open_returns_unavailable_and_leaves_no_state() {
         &OpenError::Unavailable
     );
     assert_eq!(
-        (world.shard.session_count(), world.shard.poll_timeout()),
+        (world.hub.session_count(), world.hub.poll_timeout()),
         (0, None)
     );
 }
@@ -230,7 +230,7 @@ fn r8_an_open_in_doubt_is_retried_until_it_is_resolved() {
     assert!(world.open_results[&open].is_ok(), "and it is answered once");
     assert_eq!(
         (
-            world.shard.session_count(),
+            world.hub.session_count(),
             world.record_summaries()[1..].to_vec()
         ),
         (1, texts(["alice opened"; 2]))
@@ -259,7 +259,7 @@ fn r8_a_duplicate_opened_record_does_not_reset_the_session() {
     );
     world.wait_ms(RETENTION_MS);
     assert_eq!(
-        world.shard.session_count(),
+        world.hub.session_count(),
         1,
         "the session does not count as detached"
     );
@@ -296,7 +296,7 @@ fn r9_a_session_whose_end_cannot_be_stored_is_doomed_until_it_is() {
         bytes_max: 1000,
     };
     let mut world = World::with_config(
-        crate::hub::ShardConfig {
+        crate::hub::HubConfig {
             outbox: limits,
             ..settings()
         },
@@ -328,7 +328,7 @@ fn r9_a_session_whose_end_cannot_be_stored_is_doomed_until_it_is() {
         world.record_summaries().last().unwrap(),
         &ended_summary("bob", EndReason::OutboxFull)
     );
-    assert_eq!(world.shard.poll_timeout(), None);
+    assert_eq!(world.hub.poll_timeout(), None);
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn a_resume_after_a_normal_close_is_refused_even_before_the_end_is_stored() {
     world.wait_ms(PAST_RETRY_DELAY_MS);
     world.commit_all();
     assert_eq!(
-        (world.shard.session_count(), world.resume_error(&alice)),
+        (world.hub.session_count(), world.resume_error(&alice)),
         (0, OpenError::Refused)
     );
 }
@@ -394,10 +394,10 @@ fn a_batch_of_an_ended_session_is_not_retried() {
     assert_eq!(world.appends.len(), 2, "the batch once more, and the end");
     world.fail(Indefinite);
     world.commit_all();
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
     world.wait_ms(PAST_RETRY_DELAY_MS);
     assert_eq!(
-        (world.pending_record_count(), world.shard.poll_timeout()),
+        (world.pending_record_count(), world.hub.poll_timeout()),
         (0, None)
     );
     world.open("bob");
@@ -413,7 +413,7 @@ fn a_hub_that_has_not_folded_its_own_boot_is_not_available() {
     let mut world = World::new();
     let alice = world.open("alice");
     world.start();
-    assert!(!world.shard.is_live());
+    assert!(!world.hub.is_live());
     let open = world.request_open(new_session("bob"));
     assert_eq!(
         world.open_results[&open].as_ref().unwrap_err(),
@@ -433,7 +433,7 @@ fn a_hub_that_has_not_folded_its_own_boot_is_not_available() {
     );
     assert_eq!(world.pending_record_count(), 0);
     world.boot();
-    assert!(world.shard.is_live());
+    assert!(world.hub.is_live());
     world.resume(&alice);
 }
 

@@ -64,15 +64,15 @@ fn a_session_is_owed_what_is_addressed_to_it_while_it_is_a_member() {
     world.reply_to_call("3");
     world.send_from_app(to_group("g"), "4");
     assert_eq!(
-        world.shard.audit_session(&bob.id),
+        world.hub.audit_session(&bob.id),
         Some(balanced([0, 0, 4, 0]))
     );
     assert_eq!(
-        world.shard.audit_session(&alice.id),
+        world.hub.audit_session(&alice.id),
         Some(balanced([0, 0, 6, 0]))
     );
     assert_eq!(
-        world.shard.audit_hub(),
+        world.hub.audit_hub(),
         PublishCounts {
             published: 7,
             suppressed: 0
@@ -109,12 +109,12 @@ fn every_way_out_of_an_outbox_is_counted_and_survives_restarts() {
     ] {
         restart(&mut world);
         assert_eq!(
-            world.shard.audit_session(&alice.id),
+            world.hub.audit_session(&alice.id),
             Some(balanced([2, 1, 1, 0]))
         );
-        assert_eq!(world.shard.audit_session(&bob.id), None);
-        assert_eq!(audit_of([&world.shard]), balanced([3, 1, 1, 3]));
-        assert_eq!(world.shard.audit_hub().published, 4);
+        assert_eq!(world.hub.audit_session(&bob.id), None);
+        assert_eq!(audit_of([&world.hub]), balanced([3, 1, 1, 3]));
+        assert_eq!(world.hub.audit_hub().published, 4);
     }
 }
 
@@ -160,10 +160,10 @@ fn every_kind_of_duplicate_is_counted_once_before_and_after_it_is_logged() {
         published: 3,
         suppressed: 7,
     };
-    assert_eq!(world.shard.audit_hub(), expected);
+    assert_eq!(world.hub.audit_hub(), expected);
     world.wait_ms(REPORT_DELAY_MS);
     assert_eq!(
-        (world.shard.audit_hub(), world.pending_record_count()),
+        (world.hub.audit_hub(), world.pending_record_count()),
         (expected, 1)
     );
     world.fail_but_store();
@@ -175,7 +175,7 @@ fn every_kind_of_duplicate_is_counted_once_before_and_after_it_is_logged() {
         World::restart_from_checkpoint,
     ] {
         restart(&mut world);
-        assert_eq!(world.shard.audit_hub(), expected);
+        assert_eq!(world.hub.audit_hub(), expected);
     }
 }
 
@@ -185,11 +185,11 @@ fn a_stopping_gateway_logs_its_duplicates_at_once() {
     (0..2).for_each(|_| {
         _ = world.execute_with(send_action(to_group("g"), "a"), request_key(1), None)
     });
-    assert!(!world.shard.is_idle());
+    assert!(!world.hub.is_idle());
     world.handle(Input::FlushAckFloors);
     world.commit_all();
     world.restart();
-    assert_eq!(world.shard.audit_hub().suppressed, 1);
+    assert_eq!(world.hub.audit_hub().suppressed, 1);
 }
 
 #[test]
@@ -211,10 +211,10 @@ fn counting_starts_at_the_feature_level_with_what_waits_then() {
         restart(&mut world);
         world.raise_level();
         world.send_from_app(to_group("g"), "d");
-        assert_eq!(audit_of([&world.shard]), balanced([0, 0, 2, 0]));
+        assert_eq!(audit_of([&world.hub]), balanced([0, 0, 2, 0]));
         world.restart_from_checkpoint();
         assert_eq!(
-            (audit_of([&world.shard]), world.shard.audit_hub().published),
+            (audit_of([&world.hub]), world.hub.audit_hub().published),
             (balanced([0, 0, 2, 0]), 1)
         );
     }
@@ -242,11 +242,11 @@ fn every_gateway_balances_at_once_and_agrees_after_the_ack_floors() {
     cluster.wait_ms(1_000);
     cluster[A].read_frames(&alice);
     cluster[A].send(&alice, [acknowledge(2)]);
-    assert_eq!(audit_of([&cluster[A].shard]), balanced([4, 1, 1, 0]));
-    assert_eq!(audit_of([&cluster[B].shard]), balanced([3, 0, 3, 0]));
+    assert_eq!(audit_of([&cluster[A].hub]), balanced([4, 1, 1, 0]));
+    assert_eq!(audit_of([&cluster[B].hub]), balanced([3, 0, 3, 0]));
     log_ack_floors(&mut cluster[A]);
     cluster.commit_all();
-    assert_eq!(audit_of([&cluster[B].shard]), balanced([4, 1, 1, 0]));
+    assert_eq!(audit_of([&cluster[B].hub]), balanced([4, 1, 1, 0]));
 }
 
 #[test]
@@ -257,18 +257,18 @@ fn the_shares_of_two_shards_add_up_to_the_hub() {
     cluster[B].send(&bob, [publish(1, "g", "a"), publish(1, "g", "a")]);
     cluster.commit_all();
     assert_eq!(
-        audit_of(cluster.nodes.iter().map(|node| &node.shard)),
+        audit_of(cluster.nodes.iter().map(|node| &node.hub)),
         balanced([0, 0, 2, 0])
     );
     assert_eq!(
-        cluster[A].shard.audit_hub(),
+        cluster[A].hub.audit_hub(),
         PublishCounts {
             published: 1,
             suppressed: 0
         }
     );
     assert_eq!(
-        cluster[B].shard.audit_hub(),
+        cluster[B].hub.audit_hub(),
         PublishCounts {
             published: 0,
             suppressed: 1
@@ -286,11 +286,11 @@ fn a_doubled_and_a_skipped_delivery_do_not_cancel_out_and_outlive_their_sessions
         .outbox
         .lock()
         .deliver(&shared_message("doubled"));
-    world.shard.sessions[bob.attachment.session.key].owed += 1;
-    assert_eq!(audit_of([&world.shard]).imbalance, 2);
+    world.hub.sessions[bob.attachment.session.key].owed += 1;
+    assert_eq!(audit_of([&world.hub]).imbalance, 2);
     world.close_normally(&alice);
     world.restart_from_checkpoint();
-    let counts = audit_of([&world.shard]);
+    let counts = audit_of([&world.hub]);
     assert_eq!((counts.owed, counts.delivered, counts.imbalance), (1, 1, 2));
 }
 
@@ -303,11 +303,11 @@ fn a_large_audit_takes_several_batches_and_counts_a_session_that_ends_in_between
         .map(|n| world.open_in(&n.to_string(), &groups))
         .collect();
     world.send_from_app(to_group("g0"), "a");
-    let (first, cursor) = world.shard.audit_sessions(0);
+    let (first, cursor) = world.hub.audit_sessions(0);
     clients
         .iter()
         .for_each(|client| world.close_normally(client));
-    let (second, cursor) = world.shard.audit_sessions(cursor.unwrap());
+    let (second, cursor) = world.hub.audit_sessions(cursor.unwrap());
     assert_eq!(
         (first.waiting + second.ended_unacknowledged, cursor),
         (150, None)
@@ -318,7 +318,7 @@ fn a_large_audit_takes_several_batches_and_counts_a_session_that_ends_in_between
 fn the_counts_take_at_most_20_bytes_per_session_in_a_checkpoint() {
     let mut world = World::with_rules(Rules::default());
     world.open("alice");
-    let (_, mut chunks) = world.shard.comparable_state(ShardId::UNSHARDED).unwrap();
+    let (_, mut chunks) = world.hub.comparable_state(ShardId::UNSHARDED).unwrap();
     let mut bytes_with = |counts| {
         chunks[0].sessions[0].counts = counts;
         ChunkCheckpoint::encode(&chunks[0]).len()
@@ -344,7 +344,7 @@ fn damaged_counts_do_not_overflow() {
     });
     assert!(ChunkCheckpoint::decode(chunk.encode()).is_err());
 
-    let (key, time) = world.shard.proposer.next_key(world.now, None);
+    let (key, time) = world.hub.proposer.next_key(world.now, None);
     let body = Body::Report(Report {
         suppressed: u64::MAX,
         confirmations: Vec::new(),
@@ -365,7 +365,7 @@ fn damaged_counts_do_not_overflow() {
         ],
     );
     world.commit_all();
-    assert_eq!(world.shard.audit_hub().suppressed, u64::MAX);
+    assert_eq!(world.hub.audit_hub().suppressed, u64::MAX);
 }
 
 #[test]

@@ -99,7 +99,7 @@ struct World {
     /// Records before this index are trimmed.
     first_untrimmed: usize,
     store: BTreeMap<String, (Offset, Bytes)>,
-    shards: Vec<Shard>,
+    shards: Vec<Hub>,
     /// The number of records that each shard has folded.
     folded: Vec<usize>,
     checkpointer: Checkpointer,
@@ -301,7 +301,7 @@ impl World {
 
     /// Checks that the shards together match a single shard that has folded the whole log.
     fn check(&self, before: &BTreeMap<String, Vec<SequenceId>>) {
-        let mut reference = Shard::new(
+        let mut reference = Hub::new(
             settings(),
             ShardId::UNSHARDED,
             self.writer.boot,
@@ -379,7 +379,7 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 }
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
-fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
+fn hub_part(shard: &Hub) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
     let requests = shard.state.pages().map(|pages| {
         pages
             .iter()
@@ -393,7 +393,7 @@ fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequ
     )
 }
 
-fn state(shards: &[Shard]) -> SessionStates {
+fn state(shards: &[Hub]) -> SessionStates {
     let mut state = SessionStates::new();
     for hub in shards {
         for key in hub.sessions.keys_where(|_| true) {
@@ -448,8 +448,8 @@ fn state(shards: &[Shard]) -> SessionStates {
 }
 
 /// Returns the pending `disconnected` notifications, sorted by connection id.
-fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
-    let notifications_of = |hub: &Shard| {
+fn pending_notifications(shards: &[Hub]) -> Vec<Disconnected> {
+    let notifications_of = |hub: &Hub| {
         let notifications = (0..CHUNKS)
             .flat_map(|chunk| hub.features.notifications.in_chunk(chunk))
             .cloned()
@@ -467,7 +467,7 @@ fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
     notifications
 }
 
-fn members(shards: &[Shard]) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
+fn members(shards: &[Hub]) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
     let mut members_by_group: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for hub in shards {
         for (group, members) in hub.sessions.groups() {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::harness::*;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::{
-    Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard,
-    ShardConfig, ShardId,
+    Action, Attachment, CommandResult, Hub, HubConfig, Input, LEVEL_EXACTLY_ONCE, NewSession,
+    OpenId, ShardId,
 };
 use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
@@ -42,11 +42,11 @@ impl Cluster {
         Self::with_config(nodes, settings())
     }
 
-    pub fn with_config(nodes: usize, settings: ShardConfig) -> Self {
+    pub fn with_config(nodes: usize, settings: HubConfig) -> Self {
         Self::with_budget(nodes, settings, usize::MAX)
     }
 
-    pub fn with_budget(nodes: usize, settings: ShardConfig, budget_bytes: usize) -> Self {
+    pub fn with_budget(nodes: usize, settings: HubConfig, budget_bytes: usize) -> Self {
         let node = |_| World::before_first_start(settings.clone(), budget_bytes);
         let mut cluster = Self {
             nodes: (0..nodes).map(node).collect(),
@@ -65,13 +65,13 @@ impl Cluster {
             let mut world = World::before_first_start(settings(), usize::MAX);
             world.shard_id = ShardId { index, count: 2 };
             world.start();
-            world.shard.features.presence.set_directory(directory);
+            world.hub.features.presence.set_directory(directory);
             world.handle(Input::SetEpoch(LogEpoch(0)));
             world
         };
         let nodes: Vec<_> = (0..).zip(Directory::for_shards(2)).map(node).collect();
-        let log = vec![Arc::new(Shard::booted_record(
-            nodes[0].shard_boot(),
+        let log = vec![Arc::new(Hub::booted_record(
+            nodes[0].boot_id(),
             START,
             false,
         ))];
@@ -125,11 +125,10 @@ impl Cluster {
     }
 
     pub fn append_start_record(&mut self, node: usize, log_end: u64) {
-        let boot = self[node].shard_boot();
+        let boot = self[node].boot_id();
         let now = self[node].now;
         let notify = self[node].notify_disconnected;
-        let started =
-            Shard::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
+        let started = Hub::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
         self.log.push(Arc::new(started));
         self.catch_up(node);
     }
@@ -174,7 +173,7 @@ impl Cluster {
             .iter()
             .filter(|node| !node.is_declared_gone)
             .map(|node| {
-                let (hub, chunks) = node.shard.comparable_state(ShardId::UNSHARDED).unwrap();
+                let (hub, chunks) = node.hub.comparable_state(ShardId::UNSHARDED).unwrap();
                 // The shards of one gateway have different sessions.
                 (hub, (node.shard_id.count == 1).then_some(chunks))
             })
@@ -187,7 +186,7 @@ impl Cluster {
 
     /// Makes node `by` declare node `gone` gone.
     pub fn declare_gone(&mut self, by: usize, gone: usize) {
-        let boot = self[gone].shard_boot();
+        let boot = self[gone].boot_id();
         self[by].handle(Input::DeclareGone(boot));
     }
 

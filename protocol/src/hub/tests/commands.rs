@@ -3,8 +3,8 @@
 use super::harness::*;
 use crate::filter::Filter;
 use crate::hub::{
-    Action, CommandError, CommandOutcome, MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenError,
-    ShardConfig,
+    Action, CommandError, CommandOutcome, HubConfig, MEMBERSHIPS_PER_REQUEST_MAX, NewSession,
+    OpenError,
 };
 use crate::log::{
     Audience, FailureCertainty, IdempotencyKey, Permission, Refusal, RequestDigest, Selection, Sent,
@@ -226,7 +226,7 @@ fn application_messages_can_overflow_an_outbox_and_end_the_session() {
         bytes_max: 1000,
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox: limits,
             ..settings()
         },
@@ -235,7 +235,7 @@ fn application_messages_can_overflow_an_outbox_and_end_the_session() {
     let client = world.open("a");
     (0..3).for_each(|_| world.send_from_app(to_all(), "m"));
     assert_eq!(world.read_frames(&client).last().unwrap(), "close 1008");
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn membership_changes_apply_to_the_sessions_selected_at_that_time() {
     let mut world = World::new();
     let clients = open_three_clients(&mut world);
     let groups_of = |world: &World, client: &Client| -> Vec<String> {
-        let session = &world.shard.sessions[world.shard.sessions.by_connection_id()[&client.id]];
+        let session = &world.hub.sessions[world.hub.sessions.by_connection_id()[&client.id]];
         session.groups.iter().map(GroupName::to_string).collect()
     };
     let all_groups = |world: &World| {
@@ -277,8 +277,8 @@ fn membership_changes_apply_to_the_sessions_selected_at_that_time() {
         assert_eq!(all_groups(&world), expected, "{action:?}");
     }
     assert!(
-        !world.shard.has_session_in(&Audience::Group(group("x")))
-            && world.shard.has_session_in(&Audience::Group(group("g")))
+        !world.hub.has_session_in(&Audience::Group(group("x")))
+            && world.hub.has_session_in(&Audience::Group(group("g")))
     );
     world.restart();
     assert_eq!(all_groups(&world), ["", "g", ""]);
@@ -292,7 +292,7 @@ fn membership_changes_apply_to_the_sessions_selected_at_that_time() {
 #[test]
 fn r4_exceeding_the_group_limit_is_refused_before_the_append() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: 3,
             ..settings()
         },
@@ -310,7 +310,7 @@ fn r4_exceeding_the_group_limit_is_refused_before_the_append() {
         "b would have seven"
     );
     assert!(
-        !world.shard.has_session_in(&Audience::Group(group("x"))),
+        !world.hub.has_session_in(&Audience::Group(group("x"))),
         "nobody was added"
     );
     assert_eq!(
@@ -330,7 +330,7 @@ fn r4_exceeding_the_group_limit_is_refused_before_the_append() {
 #[test]
 fn the_group_limit_is_checked_only_for_selected_sessions() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: 2,
             ..settings()
         },
@@ -367,7 +367,7 @@ fn the_group_limit_is_checked_only_for_selected_sessions() {
 fn a_bulk_add_is_limited_by_membership_count_and_memory() {
     let names: Vec<String> = (0..1_000).map(|n| format!("g{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let settings = ShardConfig {
+    let settings = HubConfig {
         groups_per_session_max: 1_000_000,
         ..settings()
     };
@@ -426,7 +426,7 @@ fn a_closed_client_gets_queued_messages_then_the_reason_and_cannot_resume() {
     );
     world.restart();
     assert_eq!(
-        (world.resume_error(&c), world.shard.session_count()),
+        (world.resume_error(&c), world.hub.session_count()),
         (OpenError::Refused, 1)
     );
 }
@@ -626,7 +626,7 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
             (refused, Ok(CommandOutcome::Duplicate), 0),
             "after {restarts} restarts"
         );
-        assert!(!world.shard.has_session_in(&Audience::Group(group("g"))));
+        assert!(!world.hub.has_session_in(&Audience::Group(group("g"))));
         world.restart();
     }
 }
@@ -744,17 +744,13 @@ fn detached_sessions_exist_and_ending_sessions_do_not() {
         (user("bob"), true),
         (id("x"), false),
     ] {
-        assert_eq!(
-            world.shard.has_session_in(&audience),
-            exists,
-            "{audience:?}"
-        );
+        assert_eq!(world.hub.has_session_in(&audience), exists, "{audience:?}");
     }
     world.close(&b, crate::hub::SocketEnd::ClosedNormally);
     assert!(
-        !world.shard.has_session_in(&id("b"))
-            && !world.shard.has_session_in(&user("bob"))
-            && !world.shard.has_session_in(&Audience::Group(group("h")))
+        !world.hub.has_session_in(&id("b"))
+            && !world.hub.has_session_in(&user("bob"))
+            && !world.hub.has_session_in(&Audience::Group(group("h")))
     );
     let refused = world.command(add(to_connection("b"), &["x"]));
     assert_eq!(
@@ -773,7 +769,7 @@ fn members_are_listed_in_id_order_after_any_cursor() {
     world.open("other");
     let page = |after: Option<&str>, count| -> Vec<String> {
         let after = after.map(ConnectionId::new);
-        let members = world.shard.list_members(&group("g"), after.as_ref(), count);
+        let members = world.hub.list_members(&group("g"), after.as_ref(), count);
         members
             .iter()
             .map(|member| member.connection_id.to_string())
@@ -783,7 +779,7 @@ fn members_are_listed_in_id_order_after_any_cursor() {
     assert_eq!(page(Some("c2"), 3), ["c3", "c4", "c5"]);
     assert_eq!(page(Some("c55"), 100), ["c6", "c7", "c8", "c9"]);
     assert_eq!(page(Some("c9"), 3), [] as [&str; 0]);
-    assert!(world.shard.list_members(&group("none"), None, 3).is_empty());
+    assert!(world.hub.list_members(&group("none"), None, 3).is_empty());
 }
 
 #[test]
@@ -793,7 +789,7 @@ fn permission_queries_combine_roles_and_rules() {
     let id = ConnectionId::new("a");
     let is_allowed = |world: &World, name| {
         world
-            .shard
+            .hub
             .has_permission(&id, Permission::SendToGroup, &group(name))
     };
     assert!(is_allowed(&world, "g1") && !is_allowed(&world, "h"));
@@ -802,7 +798,7 @@ fn permission_queries_combine_roles_and_rules() {
     }
     world.commit_all();
     assert!(!is_allowed(&world, "g1") && is_allowed(&world, "g2") && is_allowed(&world, "h"));
-    assert!(!world.shard.has_permission(
+    assert!(!world.hub.has_permission(
         &ConnectionId::new("nobody"),
         Permission::SendToGroup,
         &group("h")

@@ -38,15 +38,15 @@ proptest! {
         let at_once = outcome(&[fold(&log, &[], ShardId::UNSHARDED, Time(0), FOLD_STEPS_MAX)]);
         prop_assert_eq!(&at_once, &model_fold(&log));
         prop_assert_eq!(&at_once, &outcome(&[fold(&log, &cuts, ShardId::UNSHARDED, Time(clock), batch)]));
-        let shards: Vec<Shard> =
+        let shards: Vec<Hub> =
             (0..3).map(|index| fold(&log, &cuts, ShardId { index, count: 3 }, Time(clock), batch)).collect();
         prop_assert_eq!(&at_once, &outcome(&shards));
     }
 }
 
-fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize) -> Shard {
+fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize) -> Hub {
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
-    let mut hub = Shard::new(settings(), shard, BootId(u128::MAX), budget);
+    let mut hub = Hub::new(settings(), shard, BootId(u128::MAX), budget);
     hub.set_fold_steps_max(batch_steps);
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(log.len() + 1)).collect();
     ends.push(log.len());
@@ -72,7 +72,7 @@ fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize
     hub
 }
 
-fn outcome(shards: &[Shard]) -> Outcome {
+fn outcome(shards: &[Hub]) -> Outcome {
     let mut outcome = Outcome::new();
     for session in shards.iter().flat_map(|hub| hub.sessions.values()) {
         let mut outbox = session.outbox.lock();
@@ -124,7 +124,7 @@ fn outcome(shards: &[Shard]) -> Outcome {
         outcome.insert(format!("invocations {name}"), list(invocations));
     }
     let counts = audit_of(shards);
-    let hub_counts = shards.iter().map(Shard::audit_hub);
+    let hub_counts = shards.iter().map(Hub::audit_hub);
     assert_eq!(counts.imbalance, 0);
     if shards[0].state.rules().has_exactly_once_features() {
         let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {
@@ -135,7 +135,7 @@ fn outcome(shards: &[Shard]) -> Outcome {
             list([published, suppressed, counts.owed, counts.waiting]),
         );
     }
-    let notifications_of = |shard: &Shard| {
+    let notifications_of = |shard: &Hub| {
         (0..CHUNKS)
             .flat_map(|chunk| shard.features.notifications.in_chunk(chunk))
             .cloned()

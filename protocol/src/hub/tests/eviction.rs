@@ -6,7 +6,7 @@ use std::task::{Context, Waker};
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::sessions::eviction::USAGE_SCAN_STEPS_MAX;
-use crate::hub::{Action, CommandOutcome, Input, NewSession, OpenError, ShardConfig};
+use crate::hub::{Action, CommandOutcome, HubConfig, Input, NewSession, OpenError};
 use crate::log::{Audience, Selection};
 use crate::session::{HubId, MemoryBudget, OutboxLimits, tagged_connection_id};
 use crate::wire::{HubName, Subprotocol};
@@ -29,7 +29,7 @@ fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
 /// Runs the hubs that have been woken until all are idle.
 fn run_until_idle(hubs: &mut [&mut World]) {
     let is_woken = |hub: &World| {
-        hub.shard
+        hub.hub
             .poll_wakeup(&mut Context::from_waker(Waker::noop()))
             .is_ready()
     };
@@ -152,7 +152,7 @@ fn an_address_is_still_one_principal_after_a_restart() {
         |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
     (0..80).for_each(|n| open_detached_with_backlog(&mut world, session_from(1, n), 10_000));
     world.restart();
-    world.shard.budget.reset_limit();
+    world.hub.budget.reset_limit();
     open_detached_with_backlog(&mut world, session_from(2, 0), 300_000);
     assert!(!world.ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
     assert!(
@@ -235,7 +235,7 @@ fn a_large_usage_scan_runs_in_batches() {
         bytes_max: usize::MAX,
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },

@@ -1,7 +1,7 @@
 //! R2, R5 and R11: replaying a log gives the same state as folding it live.
 
 use super::harness::*;
-use crate::hub::{Input, NewSession, OpenError, Shard, ShardConfig, SocketEnd};
+use crate::hub::{Hub, HubConfig, Input, NewSession, OpenError, SocketEnd};
 use crate::log::{BootId, EndReason, HubTime, Offset, Time};
 use crate::session::OutboxLimits;
 use crate::wire::{Subprotocol, Upstream};
@@ -39,7 +39,7 @@ fn r2_deliveries_to_a_doomed_session_count() {
         bytes_max: 1000,
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox: limits,
             ..settings()
         },
@@ -58,13 +58,12 @@ fn r2_deliveries_to_a_doomed_session_count() {
         world.apply();
     }
     let key = bob.attachment.session.key;
-    let has_counted_all = |world: &World| {
-        format!("{:?}", world.shard.sessions[key].outbox.lock()).contains("last: 5")
-    };
+    let has_counted_all =
+        |world: &World| format!("{:?}", world.hub.sessions[key].outbox.lock()).contains("last: 5");
     assert!(
         has_counted_all(&world),
         "{:?}",
-        world.shard.sessions[key].outbox.lock()
+        world.hub.sessions[key].outbox.lock()
     );
 }
 
@@ -75,7 +74,7 @@ fn r5_replay_ends_no_session_until_the_shard_is_live() {
         bytes_max: 1000,
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox: limits,
             ..settings()
         },
@@ -97,7 +96,7 @@ fn r5_replay_ends_no_session_until_the_shard_is_live() {
     world.apply();
     world.wait_ms(0);
     assert_eq!(
-        (world.shard.session_count(), world.pending_record_count()),
+        (world.hub.session_count(), world.pending_record_count()),
         (2, 0),
         "neither overflow nor expiry is decided"
     );
@@ -108,7 +107,7 @@ fn r5_replay_ends_no_session_until_the_shard_is_live() {
         world.record_summaries().last().unwrap(),
         &ended_summary("bob", EndReason::OutboxFull)
     );
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
     world.resume(&alice);
 }
 
@@ -196,7 +195,7 @@ fn a_boot_ends_plain_sessions_and_detaches_reliable_ones_with_retention_from_its
     world.lose_socket(&bob);
     world.wait_ms(RETENTION_MS - 1);
     world.restart();
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
     world.wait_ms(RETENTION_MS - 1);
     assert_eq!(
         world.pending_record_count(),
@@ -214,7 +213,7 @@ fn a_boot_ends_plain_sessions_and_detaches_reliable_ones_with_retention_from_its
         world.record_summaries().last().unwrap(),
         &ended_summary("bob", EndReason::Expired)
     );
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }
 
 #[test]
@@ -225,7 +224,7 @@ fn an_ended_session_stays_ended_after_a_restart() {
     world.commit_all();
     world.restart();
     assert_eq!(
-        (world.resume_error(&alice), world.shard.session_count()),
+        (world.resume_error(&alice), world.hub.session_count()),
         (OpenError::Refused, 0)
     );
 }
@@ -258,10 +257,10 @@ fn after_a_crash_lost_requests_are_executed_and_stored_ones_are_duplicates() {
 fn another_process_that_boots_takes_over() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    let boot = Shard::booted_record(BootId(77), world.now, false);
+    let boot = Hub::booted_record(BootId(77), world.now, false);
     world.log.push(boot.into());
     world.apply();
-    assert!(!world.shard.is_live());
+    assert!(!world.hub.is_live());
     assert_eq!(
         world.read_frames(&alice),
         ["cut"],
@@ -282,7 +281,7 @@ fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     world.notify_disconnected = true;
     let alice = world.open_in("alice", &["g"]);
     world.round_trip(&alice, publish(None, "g", "hi"));
-    let boot = Shard::booted_record_after(
+    let boot = Hub::booted_record_after(
         BootId(77),
         world.now,
         true,
@@ -292,13 +291,10 @@ fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     world.log.push(boot.into());
     world.apply();
     assert_eq!(
-        (
-            world.shard.session_count(),
-            world.shard.pending_notifications()
-        ),
+        (world.hub.session_count(), world.hub.pending_notifications()),
         (0, 1)
     );
-    assert!(!world.shard.is_idle(), "a notification is pending");
+    assert!(!world.hub.is_idle(), "a notification is pending");
     assert_eq!(
         world.resume_error(&alice),
         OpenError::Unavailable,
@@ -320,9 +316,9 @@ fn already_applied_records_are_ignored() {
             .collect();
         world.handle(Input::Records(batch));
     }
-    assert!(world.shard.is_live());
+    assert!(world.hub.is_live());
     assert_eq!(
-        (world.read_frames(&alice), world.shard.session_count()),
+        (world.read_frames(&alice), world.hub.session_count()),
         (vec![], 1)
     );
     world.send(&alice, [acknowledge(1)]);
@@ -344,12 +340,12 @@ fn a_boot_with_an_earlier_timestamp_takes_effect_at_the_logs_time() {
     world.now = START;
     world.start();
     world.apply();
-    assert_eq!(world.shard.time(), last);
+    assert_eq!(world.hub.time(), last);
     world.boot();
     assert_eq!(world.log.last().unwrap().time, START);
-    assert_eq!(world.shard.time(), last);
+    assert_eq!(world.hub.time(), last);
     assert_eq!(
-        world.shard.poll_timeout(),
+        world.hub.poll_timeout(),
         Some(last.plus_ms(RETENTION_MS)),
         "alice waits from then on"
     );
@@ -377,8 +373,8 @@ fn a_duplicate_boot_record_is_ignored() {
     let boot = world.log[0].clone();
     world.log.push(boot);
     world.apply();
-    assert!(world.shard.is_live());
-    assert_eq!(world.shard.poll_timeout(), None);
+    assert!(world.hub.is_live());
+    assert_eq!(world.hub.poll_timeout(), None);
     assert_eq!(
         world.round_trip(&alice, publish(1, "g", "hi")),
         ["1 hi", "ack 1"]

@@ -40,8 +40,8 @@ const CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     step_bytes: 1 << 20,
 };
 
-pub(super) fn settings() -> ShardConfig {
-    ShardConfig {
+pub(super) fn settings() -> HubConfig {
+    HubConfig {
         outbox: OutboxLimits {
             messages_max: 10_000,
             bytes_max: 1 << 24,
@@ -49,7 +49,7 @@ pub(super) fn settings() -> ShardConfig {
         ack_window_ids: 1000,
         session_retention_seconds: RETENTION_MS as u32 / 1000,
         groups_per_session_max: 100,
-        ..ShardConfig::default()
+        ..HubConfig::default()
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Client {
 
 pub(super) struct World {
     pub now: Time,
-    pub shard: Shard,
+    pub hub: Hub,
     pub budget: Arc<MemoryBudget>,
     pub log: Vec<Arc<Record>>,
     /// Appends that the test has not yet stored or failed, oldest first.
@@ -92,7 +92,7 @@ pub(super) struct World {
     /// The stored parts of the checkpoint, each with the offset that it covers.
     pub checkpoint: BTreeMap<String, (Offset, Bytes)>,
     checkpointer: Option<Checkpointer>,
-    settings: ShardConfig,
+    settings: HubConfig,
     applied: usize,
     boots: u128,
     last_id: u64,
@@ -111,7 +111,7 @@ impl World {
         Self::with_config(settings(), usize::MAX)
     }
 
-    pub fn with_config(settings: ShardConfig, budget_bytes: usize) -> Self {
+    pub fn with_config(settings: HubConfig, budget_bytes: usize) -> Self {
         let mut world = Self::before_first_start(settings, budget_bytes);
         world.restart();
         world
@@ -126,11 +126,11 @@ impl World {
     }
 
     /// Creates a world with an empty log, in which no process has started yet.
-    pub fn before_first_start(settings: ShardConfig, budget_bytes: usize) -> Self {
+    pub fn before_first_start(settings: HubConfig, budget_bytes: usize) -> Self {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
         Self {
             now: START,
-            shard: Shard::new(
+            hub: Hub::new(
                 settings.clone(),
                 ShardId::UNSHARDED,
                 BootId(0),
@@ -174,8 +174,8 @@ impl World {
         let new = || Checkpointer::new(1, CHECKPOINTS, None, Inventory::default());
         let checkpointer = self.checkpointer.get_or_insert_with(new);
         let mut trimmed_before = None;
-        while trimmed_before <= self.shard.applied_offset() {
-            let CheckpointStep::Write(changes) = checkpointer.step(self.now, &self.shard) else {
+        while trimmed_before <= self.hub.applied_offset() {
+            let CheckpointStep::Write(changes) = checkpointer.step(self.now, &self.hub) else {
                 continue;
             };
             for change in changes {
@@ -204,14 +204,14 @@ impl World {
         }
         let end = Offset(self.log.len() as u64);
         let resolver = loader
-            .into_resolver(&self.settings, 1, self.shard_boot(), &self.budget, end)
+            .into_resolver(&self.settings, 1, self.boot_id(), &self.budget, end)
             .unwrap();
         let RestoredHub {
             mut shards,
             checkpointer,
             ..
         } = resolver.finish(CHECKPOINTS).unwrap();
-        (self.shard, self.checkpointer) = (shards.remove(0), Some(checkpointer));
+        (self.hub, self.checkpointer) = (shards.remove(0), Some(checkpointer));
         (self.applied, self.checkpoint) = (applied, checkpoint);
         self.boot();
     }
@@ -232,7 +232,7 @@ impl World {
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
-        self.shard = Shard::new(
+        self.hub = Hub::new(
             self.settings.clone(),
             self.shard_id,
             BootId(self.boots),
@@ -242,14 +242,14 @@ impl World {
     }
 
     /// Returns the boot id of the current process.
-    pub fn shard_boot(&self) -> BootId {
+    pub fn boot_id(&self) -> BootId {
         BootId(self.boots)
     }
 
     /// Stores the process's boot record and applies the log.
     pub fn boot(&mut self) {
         self.handle(Input::SetNotifyDisconnected(self.notify_disconnected));
-        self.log.push(Arc::new(Shard::booted_record(
+        self.log.push(Arc::new(Hub::booted_record(
             BootId(self.boots),
             self.now,
             self.notify_disconnected,
@@ -259,11 +259,11 @@ impl World {
     }
 
     pub fn handle(&mut self, input: Input) {
-        self.shard.handle(self.now, input);
-        while self.shard.has_pending_records() {
-            self.shard.handle(self.now, Input::Continue);
+        self.hub.handle(self.now, input);
+        while self.hub.has_pending_records() {
+            self.hub.handle(self.now, Input::Continue);
         }
-        while let Some(output) = self.shard.poll_output() {
+        while let Some(output) = self.hub.poll_output() {
             match output {
                 Output::Append { append, records } => self.appends.push_back((append, records)),
                 Output::Opened {
@@ -290,7 +290,7 @@ impl World {
                 Output::DeclaredGone => self.is_declared_gone = true,
             }
         }
-        self.shard.wake_writers();
+        self.hub.wake_writers();
     }
 
     // The log.
@@ -339,7 +339,7 @@ impl World {
     pub fn scan_at_most(&mut self, count_max: usize) {
         let mut scan = self.scans.pop_front().expect("no scan is pending");
         if self
-            .shard
+            .hub
             .log_start()
             .is_some_and(|start| start <= scan.start())
         {
@@ -382,7 +382,7 @@ impl World {
     /// Advances the clock and fires the timers that are due.
     pub fn wait_ms(&mut self, ms: u64) {
         self.now = self.now.plus_ms(ms);
-        if self.shard.poll_timeout().is_some_and(|at| at <= self.now) {
+        if self.hub.poll_timeout().is_some_and(|at| at <= self.now) {
             self.handle(Input::Timeout);
         }
     }
@@ -596,7 +596,7 @@ impl World {
 
     /// Returns the payloads of a session's unacknowledged messages.
     pub fn outbox_of(&self, id: &str) -> Vec<String> {
-        let outbox = self.shard.sessions[self.shard.sessions.by_connection_id()[id]]
+        let outbox = self.hub.sessions[self.hub.sessions.by_connection_id()[id]]
             .outbox
             .lock();
         let payloads = outbox
@@ -632,7 +632,7 @@ impl World {
 
     pub fn configure(&mut self, rules: Rules) {
         assert_eq!(
-            self.execute(self.shard.rules_status().configure(rules)),
+            self.execute(self.hub.rules_status().configure(rules)),
             Ok(CommandOutcome::Executed)
         );
     }
@@ -884,7 +884,7 @@ pub(super) fn guard_rules(retry_guard_seconds: u32) -> Rules {
 }
 
 /// Sums the audit's counts over all sessions of these shards.
-pub(super) fn audit_of<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> DeliveryCounts {
+pub(super) fn audit_of<'a>(shards: impl IntoIterator<Item = &'a Hub>) -> DeliveryCounts {
     let mut sum = DeliveryCounts::default();
     for shard in shards {
         let mut cursor = Some(0);

@@ -315,7 +315,7 @@ fn invocations_far_above_the_rate_are_refused_and_end_the_session() {
         (frames[0].as_str(), frames.len(), world.calls.len()),
         ("response 1 TooManyRequests", 600, 1)
     );
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn a_closed_session_ends_when_its_last_delayed_request_is_an_invocation() {
     world.close(&alice, SocketEnd::ClosedNormally);
     world.wait_ms(3 * RATE_WAIT_MS_MAX);
     world.commit_all();
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
 }
 
 #[test]
@@ -517,7 +517,7 @@ fn the_end_of_a_session_frees_its_responses_and_ignores_its_calls() {
     world.commit_all();
     world.reply_to_call("r");
     drop(alice);
-    assert!(world.appends.is_empty() && world.shard.is_idle());
+    assert!(world.appends.is_empty() && world.hub.is_idle());
     assert_eq!(world.budget.used_bytes(), 0);
 }
 

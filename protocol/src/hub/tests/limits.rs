@@ -2,7 +2,7 @@
 
 use super::harness::*;
 use crate::hub::{
-    ACK_FLOOR_DELAY_MS, CommandError, CommandOutcome, Input, NewSession, OpenError, ShardConfig,
+    ACK_FLOOR_DELAY_MS, CommandError, CommandOutcome, HubConfig, Input, NewSession, OpenError,
 };
 use crate::log::{EndReason, FailureCertainty, Permission};
 use crate::session::{OutboxLimits, PermissionError, Request, SessionLimits, UserSessions};
@@ -11,7 +11,7 @@ use crate::wire::{GroupName, Subprotocol};
 
 fn world_with_outbox_limits(messages_max: usize, bytes_max: usize) -> World {
     World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox: OutboxLimits {
                 messages_max,
                 bytes_max,
@@ -24,7 +24,7 @@ fn world_with_outbox_limits(messages_max: usize, bytes_max: usize) -> World {
 
 fn world_with_group_limit(groups_per_session_max: usize) -> World {
     World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max,
             ..settings()
         },
@@ -68,7 +68,7 @@ fn acknowledged_messages_do_not_count() {
         }
     }
     assert_eq!(
-        (world.shard.session_count(), world.read_frames(&alice)),
+        (world.hub.session_count(), world.read_frames(&alice)),
         (1, vec![])
     );
 }
@@ -80,14 +80,14 @@ fn the_outbox_byte_limit_is_exact_and_applies_while_detached() {
     let bob = world.open_in("bob", &["g"]);
     world.lose_socket(&bob);
     world.round_trip(&alice, publish(1, "g", &"x".repeat(100)));
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
     assert_eq!(world.round_trip(&alice, publish(2, "g", "x")), ["ack 2"]);
     assert_eq!(
         world.record_summaries().last().unwrap(),
         &ended_summary("bob", EndReason::OutboxFull)
     );
     assert_eq!(
-        (world.resume_error(&bob), world.shard.poll_timeout()),
+        (world.resume_error(&bob), world.hub.poll_timeout()),
         (OpenError::Refused, None)
     );
 }
@@ -105,7 +105,7 @@ fn a_publisher_whose_own_messages_overflow_its_outbox_is_ended_too() {
         &ended_summary("alice", EndReason::OutboxFull)
     );
     assert_eq!(
-        (world.shard.session_count(), world.budget.used_bytes()),
+        (world.hub.session_count(), world.budget.used_bytes()),
         (0, 0)
     );
 }
@@ -172,7 +172,7 @@ fn over_the_budget_the_session_with_the_largest_outbox_is_evicted() {
     let small = world.open_in("small", &["h"]);
     world.round_trip(&alice, publish(1, "h", &"x".repeat(100)));
     world.round_trip(&alice, publish(2, "g", &"x".repeat(8_000)));
-    assert_eq!(world.shard.session_count(), 3, "within the budget");
+    assert_eq!(world.hub.session_count(), 3, "within the budget");
     world.round_trip(&alice, publish(3, "g", &"x".repeat(2_000)));
     assert_eq!(world.read_frames(&large), ["close 1008"]);
     assert_eq!(
@@ -181,7 +181,7 @@ fn over_the_budget_the_session_with_the_largest_outbox_is_evicted() {
     );
     assert_eq!(world.resume_error(&large), OpenError::Refused);
     assert_eq!(world.read_frames(&small).len(), 1);
-    assert_eq!(world.shard.session_count(), 2);
+    assert_eq!(world.hub.session_count(), 2);
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn encoded_frames_count_when_choosing_the_session_to_evict() {
     let newcomer = world.open_in("more", &["k"]);
     world.round_trip(&alice, publish(5, "k", &"x".repeat(40_000)));
     assert_eq!(
-        world.shard.session_count(),
+        world.hub.session_count(),
         3,
         "{:?}",
         world.record_summaries().last()
@@ -407,7 +407,7 @@ fn the_session_limit_refuses_new_sessions_but_not_resumes() {
         ..SessionLimits::default()
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             sessions,
             ..settings()
         },
@@ -440,7 +440,7 @@ fn a_session_that_is_being_opened_counts_against_the_limit() {
         ..SessionLimits::default()
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             sessions,
             ..settings()
         },
@@ -470,7 +470,7 @@ fn the_per_user_session_limit_is_enforced() {
         ..SessionLimits::default()
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             sessions,
             ..settings()
         },
@@ -510,7 +510,7 @@ fn sessions_in_many_groups_expire_in_batches() {
         world.apply();
     }
     assert_eq!(batches, [3, 3, 3, 2], "others are served between them");
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
     assert_eq!(
         world.round_trip(&resumed, publish(1, "g1", "still here")),
         ["1 still here", "ack 1"]
@@ -534,7 +534,7 @@ fn a_session_that_resumes_while_queued_for_expiry_survives() {
     world.lose_socket(&lost_again);
     world.commit_all();
     assert_eq!(
-        world.shard.session_count(),
+        world.hub.session_count(),
         2,
         "the third waits for its client anew"
     );
@@ -662,11 +662,11 @@ fn nothing_grows_over_ten_thousand_sessions() {
         world.read_frames(&watcher);
         world.send(&watcher, [acknowledge(u64::MAX)]);
         world.handle(Input::Wakeup);
-        state_sizes.push(format!("{:?}", world.shard.state).len());
+        state_sizes.push(format!("{:?}", world.hub.state).len());
     }
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
-    let shard = &world.shard;
+    let shard = &world.hub;
     assert_eq!(
         (
             shard.session_count(),

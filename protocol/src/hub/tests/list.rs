@@ -11,22 +11,22 @@ fn a_listing_scans_one_page_even_if_nothing_matches() {
     let clients: Vec<_> = (0..LIST_PAGE_MAX)
         .map(|n| world.open_in(&name(n), &[&name(n)]))
         .collect();
-    assert_eq!(world.shard.list_sessions(None, None).next_cursor, None);
-    assert_eq!(world.shard.list_groups(None).next_cursor, None);
+    assert_eq!(world.hub.list_sessions(None, None).next_cursor, None);
+    assert_eq!(world.hub.list_groups(None).next_cursor, None);
     let last = world.open_in("z", &["z"]);
-    let groups = world.shard.list_groups(None);
+    let groups = world.hub.list_groups(None);
     assert_eq!(groups.rows.len(), LIST_PAGE_MAX);
-    let first = world.shard.list_sessions(None, Some(&group("z")));
+    let first = world.hub.list_sessions(None, Some(&group("z")));
     assert_eq!(first.rows, []);
 
     // A cursor stays valid after the session or group that it refers to is removed.
     world.close_normally(clients.last().unwrap());
     world.commit_all();
     assert_eq!(
-        world.shard.list_groups(groups.next_cursor.as_ref()).rows,
+        world.hub.list_groups(groups.next_cursor.as_ref()).rows,
         [(group("z"), 1)]
     );
-    let second = world.shard.list_sessions(first.next_cursor.as_ref(), None);
+    let second = world.hub.list_sessions(first.next_cursor.as_ref(), None);
     assert_eq!(
         (
             second.rows.len(),
@@ -45,7 +45,7 @@ fn the_outbox_fill_level_uses_the_nearer_limit() {
         world.send_from_app(Selection::unfiltered(Audience::All), text);
         world.commit_all();
         world
-            .shard
+            .hub
             .describe_session(&client.id)
             .unwrap()
             .0
@@ -56,7 +56,7 @@ fn the_outbox_fill_level_uses_the_nearer_limit() {
     world.lose_socket(&client);
     assert_eq!(
         world
-            .shard
+            .hub
             .describe_session(&client.id)
             .unwrap()
             .0

@@ -57,7 +57,7 @@ fn a_message_is_published_once_whoever_repeats_it_and_a_repeat_needs_no_record()
     assert_eq!(
         (
             world.log.len(),
-            world.shard.take_stats().message_id_duplicates
+            world.hub.take_stats().message_id_duplicates
         ),
         (records, 3)
     );
@@ -105,7 +105,7 @@ fn an_empty_id_a_refused_publish_and_an_item_of_a_transaction_use_no_id() {
         ["ack 1", "ack 2", "ack 3"]
     );
     assert_eq!(
-        (world.outbox_of("bob").len(), world.shard.message_id_count()),
+        (world.outbox_of("bob").len(), world.hub.message_id_count()),
         (4, 0)
     );
     world.round_trip(&alice, publish_with_id(4, "m", "a"));
@@ -237,20 +237,17 @@ fn an_idle_hub_is_kept_until_its_ids_expire_and_then_frees_their_memory() {
     let mut world = World::with_rules(id_rules(60, 1_000));
     (0..10).for_each(|n| _ = world.execute(send_with_id(&n.to_string())));
     assert_eq!(world.budget.hub_state_bytes(), 10 * MESSAGE_ID_BYTES);
-    assert!(world.shard.has_lasting_state(START.plus_ms(59_999)));
-    assert!(!world.shard.has_lasting_state(START.plus_ms(60_000)));
+    assert!(world.hub.has_lasting_state(START.plus_ms(59_999)));
+    assert!(!world.hub.has_lasting_state(START.plus_ms(60_000)));
     world.wait_ms(65_000);
     world.commit_all();
     assert_eq!(
-        (
-            world.shard.message_id_count(),
-            world.budget.hub_state_bytes()
-        ),
+        (world.hub.message_id_count(), world.budget.hub_state_bytes()),
         (0, 0)
     );
-    assert_eq!(world.shard.take_stats().message_ids_evicted_early, 0);
+    assert_eq!(world.hub.take_stats().message_ids_evicted_early, 0);
     world.wait_ms(60_000);
-    assert!(world.appends.is_empty() && world.shard.is_idle());
+    assert!(world.appends.is_empty() && world.hub.is_idle());
 }
 
 #[test]
@@ -265,7 +262,7 @@ fn the_count_limit_may_be_passed_many_times_between_checkpoints() {
             )
         });
         assert_eq!(
-            world.shard.take_stats().message_ids_evicted_early,
+            world.hub.take_stats().message_ids_evicted_early,
             if round == 0 { 47 } else { 57 }
         );
         world.restart_from_checkpoint();
@@ -287,7 +284,7 @@ fn the_count_limit_may_be_passed_many_times_between_checkpoints() {
                 .count()
                 <= 4
         );
-        world.shard.take_stats();
+        world.hub.take_stats();
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::harness::*;
 use super::webhooks::event;
-use crate::hub::{ACK_FLOOR_DELAY_MS, HandlerResponse, Input, NewSession, ShardConfig};
+use crate::hub::{ACK_FLOOR_DELAY_MS, HandlerResponse, HubConfig, Input, NewSession};
 use crate::log::{Audience, HandlerReply, Permission, Selection};
 use crate::session::{OutboxLimits, Permissions};
 use crate::wire::{Metadata, Payload, PayloadKind, Upstream, UserId};
@@ -29,23 +29,23 @@ fn an_ack_floor_is_not_flushed_until_its_record_is_applied() {
     world.round_trip(&alice, publish(1, "g", "hello"));
     world.send(&alice, [Upstream::SequenceAck { sequence_id: 1 }]);
     world.handle(Input::Wakeup);
-    assert!(!world.shard.are_ack_floors_flushed());
+    assert!(!world.hub.are_ack_floors_flushed());
     world.wait_ms(ACK_FLOOR_DELAY_MS);
-    assert!(!world.shard.are_ack_floors_flushed());
+    assert!(!world.hub.are_ack_floors_flushed());
     world.commit_all();
-    assert!(world.shard.are_ack_floors_flushed());
+    assert!(world.hub.are_ack_floors_flushed());
 }
 
 #[test]
 fn a_shard_with_a_session_is_not_idle_and_knows_its_user() {
     let mut world = World::new();
-    assert!(world.shard.is_idle() && world.shard.has_notification_capacity());
+    assert!(world.hub.is_idle() && world.hub.has_notification_capacity());
     let mut session: NewSession = new_session("alice");
     session.identity.user_id = Some(UserId::new("ann"));
     let alice = world.open_with(session);
-    assert!(!world.shard.is_idle());
+    assert!(!world.hub.is_idle());
     assert_eq!(
-        world.shard.user_of(alice.attachment.session),
+        world.hub.user_of(alice.attachment.session),
         Some(UserId::new("ann"))
     );
 }
@@ -78,7 +78,7 @@ fn sequence_ids_jump_after_four_mebibytes_in_few_messages() {
         bytes_max: 8 << 20,
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },

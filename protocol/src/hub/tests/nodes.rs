@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{
-    ACK_FLOOR_DELAY_MS, CommandOutcome, EventError, HandlerResponse, Input, NewSession, OpenError,
-    Shard, ShardConfig,
+    ACK_FLOOR_DELAY_MS, CommandOutcome, EventError, HandlerResponse, Hub, HubConfig, Input,
+    NewSession, OpenError,
 };
 use crate::log::{
     Audience, BootId, EndReason, EventId, FailureCertainty, IdempotencyKey, Offset, RequestDigest,
@@ -65,7 +65,7 @@ fn a_new_holder_logs_an_ack_floor_that_only_it_knows() {
     let alice = cluster.open(A, "alice");
     cluster[A].send(&alice, [publish(1, "g", "one")]);
     cluster.commit_all();
-    let sessions = &cluster[B].shard.sessions;
+    let sessions = &cluster[B].hub.sessions;
     sessions[sessions.by_connection_id()["alice"]]
         .outbox
         .lock()
@@ -119,7 +119,7 @@ fn records_of_a_gone_gateway_are_ignored_and_its_sessions_survive() {
     cluster.declare_gone(B, A);
     assert_eq!(
         cluster.store_next_append(B),
-        [format!("gone {}", cluster[A].shard_boot().0)]
+        [format!("gone {}", cluster[A].boot_id().0)]
     );
     cluster.store_next_append(A);
     cluster.catch_up(B);
@@ -298,17 +298,14 @@ fn unreliable_sessions_end_with_their_gateway_and_queue_nothing_on_others() {
     cluster.commit_all();
     assert_eq!(frames_of(&cluster[B], &bob), ["hi"]);
     let (_, key) = cluster[A]
-        .shard
+        .hub
         .sessions
         .by_connection_id()
         .iter()
         .find(|(id, _)| id.as_str() == "bob")
         .unwrap();
     assert_eq!(
-        cluster[A].shard.sessions[*key]
-            .outbox
-            .lock()
-            .message_count(),
+        cluster[A].hub.sessions[*key].outbox.lock().message_count(),
         0
     );
     cluster
@@ -317,7 +314,7 @@ fn unreliable_sessions_end_with_their_gateway_and_queue_nothing_on_others() {
         .for_each(|node| node.handle(Input::SetNotifyDisconnected(true)));
     cluster.declare_gone(A, B);
     cluster.commit_all();
-    assert_eq!(cluster[A].shard.session_count(), 1);
+    assert_eq!(cluster[A].hub.session_count(), 1);
     let notification: Vec<_> = cluster[A]
         .disconnected
         .iter()
@@ -333,19 +330,19 @@ fn the_leader_expires_orphans_and_its_successor_takes_over() {
     cluster.declare_gone(A, C);
     cluster.commit_all();
     let timers: Vec<_> = (A..=B)
-        .map(|node| cluster[node].shard.poll_timeout().is_some())
+        .map(|node| cluster[node].hub.poll_timeout().is_some())
         .collect();
     assert_eq!(timers, [true, false], "only the deciding node sets a timer");
     cluster.declare_gone(B, A);
     cluster.commit_all();
-    assert!(cluster[B].shard.poll_timeout().is_some());
+    assert!(cluster[B].hub.poll_timeout().is_some());
     cluster[B].wait_ms(RETENTION_MS);
     assert_eq!(
         cluster.store_next_append(B),
         [ended_summary("alice", EndReason::Expired)]
     );
     cluster.catch_up(B);
-    assert_eq!(cluster[B].shard.session_count(), 0);
+    assert_eq!(cluster[B].hub.session_count(), 0);
     let open = cluster.request_resume(B, &alice);
     cluster.commit_all();
     assert_eq!(
@@ -400,7 +397,7 @@ fn a_client_close_ends_the_session_whichever_gateway_holds_it() {
         "it was there when B attached it"
     );
     assert_eq!(
-        cluster[B].shard.session_count(),
+        cluster[B].hub.session_count(),
         0,
         "and is over all the same"
     );
@@ -414,7 +411,7 @@ fn after_a_takeover_outbox_limits_are_doubled_until_the_client_acknowledges() {
     };
     let mut cluster = Cluster::with_config(
         2,
-        ShardConfig {
+        HubConfig {
             outbox: limits,
             ..settings()
         },
@@ -438,7 +435,7 @@ fn after_a_takeover_outbox_limits_are_doubled_until_the_client_acknowledges() {
         publish_one(&mut cluster, n);
     }
     assert_eq!(
-        cluster[B].shard.session_count(),
+        cluster[B].hub.session_count(),
         1,
         "the normal limit applies again"
     );
@@ -447,7 +444,7 @@ fn after_a_takeover_outbox_limits_are_doubled_until_the_client_acknowledges() {
 #[test]
 fn a_stale_start_record_is_ignored_and_a_fresh_one_takes_effect() {
     let mut cluster = Cluster::new(2);
-    let boot = cluster[A].shard_boot();
+    let boot = cluster[A].boot_id();
     cluster.declare_gone(B, A);
     cluster.commit_all();
     assert!(cluster[A].is_declared_gone);
@@ -456,14 +453,14 @@ fn a_stale_start_record_is_ignored_and_a_fresh_one_takes_effect() {
     let copy = Arc::clone(&cluster.log[0]);
     cluster.log.push(copy);
     cluster.catch_up_all();
-    assert!(!cluster[B].shard.state.nodes().is_live(boot));
+    assert!(!cluster[B].hub.state.nodes().is_live(boot));
     // Two processes start under the same name. The one that has read less of the log must retry.
     cluster.boots += 1;
     let boot = cluster.boots;
     cluster[A].start_as(boot);
     cluster.catch_up(A);
     let seen = cluster.log.len() as u64;
-    cluster.log.push(Arc::new(Shard::node_started_record(
+    cluster.log.push(Arc::new(Hub::node_started_record(
         BootId(99),
         node_name(A),
         Offset(seen),
@@ -472,15 +469,15 @@ fn a_stale_start_record_is_ignored_and_a_fresh_one_takes_effect() {
     )));
     cluster.append_start_record(A, seen);
     assert_eq!(
-        (cluster[A].stale_start_records, cluster[A].shard.is_live()),
+        (cluster[A].stale_start_records, cluster[A].hub.is_live()),
         (1, false)
     );
     let seen = cluster.log.len() as u64;
     cluster.append_start_record(A, seen);
-    assert!(cluster[A].shard.is_live());
+    assert!(cluster[A].hub.is_live());
     cluster.catch_up(B);
     assert!(
-        !cluster[B].shard.state.nodes().is_live(BootId(99)),
+        !cluster[B].hub.state.nodes().is_live(BootId(99)),
         "and takes the other's place"
     );
 }

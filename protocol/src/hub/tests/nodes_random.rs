@@ -350,13 +350,12 @@ impl Run {
                 .all(Option::is_some)
         );
         for node in &self.cluster.nodes {
-            assert_eq!(audit_of([&node.shard]).imbalance, 0);
+            assert_eq!(audit_of([&node.hub]).imbalance, 0);
             assert!(
-                node.shard.sessions.values().all(|session| session
-                    .outbox
-                    .lock()
-                    .pending_requests()
-                    == 0)
+                node.hub
+                    .sessions
+                    .values()
+                    .all(|session| session.outbox.lock().pending_requests() == 0)
             );
         }
         for (text, times) in self.execution_counts() {

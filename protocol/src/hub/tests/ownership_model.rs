@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use crate::hub::Shard;
+use crate::hub::Hub;
 use crate::hub::{HubState, Verdict};
 use crate::log::{
     AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time,
@@ -117,7 +117,7 @@ impl Model {
         for node in 0..self.nodes {
             let name = NodeName::new(&format!("n{node}")).unwrap();
             let seen = Offset(node.into());
-            let started = Shard::node_started_record(boot(node), name, seen, Time(0), false);
+            let started = Hub::node_started_record(boot(node), name, seen, Time(0), false);
             assert_eq!(
                 state.validate(Offset(node.into()), &started),
                 Verdict::TakesEffect

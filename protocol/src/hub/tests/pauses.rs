@@ -70,7 +70,7 @@ fn paused_requests_are_executed_in_order_even_if_their_client_has_left() {
         world.read_frames(&bob),
         (1..=10).map(|n| format!("{n} m{n}")).collect::<Vec<_>>()
     );
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Action, CommandError, LEVEL_HISTORY, NewSession, ShardConfig};
+use crate::hub::{Action, CommandError, HubConfig, LEVEL_HISTORY, NewSession};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
 use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
@@ -36,7 +36,7 @@ pub(super) fn configured_cluster(cluster: Cluster, rules: Rules) -> Cluster {
     cluster
         .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
         .unwrap();
-    let configure = cluster[A].shard.rules_status().configure(rules);
+    let configure = cluster[A].hub.rules_status().configure(rules);
     cluster.execute(A, configure).unwrap();
     cluster
 }
@@ -124,7 +124,7 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
             "one record for the change, and one for the message"
         );
     }
-    assert!(world.outbox_of("ann").is_empty() && audit_of([&world.shard]).imbalance == 0);
+    assert!(world.outbox_of("ann").is_empty() && audit_of([&world.hub]).imbalance == 0);
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn a_group_that_shrinks_just_before_a_crash_is_resumed_by_the_next_boot() {
 #[test]
 fn a_group_whose_list_would_not_fit_a_message_is_suspended() {
     let world = World::with_config(
-        ShardConfig {
+        HubConfig {
             response_bytes_max: 1_000,
             ..settings()
         },
@@ -448,7 +448,7 @@ fn joins_are_refused_while_the_memory_for_presence_messages_is_full() {
 
 #[test]
 fn a_record_holds_at_most_1000_notifications() {
-    let config = ShardConfig {
+    let config = HubConfig {
         groups_per_session_max: 2_000,
         ..settings()
     };

@@ -4,8 +4,8 @@ use super::cluster::*;
 use super::harness::*;
 use super::presence::{configured, configured_cluster, presence_rules};
 use crate::hub::{
-    Action, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX,
-    ShardConfig,
+    Action, HubConfig, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX,
+    PRESENCE_EVENTS_IN_FLIGHT_MAX,
 };
 use crate::log::{Audience, PresenceEventRule, PresenceNotification, Rules, Selection};
 
@@ -56,7 +56,7 @@ fn a_session_has_one_event_in_flight_and_does_not_delay_other_sessions() {
     let alice = world.open_in("alice", &["b", "a"]);
     world.open_in("bob", &["a"]);
     world.close_normally(&alice);
-    assert!(world.shard.pending_presence_events() == 5);
+    assert!(world.hub.pending_presence_events() == 5);
     assert_eq!(
         complete_events(&mut world),
         ["alice joined a", "bob joined a"]
@@ -65,7 +65,7 @@ fn a_session_has_one_event_in_flight_and_does_not_delay_other_sessions() {
         assert_eq!(complete_events(&mut world), [expected]);
     }
     world.commit_all();
-    assert_eq!(world.shard.pending_presence_events(), 0);
+    assert_eq!(world.hub.pending_presence_events(), 0);
 }
 
 #[test]
@@ -91,11 +91,11 @@ fn only_the_events_in_the_rules_are_stored_and_never_those_of_companion_groups()
         });
         world.close_normally(&alice);
         assert!(
-            !world.shard.is_idle(),
+            !world.hub.is_idle(),
             "a hub with pending events must not be closed"
         );
         assert_eq!(complete_all(&mut world), expected);
-        assert!(world.shard.is_idle());
+        assert!(world.hub.is_idle());
     }
 }
 
@@ -126,7 +126,7 @@ fn an_event_is_repeated_with_the_same_id_until_its_completion_is_in_the_log() {
 fn ids_do_not_depend_on_the_batches_in_which_a_record_is_applied() {
     let events = |steps_max| {
         let mut world = configured(World::new(), event_rules("**", false, true));
-        world.shard.set_fold_steps_max(steps_max);
+        world.hub.set_fold_steps_max(steps_max);
         for id in ["alice", "bob"] {
             world.open_in(id, &["a", "b", "c"]);
         }
@@ -137,7 +137,7 @@ fn ids_do_not_depend_on_the_batches_in_which_a_record_is_applied() {
                 reason: String::new(),
             })
             .unwrap();
-        let (_, chunks) = world.shard.comparable_state(world.shard.id()).unwrap();
+        let (_, chunks) = world.hub.comparable_state(world.hub.id()).unwrap();
         chunks
             .into_iter()
             .flat_map(|chunk| chunk.presence_events)
@@ -166,7 +166,7 @@ fn only_the_leader_sends_events_and_a_new_leader_continues() {
     assert!(cluster[A].appends.is_empty() && cluster[C].presence_events.is_empty());
     complete_events(&mut cluster[B]);
     cluster.commit_all();
-    assert_eq!(cluster[C].shard.pending_presence_events(), 0);
+    assert_eq!(cluster[C].hub.pending_presence_events(), 0);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn the_events_in_flight_are_limited() {
 
 #[test]
 fn above_the_limit_the_oldest_waiting_events_are_dropped_and_counted() {
-    let config = ShardConfig {
+    let config = HubConfig {
         groups_per_session_max: usize::MAX,
         ..settings()
     };
@@ -202,11 +202,11 @@ fn above_the_limit_the_oldest_waiting_events_are_dropped_and_counted() {
         groups,
         ..new_session("alice")
     });
-    assert_eq!(world.shard.take_stats().presence_events_dropped, 0);
+    assert_eq!(world.hub.take_stats().presence_events_dropped, 0);
     world.open_in("bob", &["a", "b"]);
-    assert_eq!(world.shard.take_stats().presence_events_dropped, 2);
+    assert_eq!(world.hub.take_stats().presence_events_dropped, 2);
     assert_eq!(
-        world.shard.pending_presence_events(),
+        world.hub.pending_presence_events(),
         PENDING_PRESENCE_EVENTS_MAX
     );
     assert_eq!(
@@ -231,7 +231,7 @@ fn the_oldest_events_are_dropped_while_their_memory_is_full() {
         world.send(&alice, [join(None, &name), leave(None, &name)]);
         world.commit_all();
     }
-    let dropped = world.shard.take_stats().presence_events_dropped as usize;
+    let dropped = world.hub.take_stats().presence_events_dropped as usize;
     assert!(dropped > 0 && world.budget.has_capacity_for_notification());
     assert_eq!(complete_all(&mut world).len() + dropped, 4_000);
 }

@@ -73,7 +73,7 @@ fn known_members(messages: &[Value]) -> Option<BTreeSet<String>> {
 fn run(cluster: Cluster, steps: Vec<Step>) {
     let mut cluster = configured_cluster(cluster, presence_rules(MEMBERS_MAX as u32));
     let nodes = cluster.nodes.len();
-    let is_shared = cluster[A].shard.is_shared();
+    let is_shared = cluster[A].hub.is_shared();
     let open = |number: usize| {
         let id = format!("c{number}");
         let shard = ShardId::index_for(&ConnectionId::new(&id), 2).into();
@@ -143,7 +143,7 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
         cluster
             .nodes
             .iter()
-            .all(|node| node.shard.features.presence.is_idle())
+            .all(|node| node.hub.features.presence.is_idle())
     );
 }
 

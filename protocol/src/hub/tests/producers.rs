@@ -79,7 +79,7 @@ fn a_replaced_producer_publishes_nothing_in_its_session_in_a_new_one_or_as_the_a
         Ok(CommandOutcome::Executed)
     );
     assert_eq!(world.outbox_of("bob"), ["a", "c"]);
-    assert_eq!(world.shard.take_stats().publishes_fenced, 5);
+    assert_eq!(world.hub.take_stats().publishes_fenced, 5);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_fenced_publish_leaves_no_id_in_any_window() {
             Err(CommandError::ProducerFenced)
         );
     }
-    assert_eq!(world.shard.message_id_count(), 0);
+    assert_eq!(world.hub.message_id_count(), 0);
     assert_eq!(
         world.execute_with(send(), request_key(1), new),
         Ok(CommandOutcome::Executed)
@@ -183,7 +183,7 @@ fn a_fenced_raw_client_is_closed() {
         ["close 1008"]
     );
     assert_eq!(
-        (world.outbox_of("bob").len(), world.shard.session_count()),
+        (world.outbox_of("bob").len(), world.hub.session_count()),
         (0, 2)
     );
 }
@@ -191,13 +191,13 @@ fn a_fenced_raw_client_is_closed() {
 #[test]
 fn removing_a_producer_fences_it_and_lets_the_hub_be_removed() {
     let (mut world, alice, _) = world();
-    assert!(world.shard.has_lasting_state(world.now));
+    assert!(world.hub.has_lasting_state(world.now));
     (0..2).for_each(|_| assert_eq!(world.execute(remove(FEED)), Ok(CommandOutcome::Executed)));
     assert_eq!(
         world.round_trip(&alice, publish(1, "g", "a")),
         ["ack 1 Stale"]
     );
-    assert!(!world.shard.has_lasting_state(world.now));
+    assert!(!world.hub.has_lasting_state(world.now));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn a_hub_has_a_limited_number_of_producers() {
     assert_eq!(world.execute(fence(1)), Err(CommandError::TooManyProducers));
     assert!(world.execute(fence(FEED)).is_ok() && world.execute(remove(FEED)).is_ok());
     assert!(world.execute(fence(1)).is_ok());
-    assert_eq!(world.shard.producer_count(), PRODUCERS_MAX);
+    assert_eq!(world.hub.producer_count(), PRODUCERS_MAX);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Input, ShardConfig, SocketEnd};
+use crate::hub::{HubConfig, Input, SocketEnd};
 
 const SHORT_RETENTION_MS: u64 = 10_000;
 
@@ -12,7 +12,7 @@ fn assert_ends_after(world: &mut World, ms: u64) {
     for (wait_ms, sessions) in [(ms - 1, 1), (1, 0)] {
         world.wait_ms(wait_ms);
         world.commit_all();
-        assert_eq!(world.shard.session_count(), sessions);
+        assert_eq!(world.hub.session_count(), sessions);
     }
 }
 
@@ -48,7 +48,7 @@ fn a_close_that_completes_later_shortens_the_retention_unless_the_client_has_res
 #[test]
 fn a_close_without_a_code_never_lengthens_the_retention() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             session_retention_seconds: 3,
             ..settings()
         },

@@ -456,7 +456,7 @@ impl LogWriter {
                 let time = Time(n * STEP_MS);
                 let backup = n.is_multiple_of(7).then_some(crate::log::LogEpoch(0));
                 let booted =
-                    Shard::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
+                    Hub::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
                 return self.log.push(Arc::new(booted));
             }
             // Appends of an earlier boot are never stored after a boot record.

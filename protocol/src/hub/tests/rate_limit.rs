@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Input, ShardConfig, SocketEnd};
+use crate::hub::{HubConfig, Input, SocketEnd};
 use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, RequestLimits};
 use crate::wire::{Subprotocol, Upstream};
 
@@ -99,7 +99,7 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
             let bob = open_for_user(&mut world, "b", "bob");
             world.send(&ann, (1..=6).map(request));
             assert_eq!(read_after(&mut world, 0, &ann), acks(1..=4, ""), "{rate:?}");
-            assert_eq!(world.shard.take_stats().throttled, 2);
+            assert_eq!(world.hub.take_stats().throttled, 2);
             assert_eq!(world.round_trip(&bob, request(1)), ["ack 1"]);
             assert_eq!(read_after(&mut world, 499, &ann), NO_FRAMES);
             assert_eq!(read_after(&mut world, 1, &ann), ["ack 5"]);
@@ -188,8 +188,8 @@ fn a_request_that_would_wait_too_long_ends_the_session_and_duplicates_are_still_
     assert_eq!(published(&world), Vec::from_iter(1..=last));
     assert_eq!(
         (
-            world.shard.session_count(),
-            world.shard.take_stats().ended_for_rate
+            world.hub.session_count(),
+            world.hub.take_stats().ended_for_rate
         ),
         (0, 1)
     );
@@ -209,7 +209,7 @@ fn throttled_requests_beyond_half_the_pending_limit_end_the_session() {
         },
     ] {
         let mut world = World::with_config(
-            ShardConfig {
+            HubConfig {
                 requests,
                 ..settings()
             },
@@ -334,7 +334,7 @@ fn a_throttled_request_is_not_executed_twice_when_resent_with_a_new_ack_id() {
 #[test]
 fn a_duplicate_about_to_leave_the_ack_window_is_rate_limited() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             ack_window_ids: 1,
             ..settings()
         },
@@ -376,7 +376,7 @@ fn throttled_requests_are_still_executed_at_the_rate_after_a_normal_close() {
     assert_eq!(published(&world), [1, 2]);
     read_after(&mut world, 1, &ann);
     assert_eq!(
-        (published(&world), world.shard.session_count()),
+        (published(&world), world.hub.session_count()),
         (vec![1, 2, 3], 0)
     );
 }
@@ -399,7 +399,7 @@ fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
     world.round_trip(&ann, message(0));
     assert!(
         world
-            .shard
+            .hub
             .sessions
             .values()
             .all(|session| session.throttle.is_none())
@@ -427,7 +427,7 @@ fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
     cluster.commit_all();
     assert_eq!(cluster[A].read_frames(&ann).last().unwrap(), "close 1008");
     assert_eq!(
-        (published(&cluster[B]), cluster[B].shard.session_count()),
+        (published(&cluster[B]), cluster[B].hub.session_count()),
         (Vec::from_iter(1..=6), 0)
     );
     cluster.expect_equal_folds();

@@ -3,7 +3,7 @@
 use std::task::Waker;
 
 use super::harness::*;
-use crate::hub::{Attachment, EventError, Input, NewSession, ShardConfig, SocketEnd};
+use crate::hub::{Attachment, EventError, HubConfig, Input, NewSession, SocketEnd};
 use crate::log::{FailureCertainty, Permission};
 use crate::session::RequestLimits;
 use crate::wire::{EventName, Metadata, Payload, PayloadKind, Subprotocol, Upstream};
@@ -25,7 +25,7 @@ fn strict_world() -> World {
         ..settings().requests
     };
     World::with_config(
-        ShardConfig {
+        HubConfig {
             requests,
             ..settings()
         },
@@ -117,7 +117,7 @@ fn a_raw_publish_without_permission_closes_with_1008_and_drops_later_requests() 
         "raw ended ProtocolViolation"
     );
     assert!(has_nothing_pending(&raw));
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }
 
 #[test]
@@ -198,5 +198,5 @@ fn a_lost_raw_client_whose_publish_fails_leaves_nothing_behind() {
         world.record_summaries().last().unwrap(),
         "raw ended ClientClosed"
     );
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }

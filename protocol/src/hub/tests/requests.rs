@@ -364,7 +364,7 @@ fn ack_ids_may_be_0_and_in_any_order_and_requests_without_one_are_never_duplicat
 #[test]
 fn the_ack_window_evicts_the_oldest_id_at_its_limit() {
     let mut world = World::with_config(
-        crate::hub::ShardConfig {
+        crate::hub::HubConfig {
             ack_window_ids: 2,
             ..settings()
         },
@@ -468,5 +468,5 @@ fn requests_sent_before_a_normal_close_are_executed_before_the_session_ends() {
         "alice ended ClientClosed",
     ];
     assert_eq!(world.record_summaries()[3..], expected);
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }

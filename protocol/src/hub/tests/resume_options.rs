@@ -64,7 +64,7 @@ fn acknowledged_messages_are_not_sent_again_and_new_ones_do_not_wait() {
         },
     );
     assert_eq!(world.read_frames(&ann), ["3 c", "4 d", "5 e"]);
-    assert_eq!(world.shard.take_stats().redelivered, 3);
+    assert_eq!(world.hub.take_stats().redelivered, 3);
 
     world.handle(crate::hub::Input::FlushAckFloors);
     world.commit_all();
@@ -86,8 +86,8 @@ fn an_id_that_was_never_assigned_ends_the_session() {
     world.commit_all();
     assert_eq!(
         (
-            world.shard.take_stats().ended_for_rollback,
-            world.shard.session_count()
+            world.hub.take_stats().ended_for_rollback,
+            world.hub.session_count()
         ),
         (1, 0)
     );
@@ -128,7 +128,7 @@ fn a_takeover_acknowledges_or_ends_the_session() {
     assert_eq!(cluster[B].read_frames(&ann), ["2 b"]);
     let ann = move_to(&mut cluster, A, &ann, acknowledging(3));
     assert_eq!(cluster[A].read_frames(&ann), ["close 1008"]);
-    assert_eq!(cluster[B].shard.session_count(), 0);
+    assert_eq!(cluster[B].hub.session_count(), 0);
 }
 
 #[test]

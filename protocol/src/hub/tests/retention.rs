@@ -8,8 +8,8 @@ use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
 use crate::hub::{
-    Action, CommandError, Cursor, HistoryPage, LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, PAGE_BYTES_MAX,
-    PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart, ShardConfig,
+    Action, CommandError, Cursor, HistoryPage, HubConfig, LEVEL_EXACTLY_ONCE, LEVEL_HISTORY,
+    PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
 use crate::log::{
     Body, FailureCertainty, HistoryRule, LogEpoch, LogRetention, Offset, Position, Record, Rules,
@@ -40,7 +40,7 @@ fn rules(seconds: u32, bytes_max: usize, buffered: u32) -> Rules {
     }
 }
 
-fn world_with(settings: ShardConfig, rules: Rules) -> World {
+fn world_with(settings: HubConfig, rules: Rules) -> World {
     let mut world = World::with_config(settings, usize::MAX);
     for level in [LEVEL_EXACTLY_ONCE, LEVEL_HISTORY] {
         world.execute(Action::RaiseLevel(level)).unwrap();
@@ -90,7 +90,7 @@ fn read_trimmed(
     trimmed_before: Offset,
 ) -> Result<HistoryPage, PageError> {
     let mut reader = PageReader::new(group("g"), start, size, EPOCH, world.now);
-    while let Some(from) = world.shard.plan_page(&mut reader)? {
+    while let Some(from) = world.hub.plan_page(&mut reader)? {
         if from < trimmed_before {
             reader.on_trimmed(trimmed_before);
             continue;
@@ -105,7 +105,7 @@ fn read_trimmed(
 }
 
 fn read(world: &World, start: PageStart, size: usize) -> Result<HistoryPage, PageError> {
-    if let Some(log_start) = world.shard.log_start() {
+    if let Some(log_start) = world.hub.log_start() {
         return read_trimmed(world, start, size, log_start);
     }
     read_trimmed(world, start, size, Offset(u64::MAX))
@@ -269,23 +269,23 @@ fn the_log_start_follows_the_age_limit_and_an_idle_hub_stops_writing() {
     );
     world.commit_all();
     assert_eq!(
-        world.shard.log_start(),
+        world.hub.log_start(),
         Some(Offset(between.revision().0 + 1))
     );
     assert_eq!(list(&world, PageStart::After(between)), ["new"]);
-    assert!(world.shard.has_lasting_state(world.now));
+    assert!(world.hub.has_lasting_state(world.now));
     (0..100).for_each(|_| wait_seconds(&mut world, 1));
     assert_eq!(
-        (log_start_count(&world.log), world.shard.retained_bytes()),
+        (log_start_count(&world.log), world.hub.retained_bytes()),
         (2, 0)
     );
     assert_eq!(
-        (world.shard.poll_timeout(), world.budget.hub_state_bytes()),
+        (world.hub.poll_timeout(), world.budget.hub_state_bytes()),
         (None, 0)
     );
     world.restart();
     assert!(
-        !world.shard.has_lasting_state(world.now),
+        !world.hub.has_lasting_state(world.now),
         "a start record is no reason to keep a hub"
     );
 }
@@ -294,7 +294,7 @@ fn the_log_start_follows_the_age_limit_and_an_idle_hub_stops_writing() {
 fn the_log_start_follows_the_size_limit() {
     for is_log_in_memory in [false, true] {
         let mut world = world_with(
-            ShardConfig {
+            HubConfig {
                 is_log_in_memory,
                 ..settings()
             },
@@ -304,7 +304,7 @@ fn the_log_start_follows_the_size_limit() {
         for _ in 0..4_000 {
             send(&mut world, "g", &text);
         }
-        let retained = &world.log[world.shard.log_start().unwrap().0 as usize..];
+        let retained = &world.log[world.hub.log_start().unwrap().0 as usize..];
         let overhead = if is_log_in_memory {
             size_of::<Record>()
         } else {
@@ -326,7 +326,7 @@ fn only_the_leader_raises_the_log_start_and_its_successor_continues() {
     cluster
         .execute(B, send_action(to_group("g"), "old"))
         .unwrap();
-    let start = cluster[B].shard.log_start();
+    let start = cluster[B].hub.log_start();
     cluster.wait_ms(10_000);
     assert_eq!(
         (
@@ -340,19 +340,19 @@ fn only_the_leader_raises_the_log_start_and_its_successor_continues() {
     cluster.store_next_append(A);
     cluster.catch_up(B);
     assert_eq!(
-        cluster[B].shard.log_start(),
+        cluster[B].hub.log_start(),
         start,
         "the former leader's record is ignored"
     );
     cluster.commit_all();
-    assert!(cluster[B].shard.log_start() > start);
+    assert!(cluster[B].hub.log_start() > start);
 }
 
 #[test]
 fn one_log_start_record_is_in_flight_until_the_store_takes_it() {
     let mut world = world(rules(1, MIB, 0));
     send(&mut world, "g", "old");
-    let start = world.shard.log_start();
+    let start = world.hub.log_start();
     world.wait_ms(1_000);
     for _ in 0..3 {
         assert_eq!(world.pending_record_count(), 1);
@@ -364,14 +364,14 @@ fn one_log_start_record_is_in_flight_until_the_store_takes_it() {
         world.wait_ms(1_000);
     }
     world.commit_all();
-    assert!(world.shard.log_start() > start);
+    assert!(world.hub.log_start() > start);
 }
 
 #[test]
 fn rules_start_and_end_the_retained_log() {
     let mut world = world(rules(0, 0, 0));
     let early = send(&mut world, "g", "early");
-    assert_eq!(world.shard.log_start(), None);
+    assert_eq!(world.hub.log_start(), None);
     world.configure(rules(600, MIB, 0));
     send(&mut world, "g", "retained");
     assert!(matches!(
@@ -384,7 +384,7 @@ fn rules_start_and_end_the_retained_log() {
     assert_eq!(list(&world, ALL), ["retained", "buffered"]);
     world.configure(rules(0, 0, 10));
     assert_eq!(
-        (world.shard.log_start(), world.budget.hub_state_bytes()),
+        (world.hub.log_start(), world.budget.hub_state_bytes()),
         (None, 0)
     );
     world.configure(rules(600, MIB, 10));

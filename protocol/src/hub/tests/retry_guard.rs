@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{GUARD_PING_INTERVAL_MS, Input, REPORT_DELAY_MS, ShardConfig};
+use crate::hub::{GUARD_PING_INTERVAL_MS, HubConfig, Input, REPORT_DELAY_MS};
 use crate::log::{AckKey, FailureCertainty, Fingerprint, Offset, Time};
 use crate::session::{
     Ping, RateLimits, RatesPerSecond, RequestLimits, RetryGuard, UNCONFIRMED_MAX,
@@ -12,7 +12,7 @@ use crate::wire::{Subprotocol, Upstream};
 const PERIOD_MS: u64 = 10_000;
 
 /// Returns a world with the guard, in which `alice` publishes and `bob` is in the group `g`.
-fn guarded_world_with(config: ShardConfig) -> (World, Client) {
+fn guarded_world_with(config: HubConfig) -> (World, Client) {
     let mut world = World::with_config(config, usize::MAX);
     world.raise_level();
     world.configure(guard_rules(10));
@@ -85,7 +85,7 @@ fn a_retry_after_a_lost_ack_is_a_duplicate_and_each_suspect_absorbs_one() {
         "its ack id is remembered"
     );
     assert_eq!(world.outbox_of("bob"), ["a", "a", "b", "a"]);
-    assert_eq!(world.shard.take_stats().retries_guarded, 2);
+    assert_eq!(world.hub.take_stats().retries_guarded, 2);
 }
 
 #[test]
@@ -430,7 +430,7 @@ fn a_retry_counts_by_its_arrival_however_long_it_waits_for_a_rate() {
             .inspect(|ping| world.pong(&alice, ping));
     }
     assert_eq!(frames.last().unwrap(), "ack 7 Duplicate");
-    assert!(world.shard.take_stats().throttled > 1);
+    assert!(world.hub.take_stats().throttled > 1);
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn the_period_stands_still_while_reading_is_stopped() {
         requests_max: 2,
         ..settings().requests
     };
-    let (mut world, alice) = guarded_world_with(ShardConfig {
+    let (mut world, alice) = guarded_world_with(HubConfig {
         requests,
         ..settings()
     });

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::ShardConfig;
+use crate::hub::HubConfig;
 use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits};
 
 const NO_FRAMES: [&str; 0] = [];
@@ -38,8 +38,8 @@ fn the_ack_of_a_lost_id_ends_that_session_although_the_log_has_reached_the_id_ag
         assert_eq!(world.round_trip(&ann, acknowledge(20)), ["close 1008"]);
         assert_eq!(
             (
-                world.shard.take_stats().ended_for_rollback,
-                world.shard.session_count()
+                world.hub.take_stats().ended_for_rollback,
+                world.hub.session_count()
             ),
             (1, 1)
         );
@@ -84,7 +84,7 @@ fn the_wait_ends_when_the_outbox_is_half_full() {
         ..settings().outbox
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -112,10 +112,7 @@ fn a_cluster_that_was_rolled_back_is_noticed_at_any_gateway() {
     cluster[B].send(&ann, [acknowledge(20)]);
     cluster.commit_all();
     assert_eq!(
-        (
-            cluster[B].read_frames(&ann),
-            cluster[A].shard.session_count()
-        ),
+        (cluster[B].read_frames(&ann), cluster[A].hub.session_count()),
         (vec!["close 1008".to_owned()], 1)
     );
 }
@@ -165,8 +162,8 @@ fn a_lagging_gateway_does_not_mistake_an_ack_from_another_gateway_for_a_rollback
     cluster.commit_all();
     assert_eq!(
         (
-            cluster[B].shard.take_stats().ended_for_rollback,
-            cluster[B].shard.session_count()
+            cluster[B].hub.take_stats().ended_for_rollback,
+            cluster[B].hub.session_count()
         ),
         (0, 2)
     );

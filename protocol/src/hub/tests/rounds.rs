@@ -8,7 +8,7 @@ use super::harness::*;
 use crate::hub::CheckpointStep;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::{
-    CheckpointConfig, CheckpointLoader, Checkpointer, OpenError, ShardConfig, StoragePressure,
+    CheckpointConfig, CheckpointLoader, Checkpointer, HubConfig, OpenError, StoragePressure,
 };
 use crate::log::{BootId, CheckpointChange, CheckpointKey, EndReason, Offset, Time};
 use crate::session::OutboxLimits;
@@ -34,7 +34,7 @@ fn run_round(world: &World, checkpointer: &mut Checkpointer) -> (Vec<usize>, Opt
     let mut writes = Vec::new();
     let mut trim = None;
     loop {
-        match checkpointer.step(world.now, &world.shard) {
+        match checkpointer.step(world.now, &world.hub) {
             CheckpointStep::Idle => return (writes, trim),
             CheckpointStep::Continue => {}
             CheckpointStep::Write(changes) => {
@@ -51,8 +51,8 @@ fn checkpointer() -> Checkpointer {
 
 /// Grows the log by at least `bytes`.
 fn grow_log(world: &mut World, client: &Client, bytes: u64) {
-    let until = world.shard.applied_bytes() + bytes;
-    while world.shard.applied_bytes() < until {
+    let until = world.hub.applied_bytes() + bytes;
+    while world.hub.applied_bytes() < until {
         world.round_trip(client, leave(None, "nowhere"));
     }
 }
@@ -63,7 +63,7 @@ fn a_round_starts_when_the_log_has_grown_and_trims_to_the_previous_round() {
     let alice = world.open("alice");
     let mut checkpointer = checkpointer();
     assert_eq!(run_round(&world, &mut checkpointer), (vec![], None));
-    let missing = CONFIG.log_bytes_min - world.shard.applied_bytes();
+    let missing = CONFIG.log_bytes_min - world.hub.applied_bytes();
     grow_log(&mut world, &alice, missing - 96);
     assert_eq!(
         run_round(&world, &mut checkpointer),
@@ -71,7 +71,7 @@ fn a_round_starts_when_the_log_has_grown_and_trims_to_the_previous_round() {
         "not yet"
     );
     grow_log(&mut world, &alice, 96);
-    let first = world.shard.applied_offset().unwrap();
+    let first = world.hub.applied_offset().unwrap();
     assert_eq!(
         run_round(&world, &mut checkpointer),
         (vec![1, 1], None),
@@ -116,12 +116,12 @@ fn an_idle_log_is_trimmed_completely() {
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     assert_eq!(run_round(&world, &mut checkpointer).0.len(), 0);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
-    let deadline = checkpointer.poll_timeout(&world.shard).unwrap();
+    let deadline = checkpointer.poll_timeout(&world.hub).unwrap();
     assert_eq!(deadline, world.now.plus_ms(CONFIG.idle_delay_ms));
     world.now = Time(deadline.0 - 1);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![], None));
     world.now = deadline;
-    let applied = world.shard.applied_offset().unwrap();
+    let applied = world.hub.applied_offset().unwrap();
     let (writes, trim) = run_round(&world, &mut checkpointer);
     assert_eq!(
         (writes, trim),
@@ -129,7 +129,7 @@ fn an_idle_log_is_trimmed_completely() {
         "a round, and the next one at once"
     );
     assert_eq!(
-        checkpointer.poll_timeout(&world.shard),
+        checkpointer.poll_timeout(&world.hub),
         None,
         "there is nothing left to trim"
     );
@@ -146,16 +146,16 @@ fn idle_rounds_keep_their_delay_while_records_arrive() {
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
-    world.now = checkpointer.poll_timeout(&world.shard).unwrap();
+    world.now = checkpointer.poll_timeout(&world.hub).unwrap();
     while !matches!(
-        checkpointer.step(world.now, &world.shard),
+        checkpointer.step(world.now, &world.hub),
         CheckpointStep::Write(_)
     ) {}
     grow_log(&mut world, &alice, 96);
     checkpointer.on_write_done(world.now, 0, true);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![1], None));
     assert_eq!(
-        checkpointer.poll_timeout(&world.shard),
+        checkpointer.poll_timeout(&world.hub),
         Some(world.now.plus_ms(CONFIG.idle_delay_ms))
     );
 }
@@ -167,11 +167,11 @@ fn a_failed_round_is_retried_after_a_delay() {
     let mut checkpointer = checkpointer();
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     while !matches!(
-        checkpointer.step(world.now, &world.shard),
+        checkpointer.step(world.now, &world.hub),
         CheckpointStep::Write(_)
     ) {}
     assert_eq!(
-        checkpointer.step(world.now, &world.shard),
+        checkpointer.step(world.now, &world.hub),
         CheckpointStep::Idle,
         "one write of a shard at a time"
     );
@@ -198,10 +198,10 @@ fn failed_rounds_are_retried_without_new_records_until_the_log_is_trimmed() {
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     for _ in 0..5 {
-        while checkpointer.step(world.now, &world.shard) == CheckpointStep::Continue {}
+        while checkpointer.step(world.now, &world.hub) == CheckpointStep::Continue {}
         checkpointer.on_write_done(world.now, 0, false);
         world.now = checkpointer
-            .poll_timeout(&world.shard)
+            .poll_timeout(&world.hub)
             .expect("a retry is scheduled");
     }
     assert_eq!(
@@ -217,14 +217,14 @@ fn full_storage_trims_even_a_short_log_and_then_stops() {
     let mut checkpointer = checkpointer();
     checkpointer.set_pressure(StoragePressure::Low);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![], None));
-    assert_eq!(checkpointer.poll_timeout(&world.shard), None);
+    assert_eq!(checkpointer.poll_timeout(&world.hub), None);
     checkpointer.set_pressure(StoragePressure::Full);
     world.now = world.now.plus_ms(1000);
     assert_eq!(
         run_round(&world, &mut checkpointer).1,
         Some(Offset(world.log.len() as u64))
     );
-    assert_eq!(checkpointer.poll_timeout(&world.shard), None);
+    assert_eq!(checkpointer.poll_timeout(&world.hub), None);
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn steps_and_writes_stay_within_their_limits() {
     let mut checkpointer = checkpointer();
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     let mut steps = 0;
-    while checkpointer.step(world.now, &world.shard) == CheckpointStep::Continue {
+    while checkpointer.step(world.now, &world.hub) == CheckpointStep::Continue {
         steps += 1;
     }
     assert!(steps <= 1024 / CONFIG.step_chunks, "{steps}");
@@ -270,7 +270,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
         messages_max: 2,
         bytes_max: 1000,
     };
-    let settings = ShardConfig {
+    let settings = HubConfig {
         outbox: limits,
         ..settings()
     };
@@ -295,7 +295,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
     let checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     let mut stored: BTreeMap<CheckpointKey, (Offset, Bytes)> = BTreeMap::new();
     while !stored.contains_key(&CheckpointKey::Hub) {
-        if let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.shard) {
+        if let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.hub) {
             for change in changes {
                 let CheckpointChange::Save {
                     key,
@@ -324,10 +324,10 @@ fn a_session_that_was_ending_ends_after_a_restore() {
         None,
         "nothing is kept for a session that is ending"
     );
-    world.shard = resolver.finish(CONFIG).unwrap().shards.remove(0);
+    world.hub = resolver.finish(CONFIG).unwrap().shards.remove(0);
     world.boot();
     assert_eq!(
-        (world.shard.session_count(), world.resume_error(&bob)),
+        (world.hub.session_count(), world.resume_error(&bob)),
         (2, OpenError::Unavailable)
     );
     world.commit_all();
@@ -336,7 +336,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
         &ended_summary("bob", EndReason::OutboxFull)
     );
     assert_eq!(
-        (world.shard.session_count(), world.resume_error(&bob)),
+        (world.hub.session_count(), world.resume_error(&bob)),
         (1, OpenError::Refused)
     );
     world.resume(&alice);

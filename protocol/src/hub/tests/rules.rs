@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{
-    Action, CommandError, CommandOutcome, NewSession, OpenError, RulesStatus, Shard, WantedRules,
+    Action, CommandError, CommandOutcome, Hub, NewSession, OpenError, RulesStatus, WantedRules,
 };
 use crate::log::{Body, BootId, Offset, Producer, ProducerEpoch, RECORD_VERSION, Rules};
 
@@ -13,7 +13,7 @@ use crate::log::{Body, BootId, Offset, Producer, ProducerEpoch, RECORD_VERSION, 
 fn start_old_gateway(cluster: &mut Cluster) -> BootId {
     let boot = BootId(99);
     let log_end = Offset(cluster.log.len() as u64);
-    let mut record = Shard::node_started_record(boot, node_name(9), log_end, START, false);
+    let mut record = Hub::node_started_record(boot, node_name(9), log_end, START, false);
     if let Body::NodeStarted(started) = &mut record.body {
         started.record_version = 2;
     }
@@ -97,7 +97,7 @@ fn below_level_3_every_new_request_is_refused_and_nothing_new_is_stored() {
 #[test]
 fn the_level_never_falls_and_survives_a_restart_with_the_rules() {
     let mut world = World::with_rules(id_rules(60, 1_000));
-    let before = world.shard.rules_status();
+    let before = world.hub.rules_status();
     for level in [1, 2, 3] {
         assert_eq!(
             world.execute(Action::RaiseLevel(level)),
@@ -105,7 +105,7 @@ fn the_level_never_falls_and_survives_a_restart_with_the_rules() {
         );
     }
     world.restart_from_checkpoint();
-    assert_eq!(world.shard.rules_status(), before);
+    assert_eq!(world.hub.rules_status(), before);
     assert_eq!((before.level, before.rules), (3, id_rules(60, 1_000)));
 }
 
@@ -122,7 +122,7 @@ fn a_live_gateway_of_an_older_version_holds_the_level_until_it_is_gone() {
     );
     assert!(
         cluster[A]
-            .shard
+            .hub
             .rules_status()
             .next_action(&wanted(guard_rules(10)))
             .is_none()
@@ -131,20 +131,20 @@ fn a_live_gateway_of_an_older_version_holds_the_level_until_it_is_gone() {
     cluster.commit_all();
     assert!(
         cluster[B]
-            .shard
+            .hub
             .rules_status()
             .next_action(&wanted(guard_rules(10)))
             .is_none(),
         "not the leader"
     );
     while let Some(action) = cluster[A]
-        .shard
+        .hub
         .rules_status()
         .next_action(&wanted(guard_rules(10)))
     {
         assert_eq!(cluster.execute(A, action), Ok(CommandOutcome::Executed));
     }
-    let status = cluster[B].shard.rules_status();
+    let status = cluster[B].hub.rules_status();
     assert_eq!(
         (status.level, status.rules),
         (RECORD_VERSION, guard_rules(10))
@@ -157,10 +157,10 @@ fn an_old_gateway_that_starts_after_the_level_does_not_join() {
     cluster.execute(A, Action::RaiseLevel(3)).unwrap();
     start_old_gateway(&mut cluster);
     cluster.commit_all();
-    assert_eq!(cluster[A].shard.nodes().len(), 3);
+    assert_eq!(cluster[A].hub.nodes().len(), 3);
     assert_eq!(
         (
-            cluster[A].shard.rules_status().readable_max,
+            cluster[A].hub.rules_status().readable_max,
             cluster[A].too_old_for
         ),
         (Some(RECORD_VERSION), None)
@@ -173,7 +173,7 @@ fn an_old_gateway_that_starts_after_the_level_does_not_join() {
         (cluster[C].too_old_for, cluster[C].stale_start_records),
         (Some(3), 0)
     );
-    assert!(!cluster[C].shard.is_live());
+    assert!(!cluster[C].hub.is_live());
 }
 
 #[test]
@@ -183,17 +183,17 @@ fn a_gateway_stops_when_it_folds_a_level_above_its_version() {
         .execute(Action::RaiseLevel(RECORD_VERSION + 1))
         .unwrap();
     assert_eq!(
-        (world.too_old_for, world.shard.is_live()),
+        (world.too_old_for, world.hub.is_live()),
         (Some(RECORD_VERSION + 1), false)
     );
     world.restart();
-    assert!(!world.shard.is_live());
+    assert!(!world.hub.is_live());
 }
 
 #[test]
 fn of_two_changes_to_the_same_rules_only_the_first_takes_effect() {
     let mut cluster = Cluster::new(2).with_rules(Rules::default());
-    let status = cluster[A].shard.rules_status();
+    let status = cluster[A].hub.rules_status();
     let first = cluster[A].command(status.configure(guard_rules(10)));
     let second = cluster[B].command(status.configure(guard_rules(20)));
     cluster.commit_all();
@@ -205,7 +205,7 @@ fn of_two_changes_to_the_same_rules_only_the_first_takes_effect() {
         cluster[B].command_results[&second],
         Err(CommandError::Outdated)
     );
-    assert_eq!(cluster[B].shard.rules_status().rules, guard_rules(10));
+    assert_eq!(cluster[B].hub.rules_status().rules, guard_rules(10));
 }
 
 #[test]

@@ -18,21 +18,21 @@ fn filtered(filter: &str) -> Selection {
 /// Passes the stored records to the shard, but lets it run only one batch.
 fn feed_first_batch(world: &mut World) {
     let from = world
-        .shard
+        .hub
         .applied_offset()
         .map_or(0, |applied| applied.0 as usize + 1);
     let records = world.log.iter().enumerate().skip(from);
     let records = records
         .map(|(offset, record)| (Offset(offset as u64), Arc::clone(record)))
         .collect();
-    world.shard.handle(world.now, Input::Records(records));
+    world.hub.handle(world.now, Input::Records(records));
 }
 
 /// Runs batches until no record is pending, and returns their number.
 fn run_remaining_batches(world: &mut World) -> usize {
     let mut batches = 0;
-    while world.shard.has_pending_records() {
-        world.shard.handle(world.now, Input::Continue);
+    while world.hub.has_pending_records() {
+        world.hub.handle(world.now, Input::Continue);
         batches += 1;
     }
     batches
@@ -57,22 +57,22 @@ fn open_clients(world: &mut World, count: usize) -> Vec<Client> {
 fn other_inputs_are_served_while_a_filter_is_evaluated() {
     let mut world = World::new();
     let clients = open_clients(&mut world, 200);
-    world.shard.set_fold_steps_max(1);
+    world.hub.set_fold_steps_max(1);
     world.command(send_action(filtered("endswith(userId,'7')"), "to some"));
     world.send(&clients[7], [join(1, "7")]);
     world.store();
     world.store();
     feed_first_batch(&mut world);
-    assert!(world.shard.has_pending_records());
-    let applied = world.shard.applied_offset();
+    assert!(world.hub.has_pending_records());
+    let applied = world.hub.applied_offset();
 
     // One client resumes and another publishes while the filter is being evaluated.
-    world.shard.handle(world.now, Input::Continue);
+    world.hub.handle(world.now, Input::Continue);
     let lost = Input::SocketClosed {
         session: clients[3].attachment.session,
         end: SocketEnd::Lost,
     };
-    world.shard.handle(world.now, lost);
+    world.hub.handle(world.now, lost);
     let request = ResumeRequest {
         options: crate::hub::ResumeOptions::default(),
         open_id: OpenId(u64::MAX),
@@ -81,17 +81,14 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
         token: crate::wire::ReconnectionToken("secret".to_owned()),
         has_waited: false,
     };
-    world.shard.handle(world.now, Input::Resume(request));
-    let outputs: Vec<Output> = std::iter::from_fn(|| world.shard.poll_output()).collect();
+    world.hub.handle(world.now, Input::Resume(request));
+    let outputs: Vec<Output> = std::iter::from_fn(|| world.hub.poll_output()).collect();
     assert!(
         matches!(&*outputs, [Output::Opened { outcome: Ok(_), .. }]),
         "{outputs:?}"
     );
     assert_eq!(
-        (
-            world.shard.applied_offset(),
-            world.shard.has_pending_records()
-        ),
+        (world.hub.applied_offset(), world.hub.has_pending_records()),
         (applied, true)
     );
     assert!(
@@ -115,7 +112,7 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
 fn a_record_selects_its_sessions_before_the_next_record_is_applied() {
     let mut world = World::new();
     let clients = open_clients(&mut world, 130);
-    world.shard.set_fold_steps_max(1);
+    world.hub.set_fold_steps_max(1);
     let add = |filter: &str, name: &str| Action::Add {
         selection: filtered(filter),
         groups: vec![group(name)],
@@ -137,7 +134,7 @@ fn a_record_selects_its_sessions_before_the_next_record_is_applied() {
     }
     feed_first_batch(&mut world);
     run_remaining_batches(&mut world);
-    assert_eq!(world.shard.session_count(), 129);
+    assert_eq!(world.hub.session_count(), 129);
     for (n, client) in clients.iter().enumerate() {
         let expected: &[&str] = if n == 5 {
             &["1 all"]
@@ -206,7 +203,7 @@ fn a_burst_of_fan_outs_is_applied_in_batches() {
         world.store();
     }
     // Enough steps for the deliveries of one record.
-    world.shard.set_fold_steps_max(400);
+    world.hub.set_fold_steps_max(400);
     feed_first_batch(&mut world);
     assert_eq!(
         run_remaining_batches(&mut world),
@@ -232,7 +229,7 @@ const BATCH_MS: usize = 8;
 #[test]
 fn a_15_kb_filter_over_ten_thousand_sessions_takes_few_batches() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: 10_000,
             ..settings()
         },
@@ -263,7 +260,7 @@ fn a_15_kb_filter_over_ten_thousand_sessions_takes_few_batches() {
         feed_first_batch(&mut world);
         let ms = BATCH_MS * (1 + run_remaining_batches(&mut world));
         assert!(ms <= 80, "about {ms} ms: {}", &filter[..60]);
-        while world.shard.poll_output().is_some() {}
+        while world.hub.poll_output().is_some() {}
     }
     assert!(world.read_frames(&clients[0]).len() > 1);
 }
@@ -273,7 +270,7 @@ fn filters_by_name_use_the_indexes_instead_of_a_scan() {
     let mut world = World::new();
     let clients = open_clients(&mut world, 2_000);
     world.round_trip(&clients[1_000], join(1, "g"));
-    world.shard.set_fold_steps_max(200);
+    world.hub.set_fold_steps_max(200);
     for filter in [
         "userId eq 'u1000'",
         "connectionId eq 'c01000'",
@@ -283,8 +280,8 @@ fn filters_by_name_use_the_indexes_instead_of_a_scan() {
         world.command(send_action(filtered(filter), "m"));
         world.store();
         feed_first_batch(&mut world);
-        assert!(!world.shard.has_pending_records(), "{filter}");
-        while world.shard.poll_output().is_some() {}
+        assert!(!world.hub.has_pending_records(), "{filter}");
+        while world.hub.poll_output().is_some() {}
     }
     assert_eq!(
         world.read_frames(&clients[1_000]),
@@ -296,7 +293,7 @@ fn filters_by_name_use_the_indexes_instead_of_a_scan() {
 fn sessions_in_many_groups_are_removed_in_batches() {
     const GROUPS: usize = 10_000;
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: GROUPS,
             ..settings()
         },
@@ -314,10 +311,10 @@ fn sessions_in_many_groups_are_removed_in_batches() {
         world.store();
     }
     feed_first_batch(&mut world);
-    let mut remaining = vec![world.shard.session_count()];
-    while world.shard.has_pending_records() {
-        world.shard.handle(world.now, Input::Continue);
-        remaining.push(world.shard.session_count());
+    let mut remaining = vec![world.hub.session_count()];
+    while world.hub.has_pending_records() {
+        world.hub.handle(world.now, Input::Continue);
+        remaining.push(world.hub.session_count());
     }
     assert_eq!(
         remaining,
@@ -332,7 +329,7 @@ fn a_bulk_request_is_applied_in_batches() {
     let names: Vec<String> = (0..3_000).map(|n| format!("g{n:0>5}")).collect();
     let groups: Vec<GroupName> = names.iter().map(|name| group(name)).collect();
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: 10_000,
             ..settings()
         },
@@ -367,27 +364,27 @@ fn a_bulk_request_is_applied_in_batches() {
             0,
         ),
     ] {
-        let before = world.shard.applied_offset();
+        let before = world.hub.applied_offset();
         let changes = all_memberships(&world).abs_diff(memberships);
         let command = world.command(action);
         world.store();
         feed_first_batch(&mut world);
         let mut batches = 1;
-        while world.shard.has_pending_records() {
+        while world.hub.has_pending_records() {
             assert_eq!(
-                world.shard.applied_offset(),
+                world.hub.applied_offset(),
                 before,
                 "a partly applied record does not count"
             );
             assert!(
                 !world
-                    .shard
+                    .hub
                     .effects
                     .outputs
                     .iter()
                     .any(|output| matches!(output, Output::CommandDone { .. }))
             );
-            world.shard.handle(world.now, Input::Continue);
+            world.hub.handle(world.now, Input::Continue);
             batches += 1;
         }
         assert!(
@@ -395,12 +392,12 @@ fn a_bulk_request_is_applied_in_batches() {
             "{batches} for {changes} memberships"
         );
         assert_eq!(
-            (all_memberships(&world), world.shard.session_count()),
+            (all_memberships(&world), world.hub.session_count()),
             (memberships, sessions)
         );
         let is_own_result = |output: &Output| matches!(output, Output::CommandDone { command: done, .. } if *done == command);
         assert!(
-            std::iter::from_fn(|| world.shard.poll_output()).any(|output| is_own_result(&output))
+            std::iter::from_fn(|| world.hub.poll_output()).any(|output| is_own_result(&output))
         );
     }
     assert!(
@@ -421,12 +418,12 @@ fn removing_sessions_from_many_empty_groups_takes_one_batch() {
     });
     world.store();
     feed_first_batch(&mut world);
-    assert!(!world.shard.has_pending_records(), "one batch is enough");
+    assert!(!world.hub.has_pending_records(), "one batch is enough");
 }
 
 fn all_memberships(world: &World) -> usize {
     world
-        .shard
+        .hub
         .sessions
         .groups()
         .values()
@@ -437,7 +434,7 @@ fn all_memberships(world: &World) -> usize {
 #[test]
 fn the_cost_of_a_join_does_not_grow_with_the_sessions_groups() {
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             groups_per_session_max: 20_000,
             ..settings()
         },

@@ -23,7 +23,7 @@ fn each_end_is_reported_once_with_its_reason_and_not_again_on_replay() {
         ..settings().outbox
     };
     let mut world = World::with_config(
-        crate::hub::ShardConfig {
+        crate::hub::HubConfig {
             outbox: limits,
             ..settings()
         },

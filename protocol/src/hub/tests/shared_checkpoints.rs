@@ -39,14 +39,11 @@ fn run_steps_after(
     checkpoints: &Checkpointer,
     set: &mut CheckpointSet,
 ) -> Option<Offset> {
-    assert_eq!(
-        checkpoints.step(node.now, &node.shard),
-        CheckpointStep::Idle
-    );
+    assert_eq!(checkpoints.step(node.now, &node.hub), CheckpointStep::Idle);
     node.wait_ms(ms);
     let mut trim = None;
     loop {
-        match checkpoints.step(node.now, &node.shard) {
+        match checkpoints.step(node.now, &node.hub) {
             CheckpointStep::Idle => return trim,
             CheckpointStep::Continue => {}
             CheckpointStep::Write(changes) => {
@@ -88,13 +85,13 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
     assert!(set.is_empty());
     cluster.declare_gone(B, A);
     cluster.commit_all();
-    assert!(cluster[B].shard.term() > cluster[A].shard.term());
+    assert!(cluster[B].hub.term() > cluster[A].hub.term());
     assert_eq!(
         run_steps_after(PAUSE_MS - 1, &mut cluster[B], &checkpoints, &mut set),
         None
     );
     let trim = run_steps_after(1, &mut cluster[B], &checkpoints, &mut set);
-    assert_eq!(trim, Some(Offset(cluster[B].shard.term().0 + 1)));
+    assert_eq!(trim, Some(Offset(cluster[B].hub.term().0 + 1)));
     assert_eq!(first_needed(&cluster[B], &set), Ok(None));
 }
 

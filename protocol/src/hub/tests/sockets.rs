@@ -86,7 +86,7 @@ fn r6_the_newest_socket_wins_at_once_and_the_older_is_cut() {
         world.round_trip(&third, publish(1, "g", "hi")),
         ["1 hi", "ack 1"]
     );
-    assert_eq!(world.shard.session_count(), 1);
+    assert_eq!(world.hub.session_count(), 1);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn r6_input_from_an_older_socket_after_a_takeover_is_ignored() {
         assert_eq!(
             (
                 world.pending_record_count(),
-                world.shard.poll_timeout(),
+                world.hub.poll_timeout(),
                 world.read_frames(&new)
             ),
             (0, None, vec![])
@@ -297,7 +297,7 @@ fn a_session_that_is_not_reliable_ends_with_its_socket() {
         );
     }
     assert_eq!(
-        (world.shard.session_count(), world.shard.poll_timeout()),
+        (world.hub.session_count(), world.hub.poll_timeout()),
         (0, None)
     );
 }
@@ -308,7 +308,7 @@ fn a_session_expires_only_while_detached_and_not_before_its_retention_is_over() 
     let alice = world.open("alice");
     world.wait_ms(100 * RETENTION_MS);
     assert_eq!(
-        (world.pending_record_count(), world.shard.poll_timeout()),
+        (world.pending_record_count(), world.hub.poll_timeout()),
         (0, None)
     );
     world.lose_socket(&alice);
@@ -333,7 +333,7 @@ fn a_resume_at_the_last_moment_wins_over_a_timer_that_has_not_fired() {
     let alice = world.resume(&alice);
     world.wait_ms(0);
     assert_eq!(
-        (world.pending_record_count(), world.shard.poll_timeout()),
+        (world.pending_record_count(), world.hub.poll_timeout()),
         (0, None)
     );
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);
@@ -362,7 +362,7 @@ fn a_socket_lost_during_open_leaves_a_session_that_expires() {
     world.lose_socket(&alice);
     world.wait_ms(RETENTION_MS);
     world.commit_all();
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
 }
 
 #[test]
@@ -406,19 +406,19 @@ fn a_client_in_a_reconnect_loop_must_back_off() {
 #[test]
 fn a_shard_knows_the_user_of_a_socket_and_is_idle_only_without_sessions() {
     let mut world = World::new();
-    assert!(world.shard.is_idle());
+    assert!(world.hub.is_idle());
     let client = world.open_with(new_session_with_user("a", Subprotocol::JsonReliable, "ada"));
     assert_eq!(
         world
-            .shard
+            .hub
             .user_of(client.attachment.session)
             .unwrap()
             .as_str(),
         "ada"
     );
-    assert!(!world.shard.is_idle());
+    assert!(!world.hub.is_idle());
     world.close_normally(&client);
-    assert!(world.shard.is_idle());
+    assert!(world.hub.is_idle());
     world.request_open(new_session("b"));
-    assert!(!world.shard.is_idle(), "a session is being opened");
+    assert!(!world.hub.is_idle(), "a session is being opened");
 }

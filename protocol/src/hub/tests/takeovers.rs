@@ -3,9 +3,7 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
-use crate::hub::{
-    Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig, SocketEnd,
-};
+use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, HubConfig, Input, SocketEnd};
 use crate::log::{
     Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection,
 };
@@ -172,7 +170,7 @@ fn the_holder_sends_disconnected_for_a_session_closed_before_its_release() {
     let alice = cluster.open(A, "alice");
     move_unnoticed(&mut cluster, &alice);
     assert_eq!(
-        cluster[B].shard.holder_counts(),
+        cluster[B].hub.holder_counts(),
         HolderCounts {
             local: 1,
             awaiting_release: 1,
@@ -181,10 +179,10 @@ fn the_holder_sends_disconnected_for_a_session_closed_before_its_release() {
     );
     assert_eq!(
         cluster[B]
-            .shard
+            .hub
             .oldest_awaited_release()
             .map(|(boot, _)| boot),
-        Some(cluster[A].shard_boot())
+        Some(cluster[A].boot_id())
     );
     cluster[B].command(Action::Close {
         selection: Selection::unfiltered(Audience::All),
@@ -193,7 +191,7 @@ fn the_holder_sends_disconnected_for_a_session_closed_before_its_release() {
     cluster.store_next_append(B);
     cluster.commit_all();
     assert_eq!(disconnected_counts(&cluster), [0, 1]);
-    assert_eq!(cluster[B].shard.holder_counts(), HolderCounts::default());
+    assert_eq!(cluster[B].hub.holder_counts(), HolderCounts::default());
 }
 
 #[test]
@@ -230,7 +228,7 @@ fn an_orphans_retention_starts_when_the_node_gone_record_is_applied() {
     cluster.commit_all();
     cluster[A].wait_ms(RETENTION_MS - 1);
     cluster.commit_all();
-    assert_eq!(cluster[A].shard.holder_counts().orphans, 1);
+    assert_eq!(cluster[A].hub.holder_counts().orphans, 1);
 }
 
 #[test]
@@ -241,7 +239,7 @@ fn an_outbox_that_overflows_before_the_release_still_ends_its_session() {
     };
     let mut cluster = Cluster::with_config(
         2,
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -271,7 +269,7 @@ fn a_lagging_gateway_cannot_end_a_session_that_has_moved() {
         };
         let mut cluster = Cluster::with_budget(
             2,
-            ShardConfig {
+            HubConfig {
                 outbox,
                 ..settings()
             },
@@ -307,7 +305,7 @@ fn cluster_with_cancelled_end(end: SocketEnd) -> (Cluster, Client) {
     };
     let mut cluster = Cluster::with_config(
         2,
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -330,7 +328,7 @@ fn cluster_with_cancelled_end(end: SocketEnd) -> (Cluster, Client) {
             .record_summaries_since(0)
             .contains(&ended_summary("alice", EndReason::OutboxFull))
     );
-    assert_eq!(cluster[A].shard.session_count(), 1);
+    assert_eq!(cluster[A].hub.session_count(), 1);
     (cluster, alice)
 }
 
@@ -340,7 +338,7 @@ fn a_session_expires_after_a_cancelled_end_however_its_socket_ended() {
         let (mut cluster, _) = cluster_with_cancelled_end(end);
         cluster[A].wait_ms(RETENTION_MS);
         cluster.commit_all();
-        assert_eq!(cluster[A].shard.session_count(), 0, "{end:?}");
+        assert_eq!(cluster[A].hub.session_count(), 0, "{end:?}");
     }
 }
 
@@ -365,7 +363,7 @@ fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
     };
     let mut cluster = Cluster::with_config(
         2,
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -378,7 +376,7 @@ fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
     }
     cluster.catch_up_all();
     for (from, to) in [(A, B), (B, A), (A, B)] {
-        assert_eq!(cluster[to].shard.session_count(), 1);
+        assert_eq!(cluster[to].hub.session_count(), 1);
         cluster.request_resume(to, &alice);
         cluster.store_next_append(to);
         while cluster[from].pending_record_count() > 0 {
@@ -386,7 +384,7 @@ fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
             cluster.catch_up_all();
         }
     }
-    assert_eq!(cluster[B].shard.session_count(), 0);
+    assert_eq!(cluster[B].hub.session_count(), 0);
 }
 
 #[test]
@@ -407,7 +405,7 @@ fn sessions_do_not_expire_while_the_gateway_is_isolated() {
             cluster[A].handle(Input::SetIsolated(is_isolated));
             cluster[A].wait_ms(ms);
             cluster.commit_all();
-            assert_eq!(cluster[A].shard.session_count(), remaining);
+            assert_eq!(cluster[A].hub.session_count(), remaining);
         }
     }
 }
@@ -434,7 +432,7 @@ fn many_sessions_are_released_in_records_of_bounded_size() {
     });
     assert_eq!(sizes.collect::<Vec<_>>(), [RELEASES_PER_RECORD_MAX, 1]);
     assert_eq!(
-        cluster[B].shard.holder_counts(),
+        cluster[B].hub.holder_counts(),
         HolderCounts {
             local: names.len(),
             ..HolderCounts::default()
@@ -503,7 +501,7 @@ fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
         };
         let mut cluster = Cluster::with_budget(
             2,
-            ShardConfig {
+            HubConfig {
                 outbox,
                 ..settings()
             },
@@ -522,7 +520,7 @@ fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
         }
         cluster.commit_all();
         assert_eq!(
-            cluster[A].shard.holder_counts(),
+            cluster[A].hub.holder_counts(),
             HolderCounts {
                 local: remaining,
                 ..HolderCounts::default()

@@ -70,10 +70,10 @@ fn a_session_without_a_socket_ends_on_time_also_after_a_restart() {
 fn a_session_that_ends_earlier_leaves_no_timer() {
     let mut world = World::new();
     let alice = world.open_with(expiring("alice"));
-    let timer = Timer::TokenExpiry(world.shard.sessions.keys_where(|_| true)[0]);
-    assert_eq!(world.shard.timers.count_of(timer), 1);
+    let timer = Timer::TokenExpiry(world.hub.sessions.keys_where(|_| true)[0]);
+    assert_eq!(world.hub.timers.count_of(timer), 1);
     world.close_normally(&alice);
-    assert_eq!(world.shard.timers.count_of(timer), 0);
+    assert_eq!(world.hub.timers.count_of(timer), 0);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_session_that_is_moving_loses_its_socket_at_once_and_ends_after_the_move() {
     cluster.commit_all();
     cluster.wait_ms(1000);
     cluster.commit_all();
-    assert!(cluster[B].shard.sessions.keys_where(|_| true).is_empty());
+    assert!(cluster[B].hub.sessions.keys_where(|_| true).is_empty());
     assert!(
         !cluster
             .record_summaries_since(0)

@@ -128,8 +128,8 @@ fn in_small_batches_the_messages_stay_contiguous_and_the_input_is_acknowledged_l
         .into_iter()
         .flat_map(|(_, records)| records);
     let records: Vec<(_, Arc<_>)> = (first..).map(Offset).zip(records).collect();
-    world.shard.set_fold_steps_max(1);
-    world.shard.handle(world.now, Input::Records(records));
+    world.hub.set_fold_steps_max(1);
+    world.hub.handle(world.now, Input::Records(records));
     for delivered in 0..3 {
         assert_eq!(
             (
@@ -139,18 +139,15 @@ fn in_small_batches_the_messages_stay_contiguous_and_the_input_is_acknowledged_l
             (delivered, 2)
         );
         assert_eq!(
-            (
-                world.shard.applied_offset(),
-                world.read_frames(&worker).len()
-            ),
+            (world.hub.applied_offset(), world.read_frames(&worker).len()),
             (Some(Offset(first - 1)), 0)
         );
         assert!(
-            world.shard.comparable_state(world.shard_id).is_none(),
+            world.hub.comparable_state(world.shard_id).is_none(),
             "no checkpoint may be taken"
         );
-        assert_eq!(audit_of([&world.shard]).imbalance, 0);
-        world.shard.handle(world.now, Input::Continue);
+        assert_eq!(audit_of([&world.hub]).imbalance, 0);
+        world.hub.handle(world.now, Input::Continue);
     }
     world.handle(Input::Continue);
     assert_eq!(world.outbox_of("bob"), ["a", "b", "c", "later"]);

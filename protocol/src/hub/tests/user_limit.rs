@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Input, OpenError, ShardConfig};
+use crate::hub::{HubConfig, Input, OpenError};
 use crate::session::{SessionLimits, UserSessions};
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
@@ -14,7 +14,7 @@ fn cluster_at_user_limit() -> (Cluster, [Client; 2]) {
             ..SessionLimits::default()
         };
         World::before_first_start(
-            ShardConfig {
+            HubConfig {
                 sessions,
                 ..settings()
             },
@@ -39,7 +39,7 @@ fn cluster_at_user_limit() -> (Cluster, [Client; 2]) {
 
 fn oldest_evictable(world: &World) -> Option<ConnectionId> {
     world
-        .shard
+        .hub
         .oldest_evictable(&UserId::new("ada"))
         .map(|(_, id)| id)
 }
@@ -70,7 +70,7 @@ fn any_gateway_evicts_the_oldest_session_without_a_socket() {
             (
                 cluster[A].ended.len(),
                 cluster[B].ended.len(),
-                cluster[A].shard.session_count()
+                cluster[A].hub.session_count()
             ),
             (1, 0, 2)
         );

@@ -194,7 +194,7 @@ fn events_waiting_for_a_handler_count_as_pending_requests() {
         ..settings().requests
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             requests,
             ..settings()
         },
@@ -399,7 +399,7 @@ fn disconnected_is_resent_with_the_same_id_until_confirmed() {
     assert_eq!(world.record_summaries().last().unwrap(), "notified alice");
     world.restart();
     assert!(world.disconnected.is_empty());
-    assert_eq!(world.shard.pending_notifications(), 0);
+    assert_eq!(world.hub.pending_notifications(), 0);
 }
 
 #[test]
@@ -457,7 +457,7 @@ fn disconnected_is_sent_for_sessions_ended_by_a_shutdown() {
     world.handle(Input::EndAllSessions);
     world.commit_all();
     assert_eq!(world.take_disconnected().reason, "The gateway was stopped.");
-    assert_eq!(world.shard.session_count(), 0);
+    assert_eq!(world.hub.session_count(), 0);
 }
 
 #[test]
@@ -469,7 +469,7 @@ fn without_a_disconnected_handler_no_notification_is_kept() {
     world.commit_all();
     world.restart();
     assert!(world.disconnected.is_empty());
-    assert_eq!(world.shard.pending_notifications(), 0);
+    assert_eq!(world.hub.pending_notifications(), 0);
 }
 
 #[test]
@@ -482,7 +482,7 @@ fn beyond_the_notification_limit_disconnected_is_not_sent() {
     for n in 2..PENDING_NOTIFICATIONS_MAX {
         let mut other = notification.clone();
         other.subject.identity.connection_id = ConnectionId::new(&n.to_string());
-        world.shard.features.notifications.restore(vec![other]);
+        world.hub.features.notifications.restore(vec![other]);
     }
     world.close(&bob, SocketEnd::ClosedNormally);
     world.commit_all();
@@ -494,7 +494,7 @@ fn beyond_the_notification_limit_disconnected_is_not_sent() {
                 .identity
                 .connection_id
                 .as_str(),
-            world.shard.pending_notifications()
+            world.hub.pending_notifications()
         ),
         ("bob", PENDING_NOTIFICATIONS_MAX)
     );
@@ -502,10 +502,7 @@ fn beyond_the_notification_limit_disconnected_is_not_sent() {
     world.close(&carol, SocketEnd::ClosedNormally);
     world.commit_all();
     assert!(world.disconnected.is_empty());
-    assert_eq!(
-        world.shard.pending_notifications(),
-        PENDING_NOTIFICATIONS_MAX
-    );
+    assert_eq!(world.hub.pending_notifications(), PENDING_NOTIFICATIONS_MAX);
 }
 
 #[test]
@@ -526,7 +523,7 @@ fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
         world.commit_all();
         ended += 1;
     }
-    assert_eq!(world.shard.pending_notifications(), ended);
+    assert_eq!(world.hub.pending_notifications(), ended);
     assert!(
         (160..=167).contains(&ended),
         "{ended}: a quarter of the budget, and one beyond it"
@@ -539,7 +536,7 @@ fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
     world.close(&client, SocketEnd::ClosedNormally);
     world.commit_all();
     assert_eq!(
-        world.shard.pending_notifications(),
+        world.hub.pending_notifications(),
         ended,
         "the application is not told of it"
     );
@@ -550,9 +547,7 @@ fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
         .collect();
     world.handle(Input::Notified(ids));
     world.commit_all();
-    assert!(
-        world.shard.pending_notifications() == 0 && world.budget.has_capacity_for_notification()
-    );
+    assert!(world.hub.pending_notifications() == 0 && world.budget.has_capacity_for_notification());
 }
 
 #[test]
@@ -609,7 +604,7 @@ fn a_reply_larger_than_the_outbox_fails_the_event() {
         ..settings().outbox
     };
     let mut world = World::with_config(
-        ShardConfig {
+        HubConfig {
             outbox,
             ..settings()
         },
@@ -626,7 +621,7 @@ fn a_reply_larger_than_the_outbox_fails_the_event() {
 
 #[test]
 fn if_configured_a_failed_event_closes_the_socket_after_the_ack() {
-    let settings = ShardConfig {
+    let settings = HubConfig {
         closes_on_event_failure: true,
         ..settings()
     };

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{
-    Action, Input, LEVEL_SUBSCRIPTIONS, NewSession, ShardConfig, SocketEnd, SubscriptionStatus,
+    Action, HubConfig, Input, LEVEL_SUBSCRIPTIONS, NewSession, SocketEnd, SubscriptionStatus,
 };
 use crate::log::{FailureCertainty, SubscriptionSettings, SubscriptionStart};
 use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
@@ -32,7 +32,7 @@ pub(super) fn worker_session(id: &str) -> NewSession {
 }
 
 /// Returns a world with the subscription `jobs`, and a session that may work for it and publish.
-pub(super) fn world_with(config: ShardConfig, settings: SubscriptionSettings) -> (World, Client) {
+pub(super) fn world_with(config: HubConfig, settings: SubscriptionSettings) -> (World, Client) {
     let mut world = World::with_config(config, usize::MAX);
     world.raise_level();
     (4..=LEVEL_SUBSCRIPTIONS)
@@ -63,7 +63,7 @@ fn cluster() -> (Cluster, Client) {
 }
 
 pub(super) fn status(world: &World) -> SubscriptionStatus {
-    world.shard.subscription(&jobs()).unwrap()
+    world.hub.subscription(&jobs()).unwrap()
 }
 
 pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
@@ -76,7 +76,7 @@ pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
 
 /// Returns the settlement of the subscription's oldest open message.
 fn settlement(world: &World, outcome: Outcome) -> Settle {
-    let delivery = world.shard.subscription_details(&jobs()).unwrap().open[0]
+    let delivery = world.hub.subscription_details(&jobs()).unwrap().open[0]
         .delivery
         .to_string();
     Settle {
@@ -134,7 +134,7 @@ fn leases_take_at_most_half_of_the_outbox_but_the_first_always_fits() {
     for (messages_max, bytes_max, leases) in
         [(6, 1_000, 3), (1, 1_000, 1), (100, 16, 2), (100, 4, 1)]
     {
-        let config = ShardConfig {
+        let config = HubConfig {
             outbox: OutboxLimits {
                 messages_max,
                 bytes_max,

@@ -169,14 +169,14 @@ impl TailBuffer {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::hub::Shard;
+    use oncewire_protocol::hub::Hub;
     use oncewire_protocol::log::{Body, BootId, Time};
     use oncewire_protocol::wire::ConnectionId;
 
     use super::*;
 
     fn records(count: u64) -> impl Iterator<Item = Arc<Record>> {
-        (0..count).map(|n| Arc::new(Shard::booted_record(BootId(1), Time(n), false)))
+        (0..count).map(|n| Arc::new(Hub::booted_record(BootId(1), Time(n), false)))
     }
 
     fn next(tail_buffer: &mut TailBuffer, tail: TailId) -> (u64, usize) {
@@ -233,7 +233,7 @@ mod tests {
         let mut tail_buffer = TailBuffer::new(Offset(0));
         tail_buffer.add_tail(Offset(0));
         let connection_ids = vec![ConnectionId::new(&"x".repeat(10_000))];
-        let booted = Shard::booted_record(BootId(1), Time(0), false);
+        let booted = Hub::booted_record(BootId(1), Time(0), false);
         let record = Arc::new(Record {
             body: Body::Notified { connection_ids },
             ..booted

@@ -198,7 +198,7 @@ pub fn record_count(first: Offset, encoded: &[u8]) -> Result<u64, BatchError> {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::hub::Shard;
+    use oncewire_protocol::hub::Hub;
     use oncewire_protocol::log::{BootId, Time};
 
     use super::*;
@@ -206,7 +206,7 @@ mod tests {
     fn encoded_batch(first: u64, count: u64) -> Vec<u8> {
         let mut encoded = EncodedRecords::default();
         for n in 0..count {
-            assert!(encoded.push(&Shard::booted_record(BootId(1), Time(n), false), usize::MAX));
+            assert!(encoded.push(&Hub::booted_record(BootId(1), Time(n), false), usize::MAX));
         }
         let mut batches = encoded.to_batches(Offset(first));
         assert_eq!((batches.len(), batches[0].0), (1, Offset(first)));

@@ -1,6 +1,6 @@
 //! The order in which writes are refused as a volume fills.
 
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{CheckpointKey, MessageRef};
 
 use super::super::space::{BALLAST_FILE, allocated_bytes_under};
@@ -19,7 +19,7 @@ fn volume(foreign_bytes: u64) -> Faults {
 async fn append_essential(opened: &OpenedHub) {
     opened
         .log
-        .append(vec![Arc::new(Shard::booted_record(
+        .append(vec![Arc::new(Hub::booted_record(
             BootId(1),
             Time(0),
             false,

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use oncewire_protocol::hub::{Shard, SubscriptionDetails};
+use oncewire_protocol::hub::{Hub, SubscriptionDetails};
 use oncewire_protocol::log::{
     Advanced, Assigned, Audience, BacklogPolicy, Body, BootId, DeadReason, DeliveryId, LogEpoch,
     MessageRef, Offset, OpenMessage, OpenState, QueuedMessage, Record, Rules, Selection, Sent,
@@ -683,7 +683,7 @@ impl Subscriptions {
     }
 
     /// Compares these subscriptions with those of a shard that has applied the same records.
-    pub fn compare(&self, shard: &Shard, epoch: LogEpoch) -> Result<(), String> {
+    pub fn compare(&self, shard: &Hub, epoch: LogEpoch) -> Result<(), String> {
         let own = (shard.subscription_count(), shard.log_start());
         let expected = (self.queues.len(), self.log_start);
         if own != expected {

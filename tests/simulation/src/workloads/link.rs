@@ -343,7 +343,7 @@ impl Link {
             .iter()
             .flat_map(|node| &node.hubs[self.hub].shards);
         match shards
-            .filter_map(|shard| shard.shard().audit_session(id))
+            .filter_map(|shard| shard.hub().audit_session(id))
             .find(|counts| counts.waiting > 0)
         {
             Some(counts) => Err(format!("messages are still waiting: {counts:?}")),

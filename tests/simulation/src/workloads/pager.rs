@@ -105,7 +105,7 @@ impl Listing {
         });
         let log = &world.hubs[hub].log;
         let now = world.hub_time(request.at);
-        let shard = world.nodes[request.at].shards.first()?.shard();
+        let shard = world.nodes[request.at].shards.first()?.hub();
         if !shard.is_live()
             || shard.applied_offset() < Some(request.barrier)
             || world.now_us < request.scan_at_us

@@ -12,7 +12,7 @@
 //! The log is read outside the shards (R15), in *scans* of a few megabytes. The driver alternates between two
 //! calls until the page is complete:
 //!
-//! 1. [`Shard::plan_page`](crate::hub::Shard::plan_page) takes messages from the buffer, and chooses the next
+//! 1. [`Hub::plan_page`](crate::hub::Hub::plan_page) takes messages from the buffer, and chooses the next
 //!    scan. A scan covers only records that the shard has validated, and has its own copy of their skip list.
 //!    So it stays correct however the hub changes meanwhile.
 //! 2. [`PageReader::read`] is called with each record of that scan.
@@ -483,7 +483,7 @@ impl PageReader {
         !self.is_full
     }
 
-    /// Returns the page. Call it once `Shard::plan_page` has returned `None`.
+    /// Returns the page. Call it once `Hub::plan_page` has returned `None`.
     pub fn finish(self) -> HistoryPage {
         let Self {
             epoch,

@@ -59,7 +59,7 @@ struct Sent {
 
 /// Prunes the naive list by rule, age and count, and then by bytes.
 fn prune(list: &mut [Sent], world: &World) {
-    let rules = world.shard.state.rules();
+    let rules = world.hub.state.rules();
     for name in GROUPS {
         let newest_first = list
             .iter_mut()
@@ -68,7 +68,7 @@ fn prune(list: &mut [Sent], world: &World) {
         for (sent, newer) in newest_first.zip(0..) {
             sent.is_kept = rules.history_rule(name).is_some_and(|rule| {
                 newer < rule.messages_max
-                    && sent.time.plus_seconds(rule.seconds.into()) > world.shard.time()
+                    && sent.time.plus_seconds(rule.seconds.into()) > world.hub.time()
             });
         }
     }
@@ -91,7 +91,7 @@ proptest! {
         let mut world = hub(rules);
         let mut list = Vec::new();
         for step in steps {
-            world.shard.set_fold_steps_max(steps_max);
+            world.hub.set_fold_steps_max(steps_max);
             match step {
                 Step::Send { group, bytes } => {
                     let offset = world.log.len() as u64;
@@ -108,7 +108,7 @@ proptest! {
             }
             prune(&mut list, &world);
             for name in GROUPS {
-                let Some(view) = world.shard.history(&group(name), Time(0)) else { continue };
+                let Some(view) = world.hub.history(&group(name), Time(0)) else { continue };
                 let sent =
                     |is_kept| list.iter().filter(move |sent| sent.group == name && sent.is_kept == is_kept);
                 let kept: Vec<_> = view.messages().map(|kept| kept.message.revision.unwrap()).collect();
@@ -119,14 +119,14 @@ proptest! {
                 prop_assert!(name != "g1" || last_lost == 0 || view.pruned().0 == last_lost);
             }
             let kept = || list.iter().filter(|sent| sent.is_kept);
-            let HistorySize { messages, bytes, .. } = world.shard.history_size();
+            let HistorySize { messages, bytes, .. } = world.hub.history_size();
             prop_assert_eq!(messages, kept().count());
             prop_assert_eq!(bytes, kept().map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum::<usize>());
         }
-        let before = world.shard.state.history().digest();
+        let before = world.hub.state.history().digest();
         world.start();
         world.apply();
-        prop_assert_eq!(world.shard.state.history().digest(), before, "a replay gives the same buffers");
+        prop_assert_eq!(world.hub.state.history().digest(), before, "a replay gives the same buffers");
     }
 }
 
@@ -144,7 +144,7 @@ fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
     );
     world.say("g3", "f");
     assert_eq!(world.kept("g1"), "b");
-    assert_eq!(world.shard.take_stats().history_evicted, 1);
+    assert_eq!(world.hub.take_stats().history_evicted, 1);
     world.restart_from_checkpoint();
     assert_eq!(world.rewind_outcome("g1", 2), "1 incomplete");
     assert_eq!(world.rewind_outcome("g1", 1), "1");
@@ -193,7 +193,7 @@ fn long_names_count_against_the_byte_limit() {
     world.say(&"g".repeat(128), "a");
     world.say(&"g".repeat(1_000), "a");
     assert_eq!(
-        world.shard.history_size(),
+        world.hub.history_size(),
         HistorySize {
             groups: 2,
             messages: 2,
@@ -212,8 +212,7 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
             .unwrap();
     }
     let pruned = |world: &World| {
-        ["g0", "g1", "g-new"]
-            .map(|name| world.shard.history(&group(name), START).unwrap().pruned().0)
+        ["g0", "g1", "g-new"].map(|name| world.hub.history(&group(name), START).unwrap().pruned().0)
     };
     assert_eq!(pruned(&world), [4, 6, 0]);
     world.say("g8", "a");
@@ -251,7 +250,7 @@ fn a_group_that_becomes_a_companion_loses_its_buffer() {
     });
     assert_eq!(
         (
-            world.shard.history_size().messages,
+            world.hub.history_size().messages,
             world.budget.history_bytes()
         ),
         (0, 0)
@@ -282,12 +281,12 @@ fn an_idle_hub_prunes_and_frees_its_history() {
     world.say("slow", "a");
     world.say("g", "b");
     world.execute(Action::DeleteHistory(group("slow"))).unwrap();
-    assert!(world.shard.has_lasting_state(world.now) && world.budget.history_bytes() > 301);
+    assert!(world.hub.has_lasting_state(world.now) && world.budget.history_bytes() > 301);
     world.wait_ms(35_000);
     world.commit_all();
     assert_eq!(world.record_summaries().last().unwrap(), "report");
-    assert_eq!(world.shard.history_size(), HistorySize::default());
-    assert!(!world.shard.has_lasting_state(world.now));
+    assert_eq!(world.hub.history_size(), HistorySize::default());
+    assert!(!world.hub.has_lasting_state(world.now));
     world.wait_ms(4_000_000);
     assert!(world.appends.is_empty());
     world.start();
@@ -308,11 +307,11 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
         let mut world = hub(keep(10));
         (0..40).for_each(|number| world.say(&format!("g{number}"), "a b c"));
         world.now = world.now.plus_seconds(2);
-        world.command(world.shard.rules_status().configure(rules));
+        world.command(world.hub.rules_status().configure(rules));
         world.command(send_action(to_group("other"), "next"));
         let records = [world.store(), world.store()].map(|(_, records)| Arc::clone(&records[0]));
-        world.shard.set_fold_steps_max(200);
-        world.shard.handle(
+        world.hub.set_fold_steps_max(200);
+        world.hub.handle(
             world.now,
             Input::Records(
                 [Offset(124), Offset(125)]
@@ -321,15 +320,14 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
                     .collect(),
             ),
         );
-        assert!(world.shard.history_size().messages >= 110);
-        assert_eq!(world.shard.applied_offset(), Some(Offset(124)));
+        assert!(world.hub.history_size().messages >= 110);
+        assert_eq!(world.hub.applied_offset(), Some(Offset(124)));
         assert!(
-            world.shard.has_pending_records()
-                && world.shard.comparable_state(world.shard_id).is_none()
+            world.hub.has_pending_records() && world.hub.comparable_state(world.shard_id).is_none()
         );
         world.handle(Input::Continue);
-        assert!(world.shard.history_size().messages <= 40);
-        assert_eq!(world.shard.applied_offset(), Some(Offset(125)));
+        assert!(world.hub.history_size().messages <= 40);
+        assert_eq!(world.hub.applied_offset(), Some(Offset(125)));
     }
 }
 
@@ -349,7 +347,7 @@ fn a_kept_payload_does_not_share_a_larger_buffer() {
     let (_, records) = world.store();
     world.handle(Input::Records(vec![(Offset(4), Arc::clone(&records[0]))]));
     let kept = world
-        .shard
+        .hub
         .history(&group("g"), world.now)
         .unwrap()
         .messages()
@@ -369,7 +367,7 @@ fn matching_a_long_name_against_many_rules_ends_a_batch() {
         (Offset(offset), Arc::clone(&world.store().1[0]))
     });
     let records = Input::Records(records.collect());
-    world.shard.set_fold_steps_max(4_000);
-    world.shard.handle(world.now, records);
-    assert_eq!(world.shard.applied_offset(), Some(Offset(4)));
+    world.hub.set_fold_steps_max(4_000);
+    world.hub.handle(world.now, records);
+    assert_eq!(world.hub.applied_offset(), Some(Offset(4)));
 }

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::{
-    CheckpointConfig, CheckpointLoader, CheckpointStep, Checkpointer, Input, RestoredHub, Shard,
+    CheckpointConfig, CheckpointLoader, CheckpointStep, Checkpointer, Hub, Input, RestoredHub,
 };
 use crate::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey, Time};
 use crate::session::MemoryBudget;
@@ -103,7 +103,7 @@ impl Stored {
     }
 
     /// Restores the hub from the store, and folds the rest of the log.
-    fn restore(&self, boot: BootId) -> Result<(Shard, Checkpointer), CheckpointError> {
+    fn restore(&self, boot: BootId) -> Result<(Hub, Checkpointer), CheckpointError> {
         let mut loader = CheckpointLoader::default();
         for (key, (covered_offset, bytes)) in &self.parts {
             loader.load(&key.to_string(), *covered_offset, bytes.clone())?;
@@ -125,7 +125,7 @@ impl Stored {
 
     fn check_crash(&self) {
         let (restored, _) = self.restore(BootId(u128::MAX)).unwrap();
-        let state = |shard: &Shard| {
+        let state = |shard: &Hub| {
             let outboxes = shard.sessions.by_connection_id().values().map(|key| {
                 let session = &shard.sessions[*key];
                 let outbox = session.outbox.lock();
@@ -149,13 +149,13 @@ impl Stored {
                 outboxes.collect::<Vec<_>>(),
             )
         };
-        assert_eq!(state(&restored), state(&self.world.shard));
+        assert_eq!(state(&restored), state(&self.world.hub));
     }
 
     /// Replaces the gateway with a new boot that is restored from the store.
     fn crash(&mut self) {
         self.world.start();
-        (self.world.shard, self.checkpointer) = self.restore(self.world.shard_boot()).unwrap();
+        (self.world.hub, self.checkpointer) = self.restore(self.world.boot_id()).unwrap();
         self.world.boot();
     }
 
@@ -233,7 +233,7 @@ proptest! {
             }
         }
         stored.finish_rounds(3);
-        prop_assert_eq!(stored.history_pages().count(), stored.world.shard.state.history().pages().len());
+        prop_assert_eq!(stored.history_pages().count(), stored.world.hub.state.history().pages().len());
     }
 }
 

@@ -33,8 +33,8 @@ fn a_position_ahead_of_a_lagging_gateway_is_not_compacted() {
     assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @8 +1", "1 b@7"]);
     assert_eq!(
         (
-            cluster[A].shard.take_stats().rewinds,
-            cluster[B].shard.take_stats().rewinds
+            cluster[A].hub.take_stats().rewinds,
+            cluster[B].hub.take_stats().rewinds
         ),
         (0, 1)
     );
@@ -67,7 +67,7 @@ fn the_fold_ignores_how_full_an_outbox_is_on_this_gateway() {
         .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
         .unwrap();
     let configure = cluster[A]
-        .shard
+        .hub
         .rules_status()
         .configure(keep_and_rewind(10, "4"));
     cluster.execute(A, configure).unwrap();

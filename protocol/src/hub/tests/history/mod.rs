@@ -87,7 +87,7 @@ impl World {
 
     /// Returns the payloads that a group keeps, separated by spaces.
     fn kept(&self, name: &str) -> String {
-        let view = self.shard.history(&group(name), self.now).unwrap();
+        let view = self.hub.history(&group(name), self.now).unwrap();
         let texts = view
             .messages()
             .map(|kept| String::from_utf8_lossy(&kept.message.payload.bytes));

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::*;
 use crate::hub::tests::harness::settings;
-use crate::hub::{CommandError, Input, ShardConfig};
+use crate::hub::{CommandError, HubConfig, Input};
 use crate::log::{FailureCertainty, LogRetention, RewindError, Sent};
 use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
 use crate::wire::{Metadata, RewindOutcome, Subprotocol};
 
 fn with_outbox(messages_max: usize, bytes_max: usize, rules: Rules) -> World {
-    let config = ShardConfig {
+    let config = HubConfig {
         outbox: OutboxLimits {
             messages_max,
             bytes_max,
@@ -47,8 +47,8 @@ fn the_ack_comes_first_then_the_last_messages_then_live_ones() {
         world.read_frames(&alice),
         ["ack 1 @8 +2", "1 b@5", "2 c@6", "3 d@9", "ack 2 @9"]
     );
-    assert_eq!(audit_of([&world.shard]).imbalance, 0);
-    let stats = world.shard.take_stats();
+    assert_eq!(audit_of([&world.hub]).imbalance, 0);
+    let stats = world.hub.take_stats();
     assert_eq!(
         (
             stats.rewinds,
@@ -116,7 +116,7 @@ fn a_position_is_exclusive_and_is_compacted_once_a_later_message_is_pruned() {
         3,
         "not joined, and the id is free"
     );
-    assert_eq!(world.shard.take_stats().rewinds_compacted, 1);
+    assert_eq!(world.hub.take_stats().rewinds_compacted, 1);
 }
 
 #[test]
@@ -155,8 +155,8 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted_everywhere() {
         );
         assert_eq!(added, Err(CommandError::Rewind(compacted)));
     }
-    assert_eq!(world.shard.session_count(), 1);
-    assert!(!world.shard.has_session_in(&Audience::Group(group("g"))));
+    assert_eq!(world.hub.session_count(), 1);
+    assert!(!world.hub.has_session_in(&Audience::Group(group("g"))));
     let own_offset = world.log.len() as u64;
     assert_eq!(
         world.round_trip(&alice, rewind(1, "g", at(own_offset))),
@@ -188,7 +188,7 @@ fn a_rule_that_goes_during_the_append_gives_an_incomplete_join() {
     let mut world = hub(keep(1));
     let alice = world.open("alice");
     world.say("g", "a");
-    world.command(world.shard.rules_status().configure(Rules::default()));
+    world.command(world.hub.rules_status().configure(Rules::default()));
     world.send(&alice, [rewind(1, "g", at(4))]);
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["ack 1 @7 +0 incomplete"]);
@@ -233,10 +233,7 @@ fn history_needs_its_feature_level() {
         Err(CommandError::BelowLevel)
     );
     world.say("g", "a");
-    assert_eq!(
-        world.shard.state.to_checkpoint().history,
-        Default::default()
-    );
+    assert_eq!(world.hub.state.to_checkpoint().history, Default::default());
 }
 
 #[test]
@@ -311,7 +308,7 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
         ..new_session("token")
     });
     assert_eq!(world.read_frames(&by_token), ["connected @6 +1", "1 b@5"]);
-    assert_eq!(world.shard.take_stats().redelivered, 0);
+    assert_eq!(world.hub.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
     let alice = world.open("alice");
     let bob = world.open("bob");
@@ -326,7 +323,7 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
         .unwrap();
     assert_eq!(world.read_frames(&bob), ["1 b@5"]);
     assert_eq!(world.read_frames(&alice), NOTHING);
-    assert_eq!(audit_of([&world.shard]).imbalance, 0);
+    assert_eq!(audit_of([&world.hub]).imbalance, 0);
 }
 
 #[test]
@@ -519,7 +516,7 @@ fn a_duplicate_by_message_id_gets_the_position_of_the_original() {
 
 #[test]
 fn receipts_leave_with_their_ack_ids() {
-    let config = ShardConfig {
+    let config = HubConfig {
         ack_window_ids: 2,
         ..settings()
     };
@@ -705,8 +702,8 @@ fn adding_many_sessions_with_a_rewind_takes_several_batches() {
         rewind: None,
     });
     let (_, records) = world.store();
-    world.shard.set_fold_steps_max(4_000);
-    world.shard.handle(
+    world.hub.set_fold_steps_max(4_000);
+    world.hub.handle(
         world.now,
         Input::Records(vec![(Offset(124), Arc::clone(&records[0]))]),
     );

@@ -130,10 +130,10 @@ fn consecutive_parts_share_a_record_and_an_ack() {
         world.read_frames(&bob),
         ["2 s#2 b", "3 s#3 c", "4 x", "5 s#4 d", "6 s#5 end"]
     );
-    let counts = audit_of([&world.shard]);
+    let counts = audit_of([&world.hub]);
     assert_eq!(
         (
-            world.shard.audit_hub().published,
+            world.hub.audit_hub().published,
             counts.owed,
             counts.imbalance
         ),
@@ -147,8 +147,8 @@ fn consecutive_parts_share_a_record_and_an_ack() {
     };
     assert_eq!(
         (
-            world.shard.take_stats().streams,
-            world.shard.open_stream_count()
+            world.hub.take_stats().streams,
+            world.hub.open_stream_count()
         ),
         (expected, 0)
     );
@@ -157,7 +157,7 @@ fn consecutive_parts_share_a_record_and_an_ack() {
 #[test]
 fn a_record_holds_at_most_256_kib_and_is_applied_in_slices() {
     let (mut world, alice, _) = streaming();
-    world.shard.set_fold_steps_max(1);
+    world.hub.set_fold_steps_max(1);
     let logged = world.log.len();
     let text = "x".repeat(64 << 10);
     assert_eq!(
@@ -287,7 +287,7 @@ fn a_session_remembers_a_limited_number_of_ends_with_short_errors() {
     let answers = exchange(&mut world, &alice, [end("0"), end("1")]);
     assert_eq!(answers, ["closed 0 StreamNotFound", "closed 1 UserError"]);
     let key = alice.attachment.session.key;
-    let ended = world.shard.sessions[key].to_checkpoint(None).ended_streams;
+    let ended = world.hub.sessions[key].to_checkpoint(None).ended_streams;
     assert_eq!(
         ended[0].error.as_ref().unwrap().message,
         long[..STREAM_ERROR_BYTES_MAX - 1]
@@ -429,7 +429,7 @@ fn a_raw_member_gets_the_payloads_and_no_terminal_frame() {
         (world.read_frames(&raw).len(), world.outbox_of("raw").len()),
         (0, 0)
     );
-    assert_eq!(audit_of([&world.shard]).imbalance, 0);
+    assert_eq!(audit_of([&world.hub]).imbalance, 0);
 }
 
 #[test]
@@ -611,7 +611,7 @@ fn the_end_of_a_session_cancels_its_streams() {
         end_session(&mut world, &alice);
         world.commit_all();
         assert_eq!(world.read_frames(&bob), ["2 s#2 end Cancelled"]);
-        assert_eq!(world.shard.open_stream_count(), 0);
+        assert_eq!(world.hub.open_stream_count(), 0);
     }
 }
 

@@ -156,7 +156,7 @@ fn streams_their_messages_and_their_ends_survive_a_restart() {
             "6 s#5 end",
         ];
         assert_eq!(world.read_frames(&bob), expected);
-        assert_eq!(audit_of([&world.shard]).imbalance, 0);
+        assert_eq!(audit_of([&world.hub]).imbalance, 0);
     }
 }
 
@@ -191,12 +191,12 @@ fn a_restart_cancels_the_streams_of_sessions_that_have_ended() {
     world.store();
     world.apply();
     world.restart_from_checkpoint();
-    assert_eq!(world.shard.open_stream_count(), 2);
+    assert_eq!(world.hub.open_stream_count(), 2);
     world.commit_all();
     assert_eq!(
         (
-            world.shard.open_stream_count(),
-            world.shard.take_stats().streams.cancelled
+            world.hub.open_stream_count(),
+            world.hub.take_stats().streams.cancelled
         ),
         (0, 2)
     );

@@ -202,12 +202,12 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
         world.store_foreign(Body::LogStart(Offset(u64::MAX)));
         world.apply();
         world.pass_ms(60_000);
-        assert_eq!(world.shard.log_start(), Some(offsets[0]));
+        assert_eq!(world.hub.log_start(), Some(offsets[0]));
         assert!(world.status("q").backlog_bytes > 3_600 * KIB as u64);
 
         world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
         world.pass_ms(5_000);
-        let start = world.shard.log_start().unwrap();
+        let start = world.hub.log_start().unwrap();
         assert!(
             offsets[1] < start && start <= offsets[2],
             "{start:?} {offsets:?}"
@@ -216,15 +216,12 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
 
         (0..3).for_each(|_| world.pass_ms(5_000));
         assert_eq!(
-            (
-                world.shard.retained_bytes(),
-                world.status("q").backlog_bytes
-            ),
+            (world.hub.retained_bytes(), world.status("q").backlog_bytes),
             (0, 0)
         );
         assert_eq!(
             world
-                .shard
+                .hub
                 .poll_timeout()
                 .filter(|time| *time < world.now.plus_ms(60_000)),
             None,

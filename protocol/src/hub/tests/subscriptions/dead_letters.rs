@@ -1,7 +1,7 @@
 //! Dead letters: their metadata at the limits, and cycles between subscriptions.
 
 use super::*;
-use crate::hub::Shard;
+use crate::hub::Hub;
 use crate::log::LogEpoch;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
 
@@ -69,8 +69,8 @@ fn the_leader_waits_for_the_epoch_that_positions_and_delivery_ids_contain() {
     world.store();
 
     world.start();
-    world.log.push(Arc::new(Shard::booted_record(
-        world.shard_boot(),
+    world.log.push(Arc::new(Hub::booted_record(
+        world.boot_id(),
         world.now,
         false,
     )));

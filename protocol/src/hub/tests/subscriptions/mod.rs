@@ -186,7 +186,7 @@ impl World {
     /// Returns a subscription's status, after checking that its counts balance.
     fn status(&self, subscription: &str) -> SubscriptionStatus {
         let status = self
-            .shard
+            .hub
             .subscription(&name(subscription))
             .expect("a subscription");
         assert_eq!(status.imbalance(), 0, "{status:?}");
@@ -196,7 +196,7 @@ impl World {
     /// Stores a record of another shard of this boot, without applying it.
     fn store_foreign(&mut self, body: Body) {
         let (key, time) =
-            Proposer::new(self.shard_boot(), self.next_id() as u16).next_key(self.now, None);
+            Proposer::new(self.boot_id(), self.next_id() as u16).next_key(self.now, None);
         self.log.push(Arc::new(Record {
             key,
             time,
@@ -221,10 +221,9 @@ impl World {
 
     /// Returns the deliveries in a session's outbox.
     fn jobs_of(&self, client: &Client) -> Vec<Job> {
-        let outbox = self.shard.sessions
-            [self.shard.sessions.by_connection_id()[client.id.as_str()]]
-        .outbox
-        .lock();
+        let outbox = self.hub.sessions[self.hub.sessions.by_connection_id()[client.id.as_str()]]
+            .outbox
+            .lock();
         outbox
             .unacknowledged()
             .map(|(_, message)| Job(message.message().clone()))
@@ -238,7 +237,7 @@ fn subscriptions_need_their_feature_level() {
     raise_level()
         .take(2)
         .for_each(|action| _ = world.execute(action).unwrap());
-    assert_eq!(world.shard.rules_status().level, LEVEL_HISTORY);
+    assert_eq!(world.hub.rules_status().level, LEVEL_HISTORY);
     let records = world.log.len();
     assert_eq!(
         world.execute(put("q", over("g"), SubscriptionStart::New)),
@@ -465,7 +464,7 @@ fn a_hub_has_a_limited_number_of_subscriptions_and_lists_them_by_name() {
         world.execute(put("q0000", over("g"), SubscriptionStart::New)),
         Ok(CommandOutcome::Executed)
     );
-    let page = world.shard.subscriptions(Some(&name("q0007")), 2);
+    let page = world.hub.subscriptions(Some(&name("q0007")), 2);
     assert_eq!(
         page.into_iter()
             .map(|status| status.name)
@@ -485,11 +484,7 @@ fn a_subscription_has_a_limited_number_of_workers() {
         Err(SubscriptionError::TooManyWorkers.into())
     );
     world.add_worker("c0", 5, 0);
-    let workers = world
-        .shard
-        .subscription_details(&name("q"))
-        .unwrap()
-        .workers;
+    let workers = world.hub.subscription_details(&name("q")).unwrap().workers;
     assert_eq!(
         (workers.len(), workers[WORKERS_MAX - 1].credit),
         (WORKERS_MAX, 5),
@@ -501,7 +496,7 @@ fn a_subscription_has_a_limited_number_of_workers() {
 fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted() {
     let mut world = world_with(over("g"));
     let reserved = world.budget.hub_state_bytes();
-    assert!(reserved > 100 * 100 && world.shard.has_lasting_state(world.now));
+    assert!(reserved > 100 * 100 && world.hub.has_lasting_state(world.now));
     world.publish_to("g", &"x".repeat(50_000));
     assert!(
         world.budget.hub_state_bytes() > reserved + 50_000,
@@ -523,10 +518,10 @@ fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted(
         .unwrap();
     world.budget.adjust_hub_state_bytes(-filler);
     assert_eq!(
-        (world.budget.hub_state_bytes(), world.shard.log_start()),
+        (world.budget.hub_state_bytes(), world.hub.log_start()),
         (0, None)
     );
-    assert!(!world.shard.has_lasting_state(world.now) && world.shard.is_idle());
+    assert!(!world.hub.has_lasting_state(world.now) && world.hub.is_idle());
 }
 
 #[test]

@@ -79,13 +79,13 @@ fn a_pull_that_is_cancelled_before_it_has_joined_still_leaves() {
     let mut world = world_with(over("g"));
     let pull = world.start_pull("q", 1);
     world.handle(Input::CancelPull(pull));
-    assert!(!world.shard.is_idle());
+    assert!(!world.hub.is_idle());
     world.commit_all();
     assert_eq!(
         (world.pulled(pull).unwrap().len(), world.status("q").workers),
         (0, 0)
     );
-    assert!(world.shard.is_idle());
+    assert!(world.hub.is_idle());
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn the_log_decides_between_a_trim_and_a_subscription_from_the_first_message() {
         world.commit_all();
         assert_eq!(world.pull("first", 9).len(), usize::from(!is_trim_first));
         assert_eq!(
-            world.shard.subscription(&name("after")).is_some(),
+            world.hub.subscription(&name("after")).is_some(),
             !is_trim_first
         );
     }
@@ -208,7 +208,7 @@ fn the_leader_skips_no_message_of_a_transaction_that_is_partly_applied() {
     let _member = world.open_in("member", &["g"]);
     let pull = world.start_pull("q", 9);
     world.commit_all();
-    world.shard.set_fold_steps_max(1);
+    world.hub.set_fold_steps_max(1);
     let items = ["a", "b", "c"].map(|text| item("g", text)).to_vec();
     world
         .execute(Action::Transact {

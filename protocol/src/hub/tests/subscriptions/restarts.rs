@@ -1,7 +1,7 @@
 //! Starts after a restore from a backup, after a long downtime, or with a clock that is ahead.
 
 use super::*;
-use crate::hub::Shard;
+use crate::hub::Hub;
 use crate::log::LogEpoch;
 
 const MONTH_MS: u64 = 30 * 24 * 3_600_000;
@@ -10,13 +10,8 @@ impl World {
     fn restart_after(&mut self, downtime_ms: u64, backup_epoch: Option<LogEpoch>) {
         self.start();
         self.now = self.now.plus_ms(downtime_ms);
-        let booted = Shard::booted_record_after(
-            self.shard_boot(),
-            self.now,
-            false,
-            downtime_ms,
-            backup_epoch,
-        );
+        let booted =
+            Hub::booted_record_after(self.boot_id(), self.now, false, downtime_ms, backup_epoch);
         self.log.push(Arc::new(booted));
         self.apply();
     }
@@ -79,7 +74,7 @@ fn downtime_does_not_count_towards_deduplication_windows() {
     assert_eq!(world.execute(send.clone()), Ok(CommandOutcome::Duplicate));
     let window_end = world.now.plus_seconds(key.window_seconds.into());
     assert_eq!(
-        [world.now, window_end].map(|now| world.shard.is_duplicate_request(&key, now)),
+        [world.now, window_end].map(|now| world.hub.is_duplicate_request(&key, now)),
         [true, false]
     );
     world.pass_ms(60_000);

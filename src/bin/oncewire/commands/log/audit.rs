@@ -7,7 +7,7 @@ use oncewire::config::Config;
 use oncewire::engine::DeliveryAudit;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
-use oncewire_protocol::hub::{Shard, SubscriptionStatus};
+use oncewire_protocol::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{self, FOLD_PASSES};
@@ -66,7 +66,7 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
 
 /// Prints the sums of a hub's delivery audit. `shards` is the result of folding the hub. Returns false if the
 /// fold failed or the sums do not balance. A hub whose feature level is too low to have an audit passes.
-fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
+fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Hub>>) -> Result<bool, Failure> {
     let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
         Err(error) => (false, format!("can't be read: {error}")),
         Ok((None, _)) => (

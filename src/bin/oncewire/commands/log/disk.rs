@@ -10,7 +10,7 @@ use oncewire::store::{
     HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch,
     remove_hub,
 };
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{FOLD_PASSES, fold_hub};
@@ -60,7 +60,7 @@ fn verify(
         return (format!("{summary}: damaged"), None);
     }
     let shards = fold_hub(store, hub, report, progress);
-    match shards.map(|shards| shards.iter().map(Shard::session_count).sum::<usize>()) {
+    match shards.map(|shards| shards.iter().map(Hub::session_count).sum::<usize>()) {
         Ok(sessions) => (
             format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)),
             None,

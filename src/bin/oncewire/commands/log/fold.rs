@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use oncewire::config::Config;
-use oncewire::engine::shard_config;
+use oncewire::engine::hub_config;
 use oncewire::store::{HubReport, OfflineStore, ScanItem};
-use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, Input, RestoredHub, Shard};
+use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, Hub, Input, RestoredHub};
 use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
@@ -27,7 +27,7 @@ pub fn fold_hub(
     hub: &HubName,
     report: &HubReport,
     progress: &ProgressBar,
-) -> anyhow::Result<Vec<Shard>> {
+) -> anyhow::Result<Vec<Hub>> {
     let end = report
         .segments
         .last()
@@ -54,7 +54,7 @@ pub fn fold_hub(
 }
 
 /// Folds one record into each shard.
-pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
+pub fn fold_record(shards: &mut [Hub], offset: Offset, record: &Arc<Record>) {
     for shard in shards {
         shard.handle(
             record.time,
@@ -78,7 +78,7 @@ fn restore(
     progress: &ProgressBar,
 ) -> Result<RestoredHub, CheckpointError> {
     // The default configuration suffices, because applying a record enforces no configured limit (R5).
-    let config = shard_config(&Config::default(), hub);
+    let config = hub_config(&Config::default(), hub);
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let into_resolver =
         |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);

@@ -7,10 +7,10 @@ use anyhow::anyhow;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::config::Config;
-use oncewire::engine::{restore, shard_config};
+use oncewire::engine::{hub_config, restore};
 use oncewire::gateway::nats_settings;
 use oncewire::store::{Log, NatsStore, Store};
-use oncewire_protocol::hub::{CheckpointConfig, RestoredHub, Shard};
+use oncewire_protocol::hub::{CheckpointConfig, Hub, RestoredHub};
 use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
@@ -120,7 +120,7 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
 /// Folds a hub's log. Returns a summary line.
 async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Result<String> {
     let (shards, record_count) = fold_hub(store, config, hub).await?;
-    let sessions: usize = shards.iter().map(Shard::session_count).sum();
+    let sessions: usize = shards.iter().map(Hub::session_count).sum();
     Ok(format!(
         "{} records, {} sessions: ok",
         HumanCount(record_count),
@@ -133,7 +133,7 @@ pub(super) async fn fold_hub(
     store: &NatsStore,
     config: &Config,
     hub: &HubName,
-) -> anyhow::Result<(Vec<Shard>, u64)> {
+) -> anyhow::Result<(Vec<Hub>, u64)> {
     let log = store.open(hub).await?;
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let RestoredHub {
@@ -142,7 +142,7 @@ pub(super) async fn fold_hub(
         ..
     } = restore(
         &*log,
-        &shard_config(config, hub),
+        &hub_config(config, hub),
         1,
         BootId(0),
         &budget,

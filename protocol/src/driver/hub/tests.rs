@@ -1,7 +1,7 @@
 use std::task::Waker;
 
 use super::*;
-use crate::hub::{NewSession, OpenRequest, ShardConfig, ShardId};
+use crate::hub::{HubConfig, NewSession, OpenRequest, ShardId};
 use crate::log::{BootId, SessionIdentity};
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{
@@ -12,8 +12,8 @@ use crate::wire::{
 const NOW: Time = Time(1_000_000);
 const BOOT: BootId = BootId(1);
 
-fn settings() -> ShardConfig {
-    ShardConfig {
+fn settings() -> HubConfig {
+    HubConfig {
         outbox: OutboxLimits {
             messages_max: 100,
             bytes_max: 1 << 20,
@@ -26,13 +26,13 @@ fn settings() -> ShardConfig {
         ack_window_ids: 100,
         session_retention_seconds: 60,
         groups_per_session_max: 10,
-        ..ShardConfig::default()
+        ..HubConfig::default()
     }
 }
 
 /// A driver and the next offset of its log.
 struct Fixture {
-    driver: ShardDriver,
+    driver: HubDriver,
     next_offset: u64,
     attachments: Vec<Attachment>,
     open_count: u64,
@@ -41,13 +41,13 @@ struct Fixture {
 impl Fixture {
     /// Creates a driver whose log already has `records` records.
     fn new(records: u64, is_log_persistent: bool) -> Self {
-        let shard = Shard::new(
+        let hub = Hub::new(
             settings(),
             ShardId::UNSHARDED,
             BOOT,
             Arc::new(MemoryBudget::new(usize::MAX)),
         );
-        let driver = ShardDriver::new(shard, Offset(0), Offset(records), is_log_persistent);
+        let driver = HubDriver::new(hub, Offset(0), Offset(records), is_log_persistent);
         Self {
             driver,
             next_offset: 0,
@@ -60,7 +60,7 @@ impl Fixture {
     fn live(is_log_persistent: bool) -> Self {
         let mut fixture = Self::new(0, is_log_persistent);
         fixture.turn();
-        fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
+        fixture.records(vec![Arc::new(Hub::booted_record(BOOT, NOW, false))]);
         fixture.turn();
         fixture
     }
@@ -69,7 +69,7 @@ impl Fixture {
     fn shared() -> Self {
         let mut fixture = Self::new(0, true);
         let name = crate::log::NodeName::new("gw").unwrap();
-        fixture.records(vec![Arc::new(Shard::node_started_record(
+        fixture.records(vec![Arc::new(Hub::node_started_record(
             BOOT,
             name,
             Offset(0),
@@ -167,8 +167,8 @@ impl Fixture {
         let mut appends = Vec::new();
         while let Some(output) = self.driver.poll_output() {
             match output {
-                ShardOutput::Append(handle, records) => appends.push((handle, records)),
-                ShardOutput::Opened(_, outcome) => self.attachments.push(outcome.unwrap()),
+                HubOutput::Append(handle, records) => appends.push((handle, records)),
+                HubOutput::Opened(_, outcome) => self.attachments.push(outcome.unwrap()),
                 _ => {}
             }
         }
@@ -190,8 +190,7 @@ impl Fixture {
 fn startup_reports_replayed_and_then_live() {
     let mut fixture = Fixture::new(2, true);
     assert!(fixture.driver.poll_output().is_none());
-    let earlier_boot =
-        |boot| Arc::new(Shard::booted_record(BootId(boot), Time(boot as u64), false));
+    let earlier_boot = |boot| Arc::new(Hub::booted_record(BootId(boot), Time(boot as u64), false));
     fixture.records(vec![earlier_boot(7)]);
     assert!(
         fixture.driver.poll_output().is_none(),
@@ -203,17 +202,17 @@ fn startup_reports_replayed_and_then_live() {
         pending_notifications: 0,
     };
     assert!(
-        matches!(fixture.driver.poll_output(), Some(ShardOutput::Replayed(reported)) if reported == summary)
+        matches!(fixture.driver.poll_output(), Some(HubOutput::Replayed(reported)) if reported == summary)
     );
     assert!(fixture.driver.poll_output().is_none());
     assert!(
         !fixture.driver.has_applied(None),
-        "a shard that is not live must not be visible"
+        "a hub that is not live must not be visible"
     );
-    fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
+    fixture.records(vec![Arc::new(Hub::booted_record(BOOT, NOW, false))]);
     assert!(matches!(
         fixture.driver.poll_output(),
-        Some(ShardOutput::Live)
+        Some(HubOutput::Live)
     ));
     assert!(fixture.driver.poll_output().is_none());
     assert!(
@@ -310,7 +309,7 @@ fn draining_with_a_non_persistent_log_ends_all_sessions() {
     }
     fixture.turn();
     assert!(fixture.driver.is_drained());
-    assert_eq!(fixture.driver.shard().session_count(), 0);
+    assert_eq!(fixture.driver.hub().session_count(), 0);
 }
 
 #[test]
@@ -352,28 +351,25 @@ fn checkpoint_steps_stop_when_draining_starts() {
 
 #[test]
 fn pending_records_are_applied_turn_by_turn_and_block_new_ones() {
-    let mut shard = Shard::new(
+    let mut hub = Hub::new(
         settings(),
         ShardId::UNSHARDED,
         BOOT,
         Arc::new(MemoryBudget::new(usize::MAX)),
     );
-    shard.set_fold_steps_max(1);
-    let driver = ShardDriver::new(shard, Offset(0), Offset(3), true);
+    hub.set_fold_steps_max(1);
+    let driver = HubDriver::new(hub, Offset(0), Offset(3), true);
     let mut fixture = Fixture {
         driver,
         next_offset: 0,
         attachments: Vec::new(),
         open_count: 0,
     };
-    let booted = |boot| Arc::new(Shard::booted_record(BootId(boot), Time(1), false));
+    let booted = |boot| Arc::new(Hub::booted_record(BootId(boot), Time(1), false));
     fixture.records((7..10).map(booted).collect());
     for applied in [0, 1, 2] {
         fixture.turn();
-        assert_eq!(
-            fixture.driver.shard().applied_offset(),
-            Some(Offset(applied))
-        );
+        assert_eq!(fixture.driver.hub().applied_offset(), Some(Offset(applied)));
         assert_eq!(fixture.driver.accepts_records(), applied == 2);
         assert_eq!(fixture.driver.needs_turn(), applied < 2);
     }
@@ -412,7 +408,7 @@ fn a_node_gone_record_is_not_merged_with_other_appends_in_a_shared_log() {
     let outputs = std::iter::from_fn(|| fixture.driver.poll_output());
     assert_eq!(
         outputs
-            .filter(|output| matches!(output, ShardOutput::Append(..)))
+            .filter(|output| matches!(output, HubOutput::Append(..)))
             .count(),
         2
     );

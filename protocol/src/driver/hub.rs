@@ -1,4 +1,4 @@
-//! Drives one shard. A *turn* is one iteration of its event loop. A boot's *start record* is its first record
+//! Drives one hub. A *turn* is one iteration of its event loop. A boot's *start record* is its first record
 //! in the hub's log: `Booted` for a single gateway, `NodeStarted` in a shared log.
 //!
 //! ```text
@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 
 use crate::hub::{
     AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome,
-    ConnectedEvent, Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded, Shard,
+    ConnectedEvent, Hub, Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded,
     Stats, UserEvent,
 };
 use crate::log::{
@@ -23,10 +23,10 @@ use crate::log::{
 };
 use crate::session::APPEND_BYTES_MAX;
 
-/// Owns a shard and orders its inputs, appends, checkpoint steps, startup and shutdown.
+/// Owns a hub and orders its inputs, appends, checkpoint steps, startup and shutdown.
 #[derive(Debug)]
-pub struct ShardDriver {
-    shard: Shard,
+pub struct HubDriver {
+    hub: Hub,
     startup: Startup,
     /// True if the log outlives the process, so that a later boot can restore the sessions.
     is_log_persistent: bool,
@@ -36,9 +36,9 @@ pub struct ShardDriver {
     merged_appends: VecDeque<MergedAppend>,
     /// The number of appends in flight.
     appends_in_flight: usize,
-    /// True if the checkpoint that is being written needs more work from this shard.
+    /// True if the checkpoint that is being written needs more work from this hub.
     has_checkpoint_work: bool,
-    /// True while a checkpoint write of this shard is in flight.
+    /// True while a checkpoint write of this hub is in flight.
     is_writing_checkpoint: bool,
     /// Set when the process is about to end.
     is_draining: bool,
@@ -47,10 +47,10 @@ pub struct ShardDriver {
 /// Records that go to the log in one call, and fail together.
 #[derive(Debug)]
 struct MergedAppend {
-    /// The ids of the shard's appends that were merged into this one.
+    /// The ids of the hub's appends that were merged into this one.
     ids: Vec<AppendId>,
     records: Vec<Arc<Record>>,
-    /// True if further records may be added. See `ShardDriver::merge_append`.
+    /// True if further records may be added. See `HubDriver::merge_append`.
     is_mergeable: bool,
     /// Determines how much of a full log's reserve the records may use.
     class: ReserveClass,
@@ -58,7 +58,7 @@ struct MergedAppend {
     bytes: usize,
 }
 
-/// Startup progress. The shard first replays the existing log, and becomes live when it applies this boot's
+/// Startup progress. The hub first replays the existing log, and becomes live when it applies this boot's
 /// start record.
 #[derive(Debug)]
 struct Startup {
@@ -66,29 +66,29 @@ struct Startup {
     replay_start: Offset,
     /// The offset after the last record to replay.
     replay_end: Offset,
-    /// True once `ShardOutput::Replayed` has been returned.
+    /// True once `HubOutput::Replayed` has been returned.
     is_replayed: bool,
-    /// True once `ShardOutput::Live` has been returned.
+    /// True once `HubOutput::Live` has been returned.
     is_live: bool,
 }
 
 impl Startup {
-    /// Returns the next startup milestone that the shard has reached, each only once.
-    fn poll(&mut self, shard: &Shard) -> Option<ShardOutput> {
+    /// Returns the next startup milestone that the hub has reached, each only once.
+    fn poll(&mut self, hub: &Hub) -> Option<HubOutput> {
         if !self.is_replayed {
-            let next = shard
+            let next = hub
                 .applied_offset()
                 .map_or(self.replay_start, |applied| Offset(applied.0 + 1));
             self.is_replayed = next >= self.replay_end;
             let summary = ReplaySummary {
-                time: shard.time(),
-                pending_notifications: shard.pending_notifications(),
+                time: hub.time(),
+                pending_notifications: hub.pending_notifications(),
             };
-            return self.is_replayed.then_some(ShardOutput::Replayed(summary));
+            return self.is_replayed.then_some(HubOutput::Replayed(summary));
         }
-        if !self.is_live && shard.is_live() {
+        if !self.is_live && hub.is_live() {
             self.is_live = true;
-            return Some(ShardOutput::Live);
+            return Some(HubOutput::Live);
         }
         None
     }
@@ -99,7 +99,7 @@ impl Startup {
 pub struct AppendHandle(Vec<AppendId>);
 
 impl AppendHandle {
-    /// Returns the ids of the shard's appends that were merged into this one.
+    /// Returns the ids of the hub's appends that were merged into this one.
     pub fn ids(&self) -> &[AppendId] {
         &self.0
     }
@@ -114,19 +114,19 @@ pub struct ReplaySummary {
     pub pending_notifications: usize,
 }
 
-/// An action or event for the code that runs a shard.
+/// An action or event for the code that runs a hub.
 #[derive(Debug)]
-pub enum ShardOutput {
+pub enum HubOutput {
     /// The existing log has been replayed. Once all of the hub's shards report this, the caller starts the
     /// hub's clock, no earlier than the latest `ReplaySummary::time`, and appends this boot's start record.
     Replayed(ReplaySummary),
-    /// The shard now accepts sockets.
+    /// The hub now accepts sockets.
     Live,
     /// Append these records in order, after all earlier ones, and report the result with
-    /// [`ShardDriver::append_done`].
+    /// [`HubDriver::append_done`].
     Append(AppendHandle, Vec<Arc<Record>>),
     /// The result of attaching a socket to a session. If it succeeded, but the task that serves the socket
-    /// has ended meanwhile, the caller must report the socket to the shard as lost.
+    /// has ended meanwhile, the caller must report the socket to the hub as lost.
     Opened(OpenId, Result<Attachment, OpenError>),
     /// The result of a command.
     CommandDone(CommandId, Result<CommandOutcome, CommandError>),
@@ -152,7 +152,7 @@ pub enum ShardOutput {
     /// `observed_end`, the end of the log as this boot saw it before the append. The fold ignores the record
     /// if, after that offset, a boot with the same gateway name joined the log or was declared gone.
     ///
-    /// Every shard of the hub reports this. The caller must append a new start record with an up-to-date
+    /// Every hub of the hub reports this. The caller must append a new start record with an up-to-date
     /// `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
@@ -162,18 +162,18 @@ pub enum ShardOutput {
     TooOld(u8),
 }
 
-impl ShardDriver {
-    /// Creates a driver for a shard that replays the log starting at `replay_start`. All records from before
+impl HubDriver {
+    /// Creates a driver for a hub that replays the log starting at `replay_start`. All records from before
     /// this boot have offsets below `replay_end`. `is_log_persistent` is true if the log persists after the
     /// process exits.
     pub fn new(
-        shard: Shard,
+        hub: Hub,
         replay_start: Offset,
         replay_end: Offset,
         is_log_persistent: bool,
     ) -> Self {
         Self {
-            shard,
+            hub,
             startup: Startup {
                 replay_start,
                 replay_end,
@@ -190,33 +190,33 @@ impl ShardDriver {
         }
     }
 
-    /// Returns the shard.
-    pub fn shard(&self) -> &Shard {
-        &self.shard
+    /// Returns the hub.
+    pub fn hub(&self) -> &Hub {
+        &self.hub
     }
 
-    /// Returns the shard's statistics since the last call, and resets them.
+    /// Returns the hub's statistics since the last call, and resets them.
     pub fn take_stats(&mut self) -> Stats {
-        self.shard.take_stats()
+        self.hub.take_stats()
     }
 
-    /// Returns true if the shard accepts more records. It accepts none while earlier ones wait to be applied,
+    /// Returns true if the hub accepts more records. It accepts none while earlier ones wait to be applied,
     /// which limits the number of records that wait in memory.
     #[inline]
     pub fn accepts_records(&self) -> bool {
-        !self.shard.has_pending_records()
+        !self.hub.has_pending_records()
     }
 
     /// Handles one input. Pass log records first in each turn, so that the other inputs are validated against
     /// the newest state.
     pub fn handle(&mut self, now: Time, input: Input) {
-        self.shard.handle(now, input);
+        self.hub.handle(now, input);
     }
 
-    /// Completes when the shard needs an [`Input::Wakeup`]: clients have sent sequence acks that it must
+    /// Completes when the hub needs an [`Input::Wakeup`]: clients have sent sequence acks that it must
     /// process, or it must measure its sessions' memory use or evict sessions.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.shard.poll_wakeup(context)
+        self.hub.poll_wakeup(context)
     }
 
     /// Reports the result of an append. Success needs no action, because the records are read back from the
@@ -230,14 +230,14 @@ impl ShardDriver {
         self.appends_in_flight -= 1;
         let Err(certainty) = outcome else { return };
         for append in handle.0 {
-            self.shard
+            self.hub
                 .handle(now, Input::AppendFailed { append, certainty });
         }
     }
 
-    /// Starts a graceful shutdown. If the log is persistent, the shard appends the ack floors and the
+    /// Starts a graceful shutdown. If the log is persistent, the hub appends the ack floors and the
     /// `Report` record that it has not written yet, for the next boot to restore. If the log is not
-    /// persistent, the shard ends all its sessions.
+    /// persistent, the hub ends all its sessions.
     ///
     /// Checkpointing stops in both cases. The store is about to be closed, after which checkpoint writes
     /// would fail immediately and be retried in a busy loop.
@@ -248,61 +248,61 @@ impl ShardDriver {
         } else {
             Input::EndAllSessions
         };
-        self.shard.handle(now, input);
+        self.hub.handle(now, input);
     }
 
     /// Closes all sockets with code 1008, which tells clients not to resume, because the log has lost history
     /// (R12).
     pub fn abandon(mut self) {
-        self.shard.abandon();
+        self.hub.abandon();
     }
 
     /// Fires due timers and continues applying waiting records. Call it after each turn's inputs, so that a
     /// steady stream of inputs cannot starve this work.
     pub fn run_due_work(&mut self, now: Time) {
-        if self.shard.poll_timeout().is_some_and(|at| at <= now) {
-            self.shard.handle(now, Input::Timeout);
+        if self.hub.poll_timeout().is_some_and(|at| at <= now) {
+            self.hub.handle(now, Input::Timeout);
         }
         if self.had_pending_records {
-            self.shard.handle(now, Input::Continue);
+            self.hub.handle(now, Input::Continue);
         }
     }
 
-    /// Returns the next output. Appends come after the shard's other outputs, and only `Replayed` and `Live`
+    /// Returns the next output. Appends come after the hub's other outputs, and only `Replayed` and `Live`
     /// come later still. Keep calling this until it returns `None`, also after the appends: if one completes
     /// immediately, handling its result may produce further outputs.
-    pub fn poll_output(&mut self) -> Option<ShardOutput> {
-        while let Some(output) = self.shard.poll_output() {
+    pub fn poll_output(&mut self) -> Option<HubOutput> {
+        while let Some(output) = self.hub.poll_output() {
             return Some(match output {
                 Output::Append { append, records } => {
                     self.merge_append(append, records);
                     continue;
                 }
-                Output::Opened { open_id, outcome } => ShardOutput::Opened(open_id, outcome),
+                Output::Opened { open_id, outcome } => HubOutput::Opened(open_id, outcome),
                 Output::CommandDone { command, outcome } => {
-                    ShardOutput::CommandDone(command, outcome)
+                    HubOutput::CommandDone(command, outcome)
                 }
-                Output::Pulled { pull, outcome } => ShardOutput::Pulled(pull, outcome),
-                Output::Scan(scan) => ShardOutput::Scan(scan),
-                Output::Call { call, event } => ShardOutput::Call(call, event),
-                Output::AbortCall(call) => ShardOutput::AbortCall(call),
-                Output::Connected(connected) => ShardOutput::Connected(connected),
-                Output::Disconnected(disconnected) => ShardOutput::Disconnected(disconnected),
-                Output::PresenceEvent(event) => ShardOutput::PresenceEvent(event),
-                Output::Ended(ended) => ShardOutput::Ended(ended),
-                Output::StartRecordStale => ShardOutput::StartRecordStale,
-                Output::DeclaredGone => ShardOutput::DeclaredGone,
-                Output::TooOld(level) => ShardOutput::TooOld(level),
+                Output::Pulled { pull, outcome } => HubOutput::Pulled(pull, outcome),
+                Output::Scan(scan) => HubOutput::Scan(scan),
+                Output::Call { call, event } => HubOutput::Call(call, event),
+                Output::AbortCall(call) => HubOutput::AbortCall(call),
+                Output::Connected(connected) => HubOutput::Connected(connected),
+                Output::Disconnected(disconnected) => HubOutput::Disconnected(disconnected),
+                Output::PresenceEvent(event) => HubOutput::PresenceEvent(event),
+                Output::Ended(ended) => HubOutput::Ended(ended),
+                Output::StartRecordStale => HubOutput::StartRecordStale,
+                Output::DeclaredGone => HubOutput::DeclaredGone,
+                Output::TooOld(level) => HubOutput::TooOld(level),
             });
         }
         if let Some(MergedAppend { ids, records, .. }) = self.merged_appends.pop_front() {
             self.appends_in_flight += 1;
-            return Some(ShardOutput::Append(AppendHandle(ids), records));
+            return Some(HubOutput::Append(AppendHandle(ids), records));
         }
-        self.startup.poll(&self.shard)
+        self.startup.poll(&self.hub)
     }
 
-    /// Merges the records of one of the shard's appends into the last `MergedAppend` of this turn, or starts
+    /// Merges the records of one of the hub's appends into the last `MergedAppend` of this turn, or starts
     /// a new `MergedAppend` if they can't be merged.
     ///
     /// Merged records fail together, so a record must not be merged with one that the log might refuse for a
@@ -319,9 +319,9 @@ impl ShardDriver {
                 Body::Published(_) | Body::Joined { .. } | Body::Left { .. }
             )
         };
-        let is_mergeable = !self.shard.is_shared() || records.iter().all(is_request);
+        let is_mergeable = !self.hub.is_shared() || records.iter().all(is_request);
         let class = ReserveClass::of_all(&records);
-        let bytes = if self.shard.is_shared() {
+        let bytes = if self.hub.is_shared() {
             records.iter().map(|record| record.encoded_bytes()).sum()
         } else {
             0
@@ -351,32 +351,32 @@ impl ShardDriver {
         }
     }
 
-    /// Returns true if the shard is live and has applied the log at least up to `min_offset`. If `min_offset`
-    /// is `None`, the shard only has to be live.
+    /// Returns true if the hub is live and has applied the log at least up to `min_offset`. If `min_offset`
+    /// is `None`, the hub only has to be live.
     pub fn has_applied(&self, min_offset: Option<Offset>) -> bool {
-        let applied = self.shard.applied_offset().filter(|_| self.shard.is_live());
+        let applied = self.hub.applied_offset().filter(|_| self.hub.is_live());
         applied.is_some() && applied >= min_offset
     }
 
     /// Ends the turn by waking, once each, the socket writers that have new data. Call it after handling the
-    /// outputs and answering any queries that read the shard's state.
+    /// outputs and answering any queries that read the hub's state.
     pub fn end_turn(&mut self) {
-        self.had_pending_records = self.shard.has_pending_records();
-        self.shard.wake_writers();
+        self.had_pending_records = self.hub.has_pending_records();
+        self.hub.wake_writers();
     }
 
     /// Runs `step`, one step of checkpointing, between two turns. Does nothing while draining. If this
     /// returns changes, the caller must write them to the checkpoint store, and call
-    /// [`ShardDriver::on_checkpoint_written`] when the write has succeeded or failed.
+    /// [`HubDriver::on_checkpoint_written`] when the write has succeeded or failed.
     pub fn checkpoint_step(
         &mut self,
-        step: impl FnOnce(&Shard) -> CheckpointStep,
+        step: impl FnOnce(&Hub) -> CheckpointStep,
     ) -> Option<Vec<CheckpointChange>> {
         self.has_checkpoint_work = false;
         if self.is_draining {
             return None;
         }
-        match step(&self.shard) {
+        match step(&self.hub) {
             CheckpointStep::Idle => None,
             CheckpointStep::Continue => {
                 self.has_checkpoint_work = true;
@@ -396,37 +396,36 @@ impl ShardDriver {
 
     /// Returns true if the next turn should start without waiting for input, after yielding to other tasks.
     pub fn needs_turn(&self) -> bool {
-        self.has_checkpoint_work || self.shard.has_pending_records()
+        self.has_checkpoint_work || self.hub.has_pending_records()
     }
 
     /// Returns the time of the next turn if no input arrives. `checkpoint_deadline` is the time of the next
     /// checkpoint step, and is ignored while draining.
     pub fn poll_timeout(&self, checkpoint_deadline: Option<Time>) -> Option<Time> {
         let checkpoint_deadline = checkpoint_deadline.filter(|_| !self.is_draining);
-        [self.shard.poll_timeout(), checkpoint_deadline]
+        [self.hub.poll_timeout(), checkpoint_deadline]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Returns true once the work outstanding at [`ShardDriver::drain`] is complete and the process may exit.
+    /// Returns true once the work outstanding at [`HubDriver::drain`] is complete and the process may exit.
     pub fn is_drained(&self) -> bool {
         // If the log does not persist, no later boot can send the pending events to their handlers, so this
         // boot must wait until they are sent.
-        let pending_events =
-            self.shard.pending_notifications() + self.shard.pending_presence_events();
+        let pending_events = self.hub.pending_notifications() + self.hub.pending_presence_events();
         let are_notifications_done = self.is_log_persistent || pending_events == 0;
         self.is_draining
             && self.appends_in_flight == 0
-            && !self.shard.has_pending_records()
-            && self.shard.are_ack_floors_flushed()
+            && !self.hub.has_pending_records()
+            && self.hub.are_ack_floors_flushed()
             && are_notifications_done
     }
 
-    /// Returns true if the shard is live, and has no sessions, no pending work, and no append or checkpoint
+    /// Returns true if the hub is live, and has no sessions, no pending work, and no append or checkpoint
     /// work in flight. The hub may be closed when this holds for all its shards.
     pub fn is_idle(&self) -> bool {
-        self.shard.is_idle()
+        self.hub.is_idle()
             && self.appends_in_flight == 0
             && !self.is_writing_checkpoint
             && !self.has_checkpoint_work

@@ -1,10 +1,10 @@
 //! The task that owns one shard.
 //!
 //! ```text
-//! inbox --inputs--> Shard --records--> Log --tail--> Shard --pushes--> outboxes --wakes--> writers
+//! inbox --inputs--> Hub --records--> Log --tail--> Hub --pushes--> outboxes --wakes--> writers
 //!                    ^---- failed appends, timers ----'
 //! ```
-//! Both `Shard` boxes are the same shard: it proposes records, and applies them once it has read them back
+//! Both `Hub` boxes are the same shard: it proposes records, and applies them once it has read them back
 //! from the log. The *writers* are the tasks that write to the sockets.
 //!
 //! A *turn* is one iteration of the task's loop. If an append completes without waiting, and the shard is
@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
-use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
+use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput, ReplaySummary};
 use oncewire_protocol::hub::{
-    self, Attachment, CommandError, CommandId, CommandOutcome, Input, LogScan, OpenError, OpenId,
-    PullRequest, PullResult, Shard, SocketEnd,
+    self, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, LogScan, OpenError,
+    OpenId, PullRequest, PullResult, SocketEnd,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -38,14 +38,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::compactor::Compactor;
 use super::fatal::FatalErrors;
 use super::scanner::Scanner;
-use super::stats::{LiveCounts, SessionEndReporter, ShardReplay};
+use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
 use super::{Engine, EngineState, FatalError, HubClock};
 use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, Tail};
 use crate::telemetry::LogThrottle;
 use crate::traces::{self, MessageTracer, SpanIds};
 use handler_calls::HandlerCalls;
-use metrics::{ShardMetrics, TimedAppend};
+use metrics::{HubMetrics, TimedAppend};
 
 /// The capacity of a shard's inbox. Senders wait while it is full.
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
@@ -53,12 +53,12 @@ pub(super) const INBOX_INPUTS_MAX: usize = 1024;
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
 /// The sending side of a shard's inbox. The shard ends when all senders are dropped.
-pub(super) type Inbox = mpsc::Sender<ShardMessage>;
+pub(super) type Inbox = mpsc::Sender<HubMessage>;
 
 /// Sends an input to a shard without waiting, as a destructor must. If the inbox is full, spawns a task that
 /// waits for space and then sends the input.
 pub(super) fn send_from_drop(shard: &Inbox, input: Input) {
-    if let Err(TrySendError::Full(message)) = shard.try_send(ShardMessage::Input(input))
+    if let Err(TrySendError::Full(message)) = shard.try_send(HubMessage::Input(input))
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {
         let shard = shard.clone();
@@ -67,7 +67,7 @@ pub(super) fn send_from_drop(shard: &Inbox, input: Input) {
 }
 
 /// A message in a shard's inbox.
-pub(super) enum ShardMessage {
+pub(super) enum HubMessage {
     /// An input that is passed to the shard without a reply.
     Input(Input),
     /// An input that attaches a socket to a new or resumed session, with the channel for the outcome.
@@ -109,7 +109,7 @@ pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Off
 /// up to that offset.
 pub(super) struct Query {
     pub not_before: Option<Offset>,
-    pub run: Box<dyn FnOnce(&Shard) + Send>,
+    pub run: Box<dyn FnOnce(&Hub) + Send>,
 }
 
 /// The result of folding the existing log when a shard starts. The summary has the log's latest timestamp and
@@ -117,7 +117,7 @@ pub(super) struct Query {
 /// those that are gone.
 pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
-/// A finished append: the handle by which the `ShardDriver` knows it, its timing and its result.
+/// A finished append: the handle by which the `HubDriver` knows it, its timing and its result.
 type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
 /// A shard whose task has been spawned. An error during the start is sent to `folded_rx`, or to `live_rx` if
@@ -188,25 +188,25 @@ impl HubContext {
     }
 }
 
-/// The task of one shard. The protocol crate's `ShardDriver` makes the decisions, and the task provides I/O
+/// The task of one shard. The protocol crate's `HubDriver` makes the decisions, and the task provides I/O
 /// and timers.
-pub(super) struct ShardTask {
-    driver: ShardDriver,
+pub(super) struct HubTask {
+    driver: HubDriver,
     hub: Arc<HubContext>,
     /// The senders for [`StartingShard`]. Each is taken when it is used.
     folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
     live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
     /// Reports the progress of folding the existing log at the start.
-    replay: ShardReplay,
+    replay: HubReplay,
     /// The shard's calls to the application's event handlers.
     calls: HandlerCalls,
     /// The reloadable configuration, from which the rate limits are taken.
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
-    inbox: mpsc::Receiver<ShardMessage>,
+    inbox: mpsc::Receiver<HubMessage>,
     /// This shard's inbox, to which finished scans are sent. It is weak, so that it does not keep this task
     /// running.
-    own_inbox: mpsc::WeakSender<ShardMessage>,
+    own_inbox: mpsc::WeakSender<HubMessage>,
     scanner: Arc<Scanner>,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
@@ -214,7 +214,7 @@ pub(super) struct ShardTask {
     /// rare, so they are merged in a `SelectAll`, which does not poll them in every turn.
     wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
-    metrics: ShardMetrics,
+    metrics: HubMetrics,
     /// This shard's current contribution to the hub's session count.
     reported_sessions: usize,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
@@ -227,21 +227,21 @@ pub(super) struct ShardTask {
     pending_pulls: HashMap<CommandId, oneshot::Sender<PullResult>>,
     /// Queries that wait for more of the log to be applied.
     queries: Vec<Query>,
-    /// The reply channels of `ShardMessage::Drain`.
+    /// The reply channels of `HubMessage::Drain`.
     drain_waiters: Vec<oneshot::Sender<()>>,
     /// True once the log has declared this boot gone.
     is_gone: bool,
-    /// The channel of `ShardMessage::Stop`, once that has arrived. Dropping it signals that the shard has
+    /// The channel of `HubMessage::Stop`, once that has arrived. Dropping it signals that the shard has
     /// stopped. It must be the last field, so that this task has dropped its references to the log by then.
     stopped_tx: Option<oneshot::Sender<Infallible>>,
 }
 
-impl ShardTask {
+impl HubTask {
     /// Spawns the task of a restored shard. `replay` is the part of the existing log that it has yet to fold.
     pub(super) fn spawn(
         engine: &Engine,
         hub: &Arc<HubContext>,
-        mut shard: Shard,
+        mut shard: Hub,
         replay: Range<Offset>,
     ) -> StartingShard {
         if let Some(traces) = &hub.traces {
@@ -254,7 +254,7 @@ impl ShardTask {
         // Make the shard receive the initial rate limits as a change.
         config.mark_changed();
         let task = Self {
-            driver: ShardDriver::new(shard, replay.start, replay.end, hub.log.is_persistent()),
+            driver: HubDriver::new(shard, replay.start, replay.end, hub.log.is_persistent()),
             hub: Arc::clone(hub),
             folded_tx: Some(folded_tx),
             live_tx: Some(live_tx),
@@ -271,7 +271,7 @@ impl ShardTask {
                 changes(engine.event_handlers().config_changes()),
             ]),
             fatal_errors: engine.0.fatal_errors.clone(),
-            metrics: ShardMetrics::new(Arc::clone(engine.counters()), Arc::clone(hub)),
+            metrics: HubMetrics::new(Arc::clone(engine.counters()), Arc::clone(hub)),
             reported_sessions: 0,
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
             appends: FuturesUnordered::new(),
@@ -336,7 +336,7 @@ impl ShardTask {
             } = &*self.hub;
             let deadline = self
                 .driver
-                .poll_timeout(compactor.poll_timeout(self.driver.shard()));
+                .poll_timeout(compactor.poll_timeout(self.driver.hub()));
             let timeout =
                 deadline.map(|at| Duration::from_millis(at.0.saturating_sub(clock.now().0)));
             let needs_turn = self.driver.needs_turn();
@@ -358,7 +358,7 @@ impl ShardTask {
                 () = tokio::task::yield_now(), if needs_turn => {}
             }
             if self.hub.log.is_shared() {
-                self.hub.clock.advance_to(self.driver.shard().time());
+                self.hub.clock.advance_to(self.driver.hub().time());
             }
             // Poll the inbox on every turn, or a log that always has new records would starve the inbox.
             while messages.len() < TURN_INPUTS_MAX
@@ -405,15 +405,15 @@ impl ShardTask {
             }
             self.metrics.on_turn_end(stats);
             self.metrics
-                .set_pending_presence_events(self.driver.shard().pending_presence_events());
-            if self.driver.shard().id().index == 0 {
+                .set_pending_presence_events(self.driver.hub().pending_presence_events());
+            if self.driver.hub().id().index == 0 {
                 self.metrics
-                    .set_open_streams(self.driver.shard().open_stream_count());
+                    .set_open_streams(self.driver.hub().open_stream_count());
                 self.hub
                     .counts
                     .retained_bytes
-                    .store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
-                let has_subscriptions = self.driver.shard().subscription_count() > 0;
+                    .store(self.driver.hub().retained_bytes(), Ordering::Relaxed);
+                let has_subscriptions = self.driver.hub().subscription_count() > 0;
                 self.hub
                     .counts
                     .has_subscriptions
@@ -441,7 +441,7 @@ impl ShardTask {
             self.replay.advance_to(*last);
         }
         // Records replayed during a start are old, and must not count as lag.
-        if self.driver.shard().is_live() {
+        if self.driver.hub().is_live() {
             self.metrics.on_records(now, &page);
         }
         self.driver.handle(now, Input::Records(page));
@@ -483,8 +483,8 @@ impl ShardTask {
             .driver
             .checkpoint_step(|shard| self.hub.compactor.step(shard))
         {
-            let shard = self.driver.shard().id().index;
-            let term = self.driver.shard().term();
+            let shard = self.driver.hub().id().index;
+            let term = self.driver.hub().term();
             let write = Arc::clone(&self.hub.compactor).write_checkpoint(shard, term, changes);
             self.checkpoint_write = Some(write.boxed());
         }
@@ -503,36 +503,36 @@ impl ShardTask {
         let driver = &self.driver;
         let is_ready = |query: &mut Query| driver.has_applied(query.not_before);
         for Query { run, .. } in self.queries.extract_if(.., is_ready) {
-            run(driver.shard());
+            run(driver.hub());
         }
     }
 
-    fn handle_message(&mut self, now: Time, message: ShardMessage) {
+    fn handle_message(&mut self, now: Time, message: HubMessage) {
         match message {
-            ShardMessage::Input(input) => self.driver.handle(now, input),
-            ShardMessage::Open(open_id, input, reply) => {
+            HubMessage::Input(input) => self.driver.handle(now, input),
+            HubMessage::Open(open_id, input, reply) => {
                 self.pending_opens.insert(open_id, reply);
                 self.driver.handle(now, input);
             }
-            ShardMessage::Command(command, span, reply) => {
+            HubMessage::Command(command, span, reply) => {
                 let id = command.id;
                 self.pending_commands.insert(id, reply);
                 self.driver.handle(now, Input::Command(command));
-                self.metrics.on_command(self.driver.shard(), id, span);
+                self.metrics.on_command(self.driver.hub(), id, span);
             }
-            ShardMessage::Pull(request, reply) => {
+            HubMessage::Pull(request, reply) => {
                 self.pending_pulls.insert(request.id, reply);
                 self.driver.handle(now, Input::Pull(request));
             }
-            ShardMessage::Query(query) => self.queries.push(query),
-            ShardMessage::IsIdle(reply) => {
+            HubMessage::Query(query) => self.queries.push(query),
+            HubMessage::IsIdle(reply) => {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
                 let is_idle =
-                    self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.shard());
+                    self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.hub());
                 let _ = reply.send(is_idle);
             }
-            ShardMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
-            ShardMessage::Drain(drained_tx) => {
+            HubMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
+            HubMessage::Drain(drained_tx) => {
                 self.drain_waiters.push(drained_tx);
                 self.driver.drain(now);
             }
@@ -548,40 +548,38 @@ impl ShardTask {
                 return Ok(());
             };
             match output {
-                ShardOutput::Replayed(summary) => {
+                HubOutput::Replayed(summary) => {
                     if let Some(sender) = self.folded_tx.take() {
-                        let _ = sender.send(Ok((summary, self.driver.shard().nodes())));
+                        let _ = sender.send(Ok((summary, self.driver.hub().nodes())));
                     }
                 }
-                ShardOutput::Live => {
+                HubOutput::Live => {
                     if let Some(sender) = self.live_tx.take() {
-                        let _ = sender.send(Ok(self.driver.shard().session_count()));
+                        let _ = sender.send(Ok(self.driver.hub().session_count()));
                     }
                 }
-                ShardOutput::Append(append_handle, records) => {
-                    self.append(append_handle, records)?
-                }
-                ShardOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
-                ShardOutput::Call(call, event) => self.calls.send_user_event(call, *event),
-                ShardOutput::AbortCall(call) => self.calls.abort(call),
-                ShardOutput::Connected(connected) => self.calls.notify_connected(*connected),
-                ShardOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
-                ShardOutput::PresenceEvent(event) => self.calls.queue_presence_event(*event),
-                ShardOutput::Ended(ended) => self.hub.session_ends.report(&ended),
-                ShardOutput::CommandDone(command, outcome) => {
+                HubOutput::Append(append_handle, records) => self.append(append_handle, records)?,
+                HubOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
+                HubOutput::Call(call, event) => self.calls.send_user_event(call, *event),
+                HubOutput::AbortCall(call) => self.calls.abort(call),
+                HubOutput::Connected(connected) => self.calls.notify_connected(*connected),
+                HubOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
+                HubOutput::PresenceEvent(event) => self.calls.queue_presence_event(*event),
+                HubOutput::Ended(ended) => self.hub.session_ends.report(&ended),
+                HubOutput::CommandDone(command, outcome) => {
                     if let Some(reply) = self.pending_commands.remove(&command) {
-                        let _ = reply.send((outcome, self.driver.shard().applied_offset()));
+                        let _ = reply.send((outcome, self.driver.hub().applied_offset()));
                     }
                 }
-                ShardOutput::Pulled(pull, outcome) => {
+                HubOutput::Pulled(pull, outcome) => {
                     if let Some(reply) = self.pending_pulls.remove(&pull) {
                         let _ = reply.send(outcome);
                     }
                 }
-                ShardOutput::Scan(scan) => self.spawn_scan(scan),
-                ShardOutput::StartRecordStale => self.on_stale_start(),
-                ShardOutput::DeclaredGone => self.on_declared_gone(),
-                ShardOutput::TooOld(level) => {
+                HubOutput::Scan(scan) => self.spawn_scan(scan),
+                HubOutput::StartRecordStale => self.on_stale_start(),
+                HubOutput::DeclaredGone => self.on_declared_gone(),
+                HubOutput::TooOld(level) => {
                     let data = format!("feature level {level}");
                     self.fatal_errors
                         .raise(FatalError::VersionTooOld(self.hub.name.clone(), data));
@@ -610,7 +608,7 @@ impl ShardTask {
             drop((permit, log));
             if let Some(inbox) = inbox.upgrade() {
                 outcome.unwrap_or_else(|error| scanner.report(&error));
-                let _ = inbox.send(ShardMessage::Input(Input::Scanned(scan))).await;
+                let _ = inbox.send(HubMessage::Input(Input::Scanned(scan))).await;
             }
         });
     }
@@ -618,7 +616,7 @@ impl ShardTask {
     /// Handles a `NodeStarted` record of this boot that the fold has ignored as stale. Advances
     /// `HubContext::seen_offset`, which makes the task that is starting the hub append a new record.
     fn on_stale_start(&self) {
-        let shard = self.driver.shard();
+        let shard = self.driver.hub();
         // All shards validate a `NodeStarted` record identically, so only shard 0 reports.
         let should_report = shard.id().index == 0 && self.folded_tx.is_none() && !shard.is_live();
         if let Some(applied) = shard.applied_offset().filter(|_| should_report) {
@@ -681,7 +679,7 @@ impl ShardTask {
 
     /// Brings this shard's share of the hub's session count up to date.
     fn update_session_count(&mut self) {
-        let sessions = self.driver.shard().session_count();
+        let sessions = self.driver.hub().session_count();
         if sessions != self.reported_sessions {
             self.hub
                 .counts
@@ -693,7 +691,7 @@ impl ShardTask {
     /// Queues a `disconnected` event for the event handler, and warns if the hub's limit on pending events is
     /// reached.
     fn on_disconnected(&mut self, disconnected: Disconnected) {
-        let shard = self.driver.shard();
+        let shard = self.driver.hub();
         if !shard.has_notification_capacity()
             && self.notifications_full_throttle.should_log(Instant::now())
         {
@@ -705,13 +703,13 @@ impl ShardTask {
         self.calls.queue_disconnected(disconnected);
     }
 
-    /// Replies to a `ShardMessage::Open`. If the caller is gone, treats the new socket as lost.
+    /// Replies to a `HubMessage::Open`. If the caller is gone, treats the new socket as lost.
     fn on_opened(&mut self, open_id: OpenId, outcome: Result<Attachment, OpenError>) {
         let Some(reply) = self.pending_opens.remove(&open_id) else {
             return;
         };
         let outcome = outcome.map(|attachment| {
-            let user_id = self.driver.shard().user_of(attachment.session);
+            let user_id = self.driver.hub().user_of(attachment.session);
             AttachReply {
                 attachment,
                 user_id,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{CommandId, Shard, Stats, StreamStats};
+use oncewire_protocol::hub::{CommandId, Hub, Stats, StreamStats};
 use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 
@@ -17,7 +17,7 @@ use crate::telemetry::{
 use crate::traces::SpanIds;
 
 /// Records the metrics and traces of one shard.
-pub(super) struct ShardMetrics {
+pub(super) struct HubMetrics {
     counters: Arc<Counters>,
     hub: Arc<HubContext>,
     /// The number of records in the appends that are in flight.
@@ -36,7 +36,7 @@ pub(super) struct TimedAppend {
     sampled_keys: Vec<AppendKey>,
 }
 
-impl ShardMetrics {
+impl HubMetrics {
     pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
         Self {
             counters,
@@ -49,7 +49,7 @@ impl ShardMetrics {
 
     /// Links the record that the shard has just proposed for `command` to `span`, the trace span of the
     /// application's request. Does nothing if the request is not traced, or the command has no record.
-    pub(super) fn on_command(&self, shard: &Shard, command: CommandId, span: Option<SpanIds>) {
+    pub(super) fn on_command(&self, shard: &Hub, command: CommandId, span: Option<SpanIds>) {
         if let Some((traces, span)) = self.hub.traces.as_ref().zip(span)
             && let Some(key) = shard.last_proposed_key(command)
         {
@@ -243,7 +243,7 @@ impl ShardMetrics {
     }
 }
 
-impl Drop for ShardMetrics {
+impl Drop for HubMetrics {
     fn drop(&mut self) {
         self.set_pending_presence_events(0);
         self.set_open_streams(0);
