@@ -48,7 +48,7 @@ pub use config::{HubConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
-pub use features::message_ids::window::MESSAGE_ID_BYTES;
+pub use features::message_ids::state::MESSAGE_ID_BYTES;
 pub use features::presence::events::{PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX};
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;

@@ -6,10 +6,10 @@
 use super::messages::MessageSource;
 use super::verdict::{IgnoreReason, Verdict};
 use crate::hub::features::dedup::pages::RequestPages;
-use crate::hub::features::dedup::window::RequestWindow;
+use crate::hub::features::dedup::requests::RequestWindow;
 use crate::hub::features::dedup::{Dedup, StoredPages};
 use crate::hub::features::history::buffers::{History, HistoryView, StoredHistoryPages};
-use crate::hub::features::message_ids::window::MessageIds;
+use crate::hub::features::message_ids::state::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
@@ -58,6 +58,7 @@ impl HubState {
     pub fn new(boot: BootId) -> Self {
         Self {
             message_ids: MessageIds::restore(RequestPages::default(), 0, boot),
+            dedup: Dedup::new(boot),
             ..Self::default()
         }
     }
@@ -91,7 +92,7 @@ impl HubState {
             applied: Some(applied),
             applied_bytes: 0,
             time: stored.time,
-            dedup: Dedup::restore(stored, pages)?,
+            dedup: Dedup::restore(stored, pages, boot)?,
             nodes: Nodes::restore(&stored.nodes),
             history: History::restore(&stored.history, history_pages, &rules)?,
             rules,

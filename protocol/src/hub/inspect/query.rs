@@ -1,7 +1,7 @@
 //! Answers the driver's and the application's questions about a shard's current state.
 
 use crate::hub::features::audit;
-use crate::hub::features::dedup::window::Lookup;
+use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{

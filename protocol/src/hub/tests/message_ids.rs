@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::features::message_ids::window::MessageIds;
+use crate::hub::features::message_ids::state::MessageIds;
 use crate::hub::{Action, CommandError, CommandOutcome, MESSAGE_ID_BYTES};
 use crate::log::{
     FailureCertainty, Offset, RememberedRequest, RequestDigest, Rules, Selection, Sent, Time,

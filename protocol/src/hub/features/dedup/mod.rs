@@ -1,8 +1,10 @@
 //! Deduplication (R8): of records whose append was retried, and of requests that the application repeats.
 
 mod appends;
+mod index;
 pub mod pages;
 pub mod pending;
+pub mod requests;
 pub mod window;
 
 use std::collections::BTreeMap;
@@ -14,7 +16,7 @@ use crate::log::{
     RequestsCheckpoint, Time,
 };
 use appends::AppendDedup;
-use window::{Lookup, RequestWindow};
+use requests::{Lookup, RequestWindow};
 
 /// The application requests and message ids that a checkpoint remembers for deduplication. They are stored in
 /// runs of consecutive entries, called *pages*.
@@ -29,9 +31,18 @@ pub struct Dedup {
 }
 
 impl Dedup {
+    /// Returns the state before the first record. `boot` only seeds a hash function.
+    pub fn new(boot: BootId) -> Self {
+        Self {
+            appends: AppendDedup::default(),
+            requests: RequestWindow::new(boot),
+        }
+    }
+
     /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
-    pub fn restore(stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
-        let requests = RequestWindow::restore(&stored.requests, |page| pages.get(&page).cloned())?;
+    pub fn restore(stored: &HubCheckpoint, pages: &StoredPages, boot: BootId) -> Option<Self> {
+        let requests =
+            RequestWindow::restore(&stored.requests, |page| pages.get(&page).cloned(), boot)?;
         Some(Self {
             appends: AppendDedup::restore(&stored.proposers),
             requests,

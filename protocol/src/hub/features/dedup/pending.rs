@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::window::{Lookup, entries_with_id};
+use super::requests::Lookup;
 use crate::hub::{CommandError, CommandId, CommandOutcome, CommandResult};
 use crate::log::{IdempotencyKey, ProducerEpoch, RequestDigest};
 
@@ -32,10 +32,11 @@ impl PendingRequests {
 
     /// Makes `command` wait for the pending request that it duplicates. Returns false if there is none.
     pub fn wait_for_original(&mut self, key: &IdempotencyKey, command: Waiter) -> bool {
-        self.duplicates
-            .get_mut(&key.digest)
-            .map(|duplicates| duplicates.push(command))
-            .is_some()
+        let Some(duplicates) = self.duplicates.get_mut(&key.digest) else {
+            return false;
+        };
+        duplicates.push(command);
+        true
     }
 
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is the
@@ -45,17 +46,22 @@ impl PendingRequests {
     /// different request. It is refused if a different request with its id has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
-        let is_id_pending = || {
-            entries_with_id(&self.duplicates, key.digest.id)
-                .next()
-                .is_some()
-        };
+
         match lookup {
             Lookup::Duplicate(None) => Some(Ok(CommandOutcome::Duplicate)),
             Lookup::Duplicate(Some(refusal)) => Some(Err(refusal.into())),
             Lookup::OutcomeUnknown => Some(Err(CommandError::OutcomeUnknown)),
             Lookup::IdConflict => is_strict.then_some(Err(CommandError::IdConflict)),
-            Lookup::New => (is_strict && is_id_pending()).then_some(Err(CommandError::IdConflict)),
+            Lookup::New => {
+                (is_strict && self.has_id(key.digest.id)).then_some(Err(CommandError::IdConflict))
+            }
         }
+    }
+
+    /// Returns true if a request with this id is pending, whatever its content.
+    fn has_id(&self, id: u128) -> bool {
+        let first = RequestDigest { id, fingerprint: 0 };
+        let next = self.duplicates.range(first..).next();
+        next.is_some_and(|(digest, _)| digest.id == id)
     }
 }

@@ -3,8 +3,7 @@
 //! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
 //! every fold finds the same id in the same record. An id *expires* after a time that the rules also set.
 
-mod index;
-pub mod window;
+pub mod state;
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Timer};
 use crate::log::Time;
 use crate::session::{MemoryBudget, ShareCharge};
-use window::MESSAGE_ID_BYTES;
+use state::MESSAGE_ID_BYTES;
 
 /// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. To sweep is to append a
 /// `Report` record, which may be empty: the fold removes expired ids whenever it applies a report. A busy hub

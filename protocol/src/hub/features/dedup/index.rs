@@ -1,4 +1,4 @@
-//! A hash index over a queue, for finding a message id among those that a hub remembers.
+//! A hash index over a queue, for finding a request or a message id among those that a hub remembers.
 //!
 //! Entries are added at the back and removed from the front, and each bucket is a list from its newest entry
 //! to its oldest. A removal therefore needs no lookup: a list simply ends at the first entry that has left
@@ -49,8 +49,11 @@ impl QueueIndex {
                 // Each entry of a list must be nearer to the front of the queue than the one before. A link
                 // that breaks this rule points to a removed entry, so the list ends there. This also works
                 // after the entry numbers have wrapped around.
-                end = Some(next?.wrapping_sub(self.first) as usize)
-                    .filter(|position| *position < end)?;
+                let position = next?.wrapping_sub(self.first) as usize;
+                if position >= end {
+                    return None;
+                }
+                end = position;
                 let entry = self.entries.get(end)?;
                 next = Some(entry.older);
                 if entry.hash == hash {
