@@ -192,8 +192,9 @@ impl Reloadable for ConfigReloader {
             );
         }
         self.was_empty = text.is_empty();
-        (self.secret_files, self.applied_keys, self.restart_keys) =
-            (secret_files, applied_keys, restart_keys);
+        self.secret_files = secret_files;
+        self.applied_keys = applied_keys;
+        self.restart_keys = restart_keys;
         Ok(!self.applied_keys.is_empty())
     }
 

@@ -84,7 +84,8 @@ impl Builder {
     /// The watermark is ignored unless it belongs to the session that is saved in the client's store. After a
     /// call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
-        (self.watermark, self.uses_watermark) = (watermark.into(), true);
+        self.watermark = watermark.into();
+        self.uses_watermark = true;
         self
     }
 
@@ -233,7 +234,8 @@ impl Builder {
         if snapshot.session.recovery.is_some() || !snapshot.session.requests.is_empty() {
             settings.protocol = snapshot.protocol;
         }
-        if let Some((recovery, watermark)) = snapshot.session.recovery.as_ref().zip(watermark)
+        if let Some(recovery) = &snapshot.session.recovery
+            && let Some(watermark) = watermark
             && recovery.connection_id == watermark.connection_id
         {
             snapshot.session.acknowledged =
@@ -259,9 +261,8 @@ impl Builder {
             on_frame,
         };
         let capacity_for = |request: &_| {
-            handle
-                .try_capacity(handle.check(request).unwrap_or_default())
-                .ok()
+            let bytes = handle.check(request).unwrap_or_default();
+            handle.try_capacity(bytes).ok()
         };
         tokio::spawn(Driver::new(setup, snapshot, capacity_for).run());
         let is_resumed = is_resumed

@@ -279,10 +279,10 @@ impl Client {
     /// messages that it had already received are returned before the error.
     pub async fn next_message(&self) -> Result<Message, Error> {
         let entry = self.inbox.lock().await.recv().await;
-        let is_closed = matches!(self.handle.stop_reason(), Some(Error::Closed));
-        let (received, _) = entry
-            .filter(|_| !is_closed)
-            .ok_or_else(|| self.handle.stop_error())?;
+        if matches!(self.handle.stop_reason(), Some(Error::Closed)) {
+            return Err(Error::Closed);
+        }
+        let (received, _) = entry.ok_or_else(|| self.handle.stop_error())?;
         if self.handle.settings.acknowledge == Acknowledge::Received {
             self.handle
                 .send(Command::Processed(received.watermark.clone(), None));
@@ -298,9 +298,11 @@ impl Client {
         Box::pin(futures_util::stream::unfold(
             Some(self.clone()),
             |client| async move {
-                let result = client.as_ref()?.next_message().await;
-                let client = client.filter(|_| result.is_ok());
-                Some((result, client))
+                let client = client?;
+                match client.next_message().await {
+                    Ok(message) => Some((Ok(message), Some(client))),
+                    Err(error) => Some((Err(error), None)),
+                }
             },
         ))
     }

@@ -117,9 +117,10 @@ impl Handle {
     pub fn try_capacity(&self, bytes: usize) -> Result<Capacity, Error> {
         let request = Arc::clone(&self.requests).try_acquire_owned();
         let bytes = Arc::clone(&self.bytes).try_acquire_many_owned(permits(bytes));
-        request
-            .and_then(|request| Ok([request, bytes?]))
-            .map_err(|_| Error::OutstandingLimit)
+        match (request, bytes) {
+            (Ok(request), Ok(bytes)) => Ok([request, bytes]),
+            _ => Err(Error::OutstandingLimit),
+        }
     }
 
     /// Waits until all requests that hold permits have an outcome. Settlements of jobs and the driver's own

@@ -55,12 +55,9 @@ pub(crate) struct Roster {
 impl Roster {
     /// Returns the members, sorted by connection id, or `None` while there is no valid list.
     pub fn members(&self) -> Option<Vec<Member>> {
-        self.listed_at.map(|_| {
-            self.members
-                .values()
-                .map(|(_, member)| member.clone())
-                .collect()
-        })
+        self.listed_at?;
+        let members = self.members.values().map(|(_, member)| member.clone());
+        Some(members.collect())
     }
 
     /// Applies the data of a presence message, and returns true if the result of `members()` may have

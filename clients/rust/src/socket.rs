@@ -103,10 +103,8 @@ impl Dialer {
         let mut last_url = self.last_url.lock();
         let mut url = match url {
             Ok(url) => last_url.insert(url).clone(),
-            Err(error) => last_url
-                .clone()
-                .filter(|_| resume.is_some())
-                .ok_or(ConnectError::Url(error))?,
+            Err(error) if resume.is_some() => last_url.clone().ok_or(ConnectError::Url(error))?,
+            Err(error) => return Err(ConnectError::Url(error)),
         };
         // Ask the gateway not to let later publishes overtake one that it has refused with `TooManyRequests`.
         url.query_pairs_mut()

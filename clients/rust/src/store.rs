@@ -52,11 +52,9 @@ impl FileStore {
             .take_while(|path| !path.exists())
             .count();
         DirBuilder::new().recursive(true).create(&directory)?;
-        directory
-            .ancestors()
-            .skip(1)
-            .take(missing_count)
-            .try_for_each(sync_directory)?;
+        for parent in directory.ancestors().skip(1).take(missing_count) {
+            sync_directory(parent)?;
+        }
         let lock = create_private(&directory.join(LOCK_FILE))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),

@@ -121,11 +121,10 @@ impl StreamWriter {
 
     /// Fails if the stream has ended unexpectedly or the client has stopped.
     fn check_open(&self) -> Result<(), Error> {
-        self.failure
-            .get()
-            .or(self.handle.stop_reason())
-            .cloned()
-            .map_or(Ok(()), Err)
+        match self.failure.get().or(self.handle.stop_reason()) {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     fn send(&self, command: StreamCommand) {

@@ -186,11 +186,11 @@ impl Job {
             settle: self.settlement(outcome, delay),
             ack_id: UNASSIGNED,
         };
-        self.message
-            .handle
+        let handle = &self.message.handle;
+        handle
             .submit(request, AckIdSource::Counter, None, None)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Builds the settlement of this job, without sending it. `delay` is rounded up to seconds.

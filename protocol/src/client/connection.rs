@@ -302,8 +302,9 @@ impl Client {
         self.on_traffic(now, socket);
         if confirms_resume
             && let State::Open(open) = &mut self.state
-            && std::mem::take(&mut open.awaits_confirmation)
+            && open.awaits_confirmation
         {
+            open.awaits_confirmation = false;
             self.on_resumed(now);
         }
     }
@@ -321,9 +322,9 @@ impl Client {
             self.abandon_session(now);
             return;
         }
-        let deadline = match self.recovery_deadline.filter(|_| !was_useful) {
-            Some(deadline) => deadline,
-            None => now.plus_ms(self.settings.recovery_window_ms),
+        let deadline = match self.recovery_deadline {
+            Some(deadline) if !was_useful => deadline,
+            _ => now.plus_ms(self.settings.recovery_window_ms),
         };
         self.recovery_deadline = Some(deadline);
         if was_useful {
@@ -343,12 +344,13 @@ impl Client {
         let retry_ms = self.settings.connect_retry_ms;
         self.recovery_deadline = None;
         self.requeue_after_session_loss();
-        let was_useful = self.session.take().is_some_and(|session| {
+        let mut was_useful = false;
+        if let Some(session) = self.session.take() {
+            was_useful = now >= session.started_at.plus_ms(retry_ms);
             self.outputs.push_back(Output::SessionLost {
                 connection_id: session.connection_id,
             });
-            now >= session.started_at.plus_ms(retry_ms)
-        });
+        }
         if was_useful {
             self.connect(now);
         } else {
@@ -382,8 +384,9 @@ impl Client {
         match &mut self.session {
             // A gateway may send `connected` again, with a token that replaces the old one.
             Some(session) if session.connection_id == connection_id => {
-                session.reconnection_token =
-                    reconnection_token.or(session.reconnection_token.take());
+                if reconnection_token.is_some() {
+                    session.reconnection_token = reconnection_token;
+                }
                 return;
             }
             Some(session) => {
@@ -395,16 +398,20 @@ impl Client {
             }
             None => {}
         }
-        let reconnection_token =
-            reconnection_token.filter(|_| self.settings.subprotocol.is_reliable());
+        let is_reliable = self.settings.subprotocol.is_reliable();
         self.session = Some(Session {
             connection_id: connection_id.clone(),
-            reconnection_token,
+            reconnection_token: if is_reliable {
+                reconnection_token
+            } else {
+                None
+            },
             started_at: now,
             sequence: SequenceTracker::default(),
         });
         if let State::Open(open) = &mut self.state {
-            (open.connected_deadline, open.awaits_confirmation) = (None, false);
+            open.connected_deadline = None;
+            open.awaits_confirmation = false;
         }
         self.outputs.push_back(Output::Connected {
             connection_id,
@@ -438,16 +445,12 @@ impl Client {
             State::Idle => None,
             State::Waiting { deadline } | State::Connecting { deadline, .. } => Some(*deadline),
             State::Open(open) => {
-                let sequence_ack = self
-                    .session
-                    .as_ref()
-                    .and_then(|session| session.sequence.ack_deadline());
                 let probe = self.next_probe(open).map(|(time, _)| time);
                 [
                     open.ping_at,
                     self.idle_deadline(open),
                     open.connected_deadline,
-                    sequence_ack,
+                    self.sequence_ack_deadline(),
                     probe,
                 ]
                 .into_iter()
@@ -490,11 +493,7 @@ impl Client {
                 if has_expired(open.ping_at) || probe == Some(ProbeAction::Ping) {
                     self.send_ping(now);
                 }
-                if has_expired(
-                    self.session
-                        .as_ref()
-                        .and_then(|session| session.sequence.ack_deadline()),
-                ) {
+                if has_expired(self.sequence_ack_deadline()) {
                     self.send_sequence_ack();
                 }
             }
@@ -522,10 +521,11 @@ impl Client {
     /// Returns the probe's next action and the time at which it is due, or `None` if probing is disabled.
     fn next_probe(&self, open: &OpenSocket) -> Option<(ClientTime, ProbeAction)> {
         let settings = self.settings.probe?;
-        let awaits_ack_since = self
-            .requests
-            .awaits_gateway_since()
-            .filter(|_| !open.awaits_confirmation);
+        let awaits_ack_since = if open.awaits_confirmation {
+            None
+        } else {
+            self.requests.awaits_gateway_since()
+        };
         Some(open.probe.next_action(settings, awaits_ack_since))
     }
 
@@ -533,6 +533,10 @@ impl Client {
         self.settings
             .idle_timeout_ms
             .map(|ms| open.last_received_at.plus_ms(ms))
+    }
+
+    fn sequence_ack_deadline(&self) -> Option<ClientTime> {
+        self.session.as_ref()?.sequence.ack_deadline()
     }
 
     /// Returns the socket that is open or still connecting, if any.

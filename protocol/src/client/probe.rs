@@ -42,7 +42,8 @@ impl Probe {
     /// Notes that the peer has sent or accepted bytes. If requests are pending, a response is still expected,
     /// and the wait for it restarts.
     pub(super) fn on_traffic(&mut self, now: ClientTime, has_pending_requests: bool) {
-        (self.last_traffic_at, self.pinged_at) = (now, None);
+        self.last_traffic_at = now;
+        self.pinged_at = None;
         self.awaits_response_since = has_pending_requests.then_some(now);
     }
 
@@ -85,10 +86,10 @@ impl Probe {
         };
         // An ack of any request restarts the ack timeout: a gateway that limits the rate is slow, but not
         // stuck.
-        let stuck_at = awaits_ack_since
-            .map(|time| time.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms));
-        stuck_at.map_or(after_silence, |time| {
-            after_silence.min((time, ProbeAction::Reconnect))
-        })
+        let Some(since) = awaits_ack_since else {
+            return after_silence;
+        };
+        let stuck_at = since.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms);
+        after_silence.min((stuck_at, ProbeAction::Reconnect))
     }
 }

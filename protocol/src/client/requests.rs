@@ -101,7 +101,8 @@ impl PendingRequest {
     }
 
     pub(super) fn mark_sent(&mut self, now: ClientTime) {
-        (self.is_sent, self.sent_at) = (true, now);
+        self.is_sent = true;
+        self.sent_at = now;
         self.unacked_copies = self.unacked_copies.saturating_add(1);
         self.wait_reason = WaitReason::Ack;
     }
@@ -110,7 +111,9 @@ impl PendingRequest {
     fn try_consume_retry(&mut self, settings: &ClientSettings) -> bool {
         let has_retry = self.retries < settings.request_retries_max
             && (self.kind != RequestKind::Event || self.retries < settings.event_retries_max);
-        self.retries += u32::from(has_retry);
+        if has_retry {
+            self.retries += 1;
+        }
         has_retry
     }
 
@@ -118,17 +121,30 @@ impl PendingRequest {
     /// The caller sets the timer.
     fn back_off(&mut self, settings: &ClientSettings) -> u64 {
         self.wait_reason = WaitReason::Retry;
-        let pause_ms = self
-            .retry_pause_ms
-            .map(|ms| ms.saturating_mul(2))
-            .or(settings.first_retry_ms);
-        *self
-            .retry_pause_ms
-            .insert(pause_ms.unwrap_or(u64::MAX).min(settings.request_retry_ms))
+        let pause_ms = match self.retry_pause_ms {
+            Some(previous) => previous.saturating_mul(2),
+            None => settings.first_retry_ms.unwrap_or(u64::MAX),
+        };
+        let pause_ms = pause_ms.min(settings.request_retry_ms);
+        self.retry_pause_ms = Some(pause_ms);
+        pause_ms
     }
 
     fn is_rejoin(&self) -> bool {
         matches!(self.kind, RequestKind::Rejoin(_))
+    }
+
+    /// Returns the outcome of a request that will not be sent again.
+    fn give_up(self) -> Output {
+        let outcome = if self.unacked_copies > 0 {
+            Outcome::Unknown
+        } else {
+            Outcome::NotExecuted
+        };
+        Output::Outcome {
+            ack_id: self.ack_id,
+            outcome,
+        }
     }
 
     fn reset_for_new_session(&mut self) {
@@ -218,10 +234,7 @@ impl RequestQueue {
     /// Finds the request with this ack id, provided it was sent in the current session.
     pub(super) fn find_sent(&self, ack_id: AckId) -> Option<QueuePosition> {
         let position = *self.by_ack_id.get(&ack_id)?;
-        self.queue
-            .get(&position)
-            .is_some_and(|pending| pending.is_sent)
-            .then_some(position)
+        self.queue.get(&position)?.is_sent.then_some(position)
     }
 
     /// Sets or clears a request's timer.
@@ -281,9 +294,9 @@ impl RequestQueue {
     pub(super) fn stop_timers(&mut self) {
         self.deadlines.clear();
         self.retry_at = None;
-        self.queue
-            .values_mut()
-            .for_each(|pending| pending.deadline = None);
+        for pending in self.queue.values_mut() {
+            pending.deadline = None;
+        }
     }
 
     /// Removes and returns all requests, in queue order.
@@ -449,13 +462,8 @@ impl Client {
                 self.complete_request(position, Outcome::Unknown);
             }
         }
-        if self
-            .requests
-            .retry_at
-            .take_if(|retry_at| *retry_at <= now)
-            .is_some()
-            && self.can_send()
-        {
+        let ended_backoff = self.requests.retry_at.take_if(|retry_at| *retry_at <= now);
+        if ended_backoff.is_some() && self.can_send() {
             self.send_unsent_requests(now);
         }
     }
@@ -486,15 +494,7 @@ impl Client {
                 pending.reset_for_new_session();
                 self.requests.push(pending);
             } else {
-                let outcome = if is_in_doubt {
-                    Outcome::Unknown
-                } else {
-                    Outcome::NotExecuted
-                };
-                self.outputs.push_back(Output::Outcome {
-                    ack_id: pending.ack_id,
-                    outcome,
-                });
+                self.outputs.push_back(pending.give_up());
             }
         }
     }
@@ -504,15 +504,7 @@ impl Client {
     pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {
             if !pending.is_rejoin() {
-                let outcome = if pending.unacked_copies > 0 {
-                    Outcome::Unknown
-                } else {
-                    Outcome::NotExecuted
-                };
-                self.outputs.push_back(Output::Outcome {
-                    ack_id: pending.ack_id,
-                    outcome,
-                });
+                self.outputs.push_back(pending.give_up());
             }
         }
     }

@@ -47,8 +47,10 @@ impl Evacuation {
     /// `isolated_since` is the start of the current isolation, or `None` if the gateway is not isolated. It
     /// comes from [`Liveness::isolated_since`](super::Liveness::isolated_since).
     pub fn poll(&mut self, now: Time, isolated_since: Option<Time>) -> Option<EvacuationScope> {
-        let since =
-            isolated_since.filter(|since| now >= since.plus_seconds(self.close_after_seconds))?;
+        let since = isolated_since?;
+        if now < since.plus_seconds(self.close_after_seconds) {
+            return None;
+        }
         let scope = match self.last_round_at.filter(|last| *last > since) {
             None => EvacuationScope::All,
             Some(last)

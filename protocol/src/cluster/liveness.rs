@@ -104,7 +104,8 @@ impl Liveness {
             self.peers
                 .retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
         } else if let Some(peer) = self.peers.get_mut(&boot) {
-            (peer.last_heartbeat, peer.absent_probes) = (self.heartbeats, 0);
+            peer.last_heartbeat = self.heartbeats;
+            peer.absent_probes = 0;
         }
     }
 

@@ -41,7 +41,8 @@ pub fn evaluate(program: &Program, subjects: &[impl Subject], members: &[u64]) -
             let mut evaluator = Evaluator::new(program, subjects, members, &cache);
             selected_mask |= evaluator.evaluate(program.root, mask);
             steps += evaluator.steps;
-            (mask, bytes) = (0, 0);
+            mask = 0;
+            bytes = 0;
         }
     }
     (selected_mask, steps)
@@ -242,7 +243,9 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         index: usize,
         predicate: impl Fn(&str, &str) -> bool,
     ) -> bool {
-        let Some((a, b)) = self.text(a, index).zip(self.text(b, index)) else {
+        let a = self.text(a, index);
+        let b = self.text(b, index);
+        let (Some(a), Some(b)) = (a, b) else {
             return false;
         };
         self.steps += 1 + a.len() / BYTES_PER_STEP;
@@ -311,8 +314,9 @@ impl<'p, S: Subject> Evaluator<'p, S> {
 
     /// Like `text`, and counts the steps for one pass over the string.
     fn read(&mut self, id: TextId, index: usize) -> Option<&'p str> {
-        self.text(id, index)
-            .inspect(|text| self.steps += text.len() / BYTES_PER_STEP)
+        let text = self.text(id, index)?;
+        self.steps += text.len() / BYTES_PER_STEP;
+        Some(text)
     }
 
     /// Evaluates an integer node for the connection at `index`. `None` means null.

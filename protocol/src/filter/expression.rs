@@ -73,14 +73,16 @@ pub enum Identifier {
 impl Identifier {
     /// Looks up an identifier by name, ignoring ASCII case.
     pub fn from_name(name: &str) -> Option<Self> {
-        let name_is = |candidate: &str| name.eq_ignore_ascii_case(candidate);
-        Some(match () {
-            () if name_is("connectionId") => Self::ConnectionId,
-            () if name_is("userId") => Self::UserId,
-            () if name_is("groups") => Self::Groups,
-            () if name_is("protocol") => Self::Protocol,
-            () => return None,
-        })
+        let names = [
+            ("connectionId", Self::ConnectionId),
+            ("userId", Self::UserId),
+            ("groups", Self::Groups),
+            ("protocol", Self::Protocol),
+        ];
+        let (_, identifier) = names
+            .into_iter()
+            .find(|(candidate, _)| name.eq_ignore_ascii_case(candidate))?;
+        Some(identifier)
     }
 
     /// Returns the identifier's type.

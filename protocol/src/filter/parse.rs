@@ -119,15 +119,11 @@ fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> 
         word(input)?;
         // `a eq b eq c` parses as `(a eq b) eq c`, so each comparison adds a nesting level.
         increase_depth(input)?;
-        let right = not_expression(input)?;
+        let mut right = not_expression(input)?;
         if comparison.is_ordering() {
             left = left.expect_type(Type::Int)?;
+            right = right.expect_type(Type::Int)?;
         }
-        let right = if comparison.is_ordering() {
-            right.expect_type(Type::Int)?
-        } else {
-            right
-        };
         let offset = left.offset;
         let operands = Box::new([left.expression, right.expression]);
         left = TypedExpression::boolean(Expression::Compare(comparison, operands), offset);
@@ -228,7 +224,9 @@ fn primary(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
 /// offset of that word.
 fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Expression, Type)> {
     let name = word(input)?;
-    if let Some(function) = Function::from_name(name).filter(|_| next_char(input) == Some('(')) {
+    if let Some(function) = Function::from_name(name)
+        && next_char(input) == Some('(')
+    {
         consume(input, '(');
         let arguments = nested(input, |input| arguments(input, function, offset))?;
         return Ok((
@@ -442,10 +440,12 @@ fn missing_operator_error(input: &mut Input<'_>) -> ParseError {
     let first_char = peek(input);
     let offset = input.current_token_start();
     // The token only has to be skipped, so it does not matter if it is invalid itself.
-    match first_char {
-        Some('\'') => _ = string(input),
-        Some(c) if is_word_char(c) => _ = word(input),
-        _ => _ = input.next_token(),
+    if first_char == Some('\'') {
+        let _ = string(input);
+    } else if first_char.is_some_and(is_word_char) {
+        let _ = word(input);
+    } else {
+        input.next_token();
     }
     error_at(
         offset,

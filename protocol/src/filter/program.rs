@@ -138,7 +138,8 @@ impl LiteralSet {
     /// means null.
     pub fn find(&self, text: Option<&str>) -> Option<usize> {
         let compare = |index: &usize| Self::compare(self.literals[*index].as_deref(), text);
-        Some(self.sorted_indexes[self.sorted_indexes.binary_search_by(compare).ok()?])
+        let position = self.sorted_indexes.binary_search_by(compare).ok()?;
+        Some(self.sorted_indexes[position])
     }
 }
 

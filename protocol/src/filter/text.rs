@@ -85,7 +85,8 @@ fn map_chars<I: Iterator<Item = char>>(
         // Surrogates are not characters, so their entries are never read.
         let entry =
             |index| char::from_u32((page * PAGE_CHARS + index) as u32).map_or('\0', map_char);
-        mapped.push(table[page].get_or_init(|| Box::new(std::array::from_fn(entry)))[index]);
+        let entries = table[page].get_or_init(|| Box::new(std::array::from_fn(entry)));
+        mapped.push(entries[index]);
     }
     mapped
 }
@@ -98,20 +99,20 @@ pub fn substring(text: &str, start: i64, length: Option<i64>) -> Option<Cow<'_, 
     let (to, is_end_split) = match length {
         None => (rest.len(), false),
         Some(0) => return Some("".into()),
-        Some(length) => skip_units(
-            rest,
-            usize::try_from(length).ok()? - usize::from(is_start_split),
-        )?,
+        Some(length) => {
+            let units = usize::try_from(length).ok()?;
+            skip_units(rest, units - usize::from(is_start_split))?
+        }
     };
     if !is_start_split && !is_end_split {
         return Some(rest[..to].into());
     }
-    let whole_chars = &rest[..to
-        - if is_end_split {
-            char::MAX.len_utf8()
-        } else {
-            0
-        }];
+    let split_bytes = if is_end_split {
+        char::MAX.len_utf8()
+    } else {
+        0
+    };
+    let whole_chars = &rest[..to - split_bytes];
     let half = |is_split| if is_split { "\u{FFFD}" } else { "" };
     Some(
         [half(is_start_split), whole_chars, half(is_end_split)]
@@ -134,10 +135,12 @@ fn skip_units(text: &str, units: usize) -> Option<(usize, bool)> {
         if skipped + count > units {
             break;
         }
-        (offset, skipped) = (offset + word.len(), skipped + count);
+        offset += word.len();
+        skipped += count;
     }
     while skipped < units {
-        (offset, skipped) = (offset + 1, skipped + units_in_byte(bytes.get(offset)?));
+        skipped += units_in_byte(bytes.get(offset)?);
+        offset += 1;
     }
     Some((text.ceil_char_boundary(offset), skipped > units))
 }

@@ -102,8 +102,8 @@ impl KeyCache {
                     .triggered_at
                     .is_none_or(|triggered_at| triggered_at.elapsed() >= self.cooldown);
             if should_fetch {
-                (state.fetch_status, state.triggered_at) =
-                    (FetchStatus::Pending, Some(Instant::now()));
+                state.fetch_status = FetchStatus::Pending;
+                state.triggered_at = Some(Instant::now());
             }
             should_fetch
         });

@@ -234,8 +234,8 @@ impl SpaceTracker {
             drop(state);
             let used_bytes = disk_usage(&self.path);
             state = self.state.lock();
-            (state.capacity, state.scanned_at) =
-                (state.volume.available + used_bytes, Some(Instant::now()));
+            state.capacity = state.volume.available + used_bytes;
+            state.scanned_at = Some(Instant::now());
             self.measure(&mut state);
         }
     }
@@ -268,7 +268,8 @@ impl SpaceTracker {
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "the ballast file could not be created");
                 let _ = fs::remove_file(&path);
-                (state.ballast_bytes, state.ballast_lost_at) = (0, Some(Instant::now()));
+                state.ballast_bytes = 0;
+                state.ballast_lost_at = Some(Instant::now());
             }
         }
         self.measure(state);
@@ -279,7 +280,8 @@ impl SpaceTracker {
         if state.ballast_bytes > 0 {
             // This fails only if the file is already gone or the volume is read-only.
             let _ = fs::remove_file(self.path.join(BALLAST_FILE));
-            (state.ballast_bytes, state.ballast_lost_at) = (0, Some(Instant::now()));
+            state.ballast_bytes = 0;
+            state.ballast_lost_at = Some(Instant::now());
             self.measure(state);
         }
     }

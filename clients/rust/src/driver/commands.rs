@@ -15,12 +15,14 @@ impl Driver {
             Command::Request(submission) => self.submit(*submission),
             Command::SendOnce(request, reply) => {
                 self.has_raw_subscription |= matches!(*request, Upstream::Subscribe { .. });
-                let no_socket =
-                    || Error::invalid("request", "it has no ack id, and there is no socket");
-                let result = session
-                    .send(*request)
-                    .then(Ack::default)
-                    .ok_or_else(no_socket);
+                let result = if session.send(*request) {
+                    Ok(Ack::default())
+                } else {
+                    Err(Error::invalid(
+                        "request",
+                        "it has no ack id, and there is no socket",
+                    ))
+                };
                 session.reply(reply, result);
             }
             Command::Processed(message, state) => {

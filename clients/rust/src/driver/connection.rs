@@ -74,11 +74,14 @@ impl Connection {
             .min(BACKOFF_MAX)
             .mul_f64(rand::random());
         self.attempts = self.attempts.saturating_add(1);
-        (self.id, self.socket) = (Some(id), Some(self.dialer.dial(delay, resume)));
+        self.id = Some(id);
+        self.socket = Some(self.dialer.dial(delay, resume));
     }
 
     pub fn on_established(&mut self) {
-        (self.is_established, self.attempts, self.is_reason_final) = (true, 0, false);
+        self.is_established = true;
+        self.attempts = 0;
+        self.is_reason_final = false;
     }
 
     /// Drops the socket without a close frame. Records `reason`, unless `is_reason_final` is set.
@@ -86,12 +89,10 @@ impl Connection {
         if !self.is_reason_final {
             self.reason = reason.to_owned();
         }
-        (
-            self.id,
-            self.socket,
-            self.is_established,
-            self.disconnect_message,
-        ) = (None, None, false, None);
+        self.id = None;
+        self.socket = None;
+        self.is_established = false;
+        self.disconnect_message = None;
     }
 
     /// Drops a socket that was closed or lost, and records the reason. `frame` is the peer's close frame, if
@@ -114,7 +115,9 @@ impl Connection {
 
     /// Queues a frame, unless its socket is gone.
     pub fn send(&mut self, id: SocketId, frame: Frame) {
-        if let Some(socket) = self.socket.as_mut().filter(|_| self.id == Some(id)) {
+        if self.id == Some(id)
+            && let Some(socket) = &mut self.socket
+        {
             if let Some(on_frame) = &mut self.on_frame {
                 on_frame(Direction::Sent, &frame.data);
             }
@@ -128,23 +131,14 @@ impl Connection {
         let Some(on_frame) = &mut self.on_frame else {
             return;
         };
-        let token = token
-            .map(|token| token.0.as_bytes())
-            .filter(|token| !token.is_empty());
-        let find = |token: &[u8]| {
-            Some((
-                frame.windows(token.len()).position(|part| part == token)?,
-                token.len(),
-            ))
-        };
-        match token.and_then(find) {
-            Some((start, length)) => {
-                on_frame(
-                    Direction::Received,
-                    &[&frame[..start], b"***", &frame[start + length..]].concat(),
-                );
-            }
-            None => on_frame(Direction::Received, frame),
+        let token = token.map_or("", |token| &token.0).as_bytes();
+        if !token.is_empty()
+            && let Some(start) = frame.windows(token.len()).position(|part| part == token)
+        {
+            let redacted = [&frame[..start], b"***", &frame[start + token.len()..]].concat();
+            on_frame(Direction::Received, &redacted);
+        } else {
+            on_frame(Direction::Received, frame);
         }
     }
 
@@ -157,8 +151,8 @@ impl Connection {
 
     /// Returns the socket's id if its peer has sent or accepted bytes since the last call.
     pub fn take_traffic(&mut self) -> Option<SocketId> {
-        self.id
-            .filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
+        let id = self.id?;
+        self.socket.as_mut()?.take_traffic().then_some(id)
     }
 
     /// Closes the socket with code 1000, which makes the gateway end the session. Does nothing if no socket

@@ -234,13 +234,11 @@ impl Groups {
                 }
             } else if let Some(&Range { start, end }) = received {
                 // The last revision may be incomplete. `repeats` then has the messages that did arrive.
-                let last = group
-                    .repeats
-                    .first()
-                    .map(|repeat| repeat.revision)
-                    .filter(|last| *last == end - 1);
-                (group.first_known_revision, group.first_new_revision) =
-                    (start, last.unwrap_or(end));
+                group.first_known_revision = start;
+                group.first_new_revision = match group.repeats.first() {
+                    Some(repeat) if repeat.revision == end - 1 => repeat.revision,
+                    _ => end,
+                };
             }
         }
     }
@@ -264,19 +262,17 @@ impl Groups {
         }
         let group = self.groups.get_mut(name)?;
         let checksum = checksum(data);
-        let position = group
-            .epoch
-            .as_ref()
-            .filter(|_| !group.is_implicit)
-            .map(|epoch| format!("{epoch}.{revision}"));
+        let position = match &group.epoch {
+            Some(epoch) if !group.is_implicit => Some(format!("{epoch}.{revision}")),
+            _ => None,
+        };
         let received = self.received.entry(name.clone()).or_default();
-        let start = group
-            .received_start
-            .or(received.contains(&revision).then_some(received.start));
         let end = revision.saturating_add(1);
-        *received = start
-            .filter(|start| *start <= revision)
-            .map_or(revision..end, |start| start..end.max(received.end));
+        *received = match group.received_start {
+            Some(start) if start <= revision => start..end.max(received.end),
+            None if received.contains(&revision) => received.clone(),
+            _ => revision..end,
+        };
         group.received_start = Some(received.start);
         if (group.first_known_revision..group.first_new_revision).contains(&revision) {
             return Some(Arrival {
@@ -285,7 +281,8 @@ impl Groups {
             });
         }
         if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
-            (repeat.revision, repeat.checksum) == (revision, checksum)
+            repeat.revision == revision
+                && repeat.checksum == checksum
                 && repeat.sequence_id.is_none_or(|id| id == sequence_id)
         }) {
             repeat.sequence_id = Some(sequence_id);
@@ -325,7 +322,8 @@ impl Groups {
         self.cursors
             .retain(|name, _| self.groups.contains_key(name));
         for (name, group) in &mut self.groups {
-            (group.first_new_revision, group.received_start) = (0, None);
+            group.first_new_revision = 0;
+            group.received_start = None;
             group.repeats.clear();
             if let Some(Cursor {
                 revision,
@@ -463,7 +461,8 @@ impl Groups {
             return;
         };
         let position = ack.position.as_deref().and_then(parse_position);
-        (group.is_joined, group.needs_rejoin) = (true, false);
+        group.is_joined = true;
+        group.needs_rejoin = false;
         let epoch = position.map(|(epoch, _)| epoch.to_owned());
         if group.epoch.is_some() && group.epoch != epoch {
             group.received_start = None;

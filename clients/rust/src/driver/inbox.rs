@@ -104,8 +104,8 @@ impl Inbox {
             waiter: None,
         });
         self.entry_bytes += bytes;
-        if self.entry_bytes >= self.bytes_max / 2 && !std::mem::replace(&mut self.has_warned, true)
-        {
+        if self.entry_bytes >= self.bytes_max / 2 && !self.has_warned {
+            self.has_warned = true;
             session.emit(Event::Backlog {
                 messages: self.entries.len(),
             });
@@ -134,11 +134,16 @@ impl Inbox {
         state: Option<Bytes>,
     ) {
         let Ok(index) = self.find(session, message) else {
-            session.is_dirty |= self.leftovers.remove(message) && self.leftovers.is_empty();
+            if self.leftovers.remove(message) && self.leftovers.is_empty() {
+                session.is_dirty = true;
+            }
             return self.set_state(session, state);
         };
         let entry = &mut self.entries[index];
-        (entry.is_processed, entry.state) = (true, state.or(entry.state.take()));
+        entry.is_processed = true;
+        if state.is_some() {
+            entry.state = state;
+        }
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.is_processed) {
             self.processed = entry.sequence_id;
             self.entry_bytes -= entry.bytes;
@@ -149,11 +154,11 @@ impl Inbox {
             session.is_dirty = true;
             session.protocol.acknowledge(session.now(), self.processed);
         }
-        self.has_warned &= self.entry_bytes >= self.bytes_max / 4;
-        if let Some(waiter) = self
-            .entries
-            .front_mut()
-            .and_then(|entry| entry.waiter.take())
+        if self.entry_bytes < self.bytes_max / 4 {
+            self.has_warned = false;
+        }
+        if let Some(entry) = self.entries.front_mut()
+            && let Some(waiter) = entry.waiter.take()
         {
             let _ = waiter.send(Ok(()));
         }
@@ -162,7 +167,8 @@ impl Inbox {
     /// Replaces the application's state, for the next write to the store. Does nothing if `state` is `None`.
     pub fn set_state(&mut self, session: &mut Session, state: Option<Bytes>) {
         if state.is_some() {
-            (self.state, session.is_dirty) = (state, true);
+            self.state = state;
+            session.is_dirty = true;
         }
     }
 
@@ -226,6 +232,8 @@ impl Inbox {
                 session.reply(waiter, Err(error.clone()));
             }
         }
-        (self.processed, self.entry_bytes, self.has_warned) = (0, 0, false);
+        self.processed = 0;
+        self.entry_bytes = 0;
+        self.has_warned = false;
     }
 }

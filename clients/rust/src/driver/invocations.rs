@@ -50,7 +50,9 @@ impl Invocations {
     /// Sends all calls on a newly established socket, whether or not they were sent before.
     pub fn resend(&mut self, session: &mut Session) {
         for invocation in self.0.values_mut() {
-            invocation.is_sent |= session.send(invocation.request.clone());
+            if session.send(invocation.request.clone()) {
+                invocation.is_sent = true;
+            }
         }
     }
 
@@ -79,13 +81,11 @@ impl Invocations {
     /// Fails the calls that were sent in the lost session, because resending them in the next one could
     /// execute them twice. Returns their requests.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) -> Vec<Upstream> {
-        let fail = |(_, invocation): (_, Invocation)| {
+        let mut requests = Vec::new();
+        for (_, invocation) in self.0.extract_if(.., |_, invocation| invocation.is_sent) {
             session.reply(invocation.reply, Err(error.clone().unknown_if(true)));
-            invocation.request
-        };
-        self.0
-            .extract_if(.., |_, invocation| invocation.is_sent)
-            .map(fail)
-            .collect()
+            requests.push(invocation.request);
+        }
+        requests
     }
 }

@@ -234,7 +234,9 @@ impl Driver {
         // Outputs count as work, so that another turn follows: a new socket or a queued ping makes no
         // progress until the connection is polled again.
         has_worked |= self.process_outputs(None);
-        has_worked |= self.stop.is_some() || self.poll_store(context) || self.poll_timer(context);
+        if self.stop.is_some() || self.poll_store(context) || self.poll_timer(context) {
+            return Poll::Ready(());
+        }
         if has_worked {
             Poll::Ready(())
         } else {
@@ -422,6 +424,7 @@ impl Driver {
         }
         self.session.outstanding.clear();
         self.inbox.on_session_lost(&mut self.session, reason);
-        (self.groups, self.watchers) = (Groups::new(Default::default()), Watchers::new(Vec::new()));
+        self.groups = Groups::new(Default::default());
+        self.watchers = Watchers::new(Vec::new());
     }
 }

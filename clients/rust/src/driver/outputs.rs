@@ -93,8 +93,8 @@ impl Driver {
         };
         self.session.handle(Input::Received { socket, received });
         self.process_outputs(Some(&data));
-        if let Some((_, error)) =
-            refusal.filter(|(ack_id, _)| self.session.outstanding.contains_key(ack_id))
+        if let Some((ack_id, error)) = refusal
+            && self.session.outstanding.contains_key(&ack_id)
         {
             self.session.emit(Event::Retrying(error));
         }
@@ -257,24 +257,22 @@ impl Driver {
             connection_id,
             sequence_id,
         };
-        let delivery = message
-            .delivery()
-            .filter(|_| !self.has_raw_subscription)
-            .cloned();
-        let group = match &message.sender {
-            Sender::Group { group, .. } if message.delivery().is_none() => Some(group.clone()),
-            _ => None,
+        let delivery = if self.has_raw_subscription {
+            None
+        } else {
+            message.delivery().cloned()
         };
-        let is_presence = group
-            .as_ref()
-            .is_some_and(|group| self.watchers.on_message(group, &message.payload.bytes));
-        let arrival = group
-            .as_ref()
-            .zip(message.revision)
-            .and_then(|(group, revision)| {
-                self.groups
-                    .on_message(group, revision, sequence_id, &message.payload.bytes)
-            });
+        let mut is_presence = false;
+        let mut arrival = None;
+        if let Sender::Group { group, .. } = &message.sender
+            && message.delivery().is_none()
+        {
+            let data = &message.payload.bytes;
+            is_presence = self.watchers.on_message(group, data);
+            if let Some(revision) = message.revision {
+                arrival = self.groups.on_message(group, revision, sequence_id, data);
+            }
+        }
         let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
         let position = arrival.and_then(|arrival| arrival.position);
         let received = Received {
@@ -303,11 +301,9 @@ impl Driver {
         let Some(outstanding) = self.session.outstanding.get_mut(&ack_id) else {
             return;
         };
-        let (position, rewind) = outstanding
-            .position
-            .take()
-            .map(|fields| (fields.position, fields.rewind))
-            .unzip();
+        let fields = outstanding.position.take();
+        let rewind = fields.as_ref().and_then(|fields| fields.rewind);
+        let position = fields.map(|fields| fields.position);
         let has_input = matches!(
             outstanding.origin,
             Origin::Application { input: Some(_), .. }
@@ -316,7 +312,7 @@ impl Driver {
             Ok(Ack {
                 is_duplicate,
                 position: position.clone(),
-                rewind: rewind.flatten(),
+                rewind,
             })
         };
         let session_lost = || Error::SessionLost(self.connection.reason.clone());
@@ -381,16 +377,20 @@ impl Driver {
                     self.groups.on_joined(session, group, &result);
                 }
                 self.workers.on_outcome(session, &request, &result);
-                if let Some(input) = input.filter(|_| result.is_ok()) {
+                if result.is_ok()
+                    && let Some(input) = input
+                {
                     self.inbox.mark_processed(session, &input, None);
                 }
-                match (reply.filter(|reply| !reply.is_closed()), result) {
-                    (Some(reply), result) => session.reply(reply, result),
-                    (None, Err(error)) => session.emit(Event::Failed {
+                if let Some(reply) = reply
+                    && !reply.is_closed()
+                {
+                    session.reply(reply, result);
+                } else if let Err(error) = result {
+                    session.emit(Event::Failed {
                         request: Box::new(request),
                         error,
-                    }),
-                    (None, Ok(_)) => {}
+                    });
                 }
             }
         }

@@ -91,23 +91,22 @@ impl Session {
         // bytes, and `Client::flush` waits until all are back. If the restored requests exceed a limit, for
         // example because it has been lowered, some get no permits. Give permits to the newest requests
         // first: they finish last, so `flush` still waits for all restored requests.
-        let restore = |request: &Upstream| {
+        let mut outstanding = IndexMap::new();
+        for request in saved.requests.iter().rev() {
             let origin = Origin::Application {
                 reply: None,
                 input: None,
                 _capacity: capacity_for(request),
             };
-            Some((
-                request.ack_id()?,
-                Outstanding {
+            if let Some(ack_id) = request.ack_id() {
+                let restored = Outstanding {
                     request: request.clone(),
                     origin,
                     position: None,
-                },
-            ))
-        };
-        let mut outstanding: IndexMap<_, _> =
-            saved.requests.iter().rev().filter_map(restore).collect();
+                };
+                outstanding.insert(ack_id, restored);
+            }
+        }
         outstanding.reverse();
         let protocol = client::Client::restore(settings.for_protocol(), ClientTime(0), saved);
         Self {

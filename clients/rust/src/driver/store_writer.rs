@@ -29,7 +29,8 @@ impl StoreWriter {
                 .load()?
                 .unwrap_or_else(|| Snapshot::default().encode());
             let snapshot = Snapshot::decode(&value)?;
-            store.save(&value).map(|()| snapshot)
+            store.save(&value)?;
+            Ok(snapshot)
         };
         tokio::task::spawn_blocking(load).await?
     }

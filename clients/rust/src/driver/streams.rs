@@ -61,10 +61,9 @@ impl Stream {
     /// parts. The end carries no part number, so the gateway can't tell whether parts are missing before it.
     /// If it were sent earlier and a part were refused, the stream would end without that part.
     fn send_end_if_due(&self, session: &mut Session) {
-        if let Some((error, _)) = self
-            .end
-            .as_ref()
-            .filter(|_| self.start.is_none() && self.parts.is_empty())
+        if self.start.is_none()
+            && self.parts.is_empty()
+            && let Some((error, _)) = &self.end
         {
             self.send(session, StreamAction::End(error.clone()));
         }
@@ -73,13 +72,11 @@ impl Stream {
     /// Records `error` for the `StreamWriter`, and fails the calls that wait for the stream's start or end.
     fn fail(self, session: &mut Session, error: Error) {
         let _ = self.failure.set(error.clone());
-        for reply in self
-            .start
-            .map(|(_, reply)| reply)
-            .into_iter()
-            .chain(self.end.map(|(_, reply)| reply))
-        {
+        if let Some((_, reply)) = self.start {
             session.reply(reply, Err(error.clone()));
+        }
+        if let Some((_, reply)) = self.end {
+            session.reply(reply, Err(error));
         }
     }
 }
@@ -162,8 +159,9 @@ impl Streams {
     /// parts, unless the previous nack on this socket had the same number.
     pub fn on_nack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
         if let Some(stream) = self.0.get_mut(id)
-            && stream.resent_from.replace(next_number) != Some(next_number)
+            && stream.resent_from != Some(next_number)
         {
+            stream.resent_from = Some(next_number);
             stream.send_parts(session, 0);
         }
     }
@@ -175,15 +173,13 @@ impl Streams {
             return;
         };
         // The gateway confirms an abort by repeating the abort's error, `UserError`, so that is no failure.
-        match (
-            error.filter(|error| error.name != ErrorName::UserError),
-            stream.end.take(),
-        ) {
-            (None, Some((_, reply))) => session.reply(reply, Ok(())),
-            (error, end) => {
-                stream.end = end;
-                stream.fail(session, error.map_or(Error::Closed, Error::refused));
-            }
+        let error = error.filter(|error| error.name != ErrorName::UserError);
+        if let Some(error) = error {
+            stream.fail(session, Error::refused(error));
+        } else if let Some((_, reply)) = stream.end.take() {
+            session.reply(reply, Ok(()));
+        } else {
+            stream.fail(session, Error::Closed);
         }
     }
 

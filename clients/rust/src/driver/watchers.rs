@@ -49,12 +49,14 @@ impl Watchers {
 
     /// Drops the rosters that nobody reads, and returns their companion groups, which the session must leave.
     pub fn remove_dropped(&mut self) -> Vec<GroupName> {
-        let closed = self.0.iter_mut().filter_map(|(group, roster)| {
-            roster
-                .take_if(|roster| roster.is_closed())
-                .map(|_| group.clone())
-        });
-        closed.collect()
+        let mut closed = Vec::new();
+        for (group, roster) in &mut self.0 {
+            if roster.as_ref().is_some_and(watch::Sender::is_closed) {
+                *roster = None;
+                closed.push(group.clone());
+            }
+        }
+        closed
     }
 
     /// Forgets a companion group that the session has left, unless it has a roster. It has one if the

@@ -139,7 +139,8 @@ impl Workers {
 
     pub fn on_disconnected(&mut self) {
         for worker in self.workers.values_mut() {
-            (worker.ack_id, worker.is_subscribed) = (None, false);
+            worker.ack_id = None;
+            worker.is_subscribed = false;
         }
     }
 
@@ -294,12 +295,8 @@ impl Workers {
                 // `Stale` if this session publishes as a producer that a newer instance has replaced. Renew
                 // each lease to find out.
                 Err(error) if error.name() == Some(ErrorName::Stale) => {
-                    if let Some(
-                        lease @ HeldLease {
-                            timer: Timer::RenewAt(_),
-                            ..
-                        },
-                    ) = self.leases.get_mut(id)
+                    if let Some(lease) = self.leases.get_mut(id)
+                        && matches!(lease.timer, Timer::RenewAt(_))
                     {
                         renew(session, lease);
                     }
@@ -393,8 +390,8 @@ fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
         credit: worker.credit,
         ack_id: None,
     };
-    (worker.ack_id, worker.is_subscribed) =
-        (Some(session.submit(request, Origin::Subscribe)), false);
+    worker.ack_id = Some(session.submit(request, Origin::Subscribe));
+    worker.is_subscribed = false;
 }
 
 /// Passes the lease's withheld job, if any, to the application once the current state is in the store.

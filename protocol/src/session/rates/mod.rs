@@ -258,7 +258,8 @@ impl Throttle {
             .collect();
         self.delayed_bytes -= removed.iter().map(|request| request.bytes).sum::<usize>();
         if keep_count == 0 {
-            (self.ready_at, self.was_overfull) = (None, false);
+            self.ready_at = None;
+            self.was_overfull = false;
             shrink_if_empty(&mut self.delayed);
         }
         removed

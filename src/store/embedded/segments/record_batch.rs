@@ -106,7 +106,8 @@ impl EncodedRecords {
             let offset = Offset(first.0 + index as u64);
             let end = self.ends[next_index - 1];
             batches.push((offset, with_header(offset, &self.bytes[start..end])));
-            (index, start) = (next_index, end);
+            index = next_index;
+            start = end;
         }
         batches
     }

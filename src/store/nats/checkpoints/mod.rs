@@ -179,7 +179,8 @@ impl CheckpointSets {
         };
         if self.terms().await?.contains_key(&term) {
             let set = self.read(term).await?.ok_or_else(|| self.damaged_error())?;
-            (writer.write_number, writer.stored_bytes) = (set.write_number, set.stored_bytes);
+            writer.write_number = set.write_number;
+            writer.stored_bytes = set.stored_bytes;
             set.parts
                 .iter()
                 .for_each(|(key, part)| writer.track_part(key, Some(&part.bytes)));
@@ -209,7 +210,8 @@ impl CheckpointSets {
             .await?
             .filter(|set| set.write_number == writer.write_number);
         let parts = set.ok_or_else(|| self.damaged_error())?.parts.into_iter();
-        (writer.stored_bytes, writer.piece_count) = (0, 0);
+        writer.stored_bytes = 0;
+        writer.piece_count = 0;
         let saves = parts.map(
             |(
                 key,

@@ -93,8 +93,8 @@ impl Login {
         match &*self.credentials.lock() {
             Credentials::None => {}
             Credentials::Password { user, password } => {
-                (auth.username, auth.password) =
-                    (Some(user.clone()), Some(password.expose().to_owned()));
+                auth.username = Some(user.clone());
+                auth.password = Some(password.expose().to_owned());
             }
             Credentials::Jwt { jwt, key } => {
                 (auth.jwt, auth.signature) = (Some(jwt.clone()), key.sign(nonce).ok())

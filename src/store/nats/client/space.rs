@@ -418,13 +418,15 @@ impl Limit {
     /// that NATS has not reported yet, and becomes `unreported_bytes`, up to the sum of `recent_bytes`.
     fn update(&mut self, usage: Usage, now: Instant) {
         if now >= self.rotated_at + REPORT_LAG {
-            (self.recent_bytes, self.rotated_at) = ([0, self.recent_bytes[0]], now);
+            self.recent_bytes = [0, self.recent_bytes[0]];
+            self.rotated_at = now;
         }
         self.unreported_bytes = self
             .used()
             .saturating_sub(usage.used)
             .min(self.recent_bytes.iter().sum());
-        (self.reported_usage, self.measured_at) = (usage, now);
+        self.reported_usage = usage;
+        self.measured_at = now;
     }
 
     fn used(&self) -> u64 {

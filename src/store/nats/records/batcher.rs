@@ -509,7 +509,8 @@ impl Batcher {
                     let must_withdraw = headers.is_some()
                         && matches!(error.cause, StoreErrorCause::TooLarge { .. });
                     if let Some(placeholder) = placeholder.take_if(|_| must_withdraw) {
-                        (batch, withdrawal) = (placeholder, Some(error));
+                        batch = placeholder;
+                        withdrawal = Some(error);
                         continue;
                     }
                     self.back_off(&error).await;

@@ -113,9 +113,11 @@ impl State {
     fn update_from_info(&mut self, info: &StreamInfo) {
         self.first_sequence = self.first_sequence.max(info.state.first_seq);
         if info.state.last_seq >= self.counted_sequence {
-            (self.stream_bytes, self.counted_sequence) = (info.state.bytes, info.state.last_seq);
+            self.stream_bytes = info.state.bytes;
+            self.counted_sequence = info.state.last_seq;
         }
-        (self.clock_skew_ms, self.max_bytes) = (info.clock_skew_ms, info.config.max_bytes);
+        self.clock_skew_ms = info.clock_skew_ms;
+        self.max_bytes = info.config.max_bytes;
     }
 
     /// Drops the record batches that all tails have read, and the oldest ones while over the memory limit.
@@ -150,7 +152,8 @@ impl Fetcher {
         state.update_from_info(info);
         if let Some(message) = source.stream.last_message(&source.subject).await? {
             let batch = RecordBatch::decode(&source.stream.name, &message)?;
-            (state.last_sequence, state.end) = (batch.sequence, batch.end());
+            state.last_sequence = batch.sequence;
+            state.end = batch.end();
             state.last_message = Some((batch.header, message.bytes.len()));
         } else if state.last_sequence > 0 {
             state.end = offset_of(state.last_sequence + 1);
@@ -250,7 +253,8 @@ impl Fetcher {
     /// this header, it sets `State::in_flight_sequence`, which tells the batcher that the batch is stored.
     pub fn register_in_flight(&self, header: BatchHeader, records: Arc<[Arc<Record>]>) {
         let mut state = self.state.lock();
-        (state.in_flight_batch, state.in_flight_sequence) = (Some((header, records)), None);
+        state.in_flight_batch = Some((header, records));
+        state.in_flight_sequence = None;
     }
 
     /// Records that the stream has reached `sequence`, and wakes the fetcher if that is new.
@@ -492,7 +496,8 @@ impl Fetcher {
                 .iter()
                 .map(|record| record.memory_bytes())
                 .sum::<usize>();
-        (state.last_sequence, state.end) = (sequence, batch.end());
+        state.last_sequence = sequence;
+        state.end = batch.end();
         state.last_message = Some((batch.header, message.bytes.len()));
         if sequence > state.counted_sequence {
             state.stream_bytes += message.bytes.len() as u64;
