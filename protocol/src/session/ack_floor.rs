@@ -94,9 +94,11 @@ impl AckFloorQueue {
         state.sessions.extend(session);
         let should_notify = is_first || (is_urgent && !state.is_urgent);
         state.is_urgent |= is_urgent;
-        state.is_notified |= should_notify;
-        if should_notify && let Some(waker) = state.shard_waker.take() {
-            waker.wake();
+        if should_notify {
+            state.is_notified = true;
+            if let Some(waker) = state.shard_waker.take() {
+                waker.wake();
+            }
         }
     }
 }
@@ -172,9 +174,10 @@ impl AckFloorTracker {
         let Some((session, queue)) = &self.queue else {
             return;
         };
-        let becomes_urgent = is_urgent && !self.is_urgent;
-        if !self.is_queued || becomes_urgent {
-            queue.push((!self.is_queued).then_some(*session), is_urgent);
+        if !self.is_queued {
+            queue.push(Some(*session), is_urgent);
+        } else if is_urgent && !self.is_urgent {
+            queue.push(None, true);
         }
         self.is_queued = true;
         self.is_urgent |= is_urgent;

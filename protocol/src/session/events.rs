@@ -40,10 +40,10 @@ impl SessionEvents {
         else {
             return None;
         };
-        let id = ack_id.map_or_else(
-            || EventId::FromCounter(self.next_number()),
-            EventId::FromAckId,
-        );
+        let id = match ack_id {
+            Some(ack_id) => EventId::FromAckId(ack_id),
+            None => EventId::FromCounter(self.next_number()),
+        };
         Some(EventCall {
             id,
             event,

@@ -32,11 +32,15 @@ impl Memberships {
         let is_new = match &self.first {
             Some(first) if *first <= group => *first != group && self.others.insert(group),
             _ => {
-                self.others.extend(self.first.replace(group));
+                if let Some(previous) = self.first.replace(group) {
+                    self.others.insert(previous);
+                }
                 true
             }
         };
-        self.name_bytes += if is_new { bytes } else { 0 };
+        if is_new {
+            self.name_bytes += bytes;
+        }
         is_new
     }
 

@@ -250,16 +250,17 @@ impl Session {
     pub fn to_checkpoint(&self, owed: Option<u64>) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
-        let messages = outbox.unacknowledged().filter(|_| is_reliable);
-        let unacknowledged: Vec<_> = messages
-            .map(|(id, message)| (id, message.message_ref()))
-            .collect();
-        let has_revision = || {
-            outbox
-                .unacknowledged()
-                .map(|(_, message)| message.message().revision.is_some())
-        };
-        let has_any_revision = is_reliable && has_revision().any(|has_revision| has_revision);
+        let mut unacknowledged = Vec::new();
+        let mut has_revision = Vec::new();
+        if is_reliable {
+            for (id, message) in outbox.unacknowledged() {
+                unacknowledged.push((id, message.message_ref()));
+                has_revision.push(message.message().revision.is_some());
+            }
+        }
+        if !has_revision.contains(&true) {
+            has_revision = Vec::new();
+        }
         let receipts = self
             .receipts
             .as_ref()
@@ -273,17 +274,17 @@ impl Session {
             // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
             // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
             // omits all, and they count as acknowledged.
-            *(if is_reliable {
-                &mut counts.expired
+            if is_reliable {
+                counts.expired += omitted;
             } else {
-                &mut counts.acknowledged
-            }) += omitted;
+                counts.acknowledged += omitted;
+            }
             counts
         });
-        let invocations = self.invocations.as_deref().filter(|_| is_reliable);
-        let (invocations, responses) = invocations
-            .map(Invocations::to_checkpoint)
-            .unwrap_or_default();
+        let (invocations, responses) = match &self.invocations {
+            Some(invocations) if is_reliable => invocations.to_checkpoint(),
+            _ => Default::default(),
+        };
         SessionCheckpoint {
             identity: self.identity.clone(),
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
@@ -313,11 +314,7 @@ impl Session {
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
             responses,
-            has_revision: if has_any_revision {
-                has_revision().collect()
-            } else {
-                Vec::new()
-            },
+            has_revision,
             receipts: receipts.unwrap_or_default(),
             ended_streams: self
                 .streams
@@ -554,10 +551,9 @@ impl Session {
             resume_token,
             ..
         } = self;
-        requests
-            .oldest_arrival()
-            .iter()
-            .for_each(|arrival| retry_guard.switch_socket(arrival.socket));
+        if let Some(arrival) = requests.oldest_arrival() {
+            retry_guard.switch_socket(arrival.socket);
+        }
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
         // Only the first record of a batch carries the ack floor.
@@ -573,7 +569,10 @@ impl Session {
             let sequence_ack = ack_floor_source
                 .take()
                 .and_then(|outbox| outbox.lock().take_ack_floor());
-            let producer = producer.filter(|_| body.published().is_some());
+            let producer = match *producer {
+                Some(epoch) if body.published().is_some() => Some(epoch),
+                _ => None,
+            };
             let record = Arc::new(Record {
                 key,
                 time,
@@ -602,10 +601,9 @@ impl Session {
                     // A sequence ack is queued as a request only if it seemed to name an id that the log
                     // never assigned (R12). This gateway may just have been behind in reading the log, so
                     // check again now that it owns the session.
-                    close = outbox
-                        .lock()
-                        .rejects_sequence_ack(*sequence_id)
-                        .then_some(Close::UNKNOWN_SEQUENCE_ID);
+                    if outbox.lock().rejects_sequence_ack(*sequence_id) {
+                        close = Some(Close::UNKNOWN_SEQUENCE_ID);
+                    }
                     return Slot::Response(None);
                 }
                 let ack_key = |ack_id| AckKey {
@@ -623,7 +621,9 @@ impl Session {
                     // streams that an earlier socket started. If this request is from the current socket, all
                     // requests of earlier sockets are resolved, so the message has been sent if it was
                     // needed. Drop the token, so that a stream of the current socket does not trigger it.
-                    resume_token.take_if(|_| outbox.lock().is_current(socket));
+                    if resume_token.is_some() && outbox.lock().is_current(socket) {
+                        *resume_token = None;
+                    }
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
                         let refusal = hub.stream_refusal.clone();
@@ -674,10 +674,14 @@ impl Session {
                 let mut body = match validator.build_body(message) {
                     Ok(body) => body,
                     Err(response) => {
-                        if let Some((order, ack)) = retry_order.as_mut().zip(ack) {
+                        if let Some(order) = retry_order
+                            && let Some(ack) = ack
+                        {
                             order.forget(ack.ack_id);
                         }
-                        close = is_raw.then(|| raw_refusal_close(message));
+                        if is_raw {
+                            close = Some(raw_refusal_close(message));
+                        }
                         return Slot::Response(response);
                     }
                 };
@@ -688,15 +692,15 @@ impl Session {
                         ack_id,
                     } => {
                         let is_new = !pending_groups.contains(group);
-                        let plan =
-                            (rewind.as_deref().map(Rewind::parse).transpose()).and_then(|rewind| {
-                                (hub.plan_rewind)(Join {
-                                    group,
-                                    rewind,
-                                    is_new,
-                                    outbox,
-                                })
-                            });
+                        let rewind = rewind.as_deref().map(Rewind::parse).transpose();
+                        let plan = rewind.and_then(|rewind| {
+                            (hub.plan_rewind)(Join {
+                                group,
+                                rewind,
+                                is_new,
+                                outbox,
+                            })
+                        });
                         match (plan, &mut body) {
                             (Ok(plan), Body::Joined { rewind, .. }) => *rewind = plan,
                             (Ok(_), _) => {}
@@ -754,24 +758,29 @@ impl Session {
                         || retry_order
                             .as_ref()
                             .is_some_and(|order| !order.is_finished(now, socket));
-                    if let Some(attempt) = attempt().filter(|_| holds_order) {
+                    if holds_order && let Some(attempt) = attempt() {
                         retry_order.get_or_insert_with(new_order).on_backlog_full(
                             now,
                             attempt,
                             error.clone(),
                         );
                     }
-                    close = is_raw.then_some(Close::NOT_STORED);
+                    if is_raw {
+                        close = Some(Close::NOT_STORED);
+                    }
                     return Slot::Response(refusal(message, error));
                 };
-                if let (Rejection::NoMemory, Some(attempt)) = (rejection, attempt()) {
+                if rejection == Rejection::NoMemory
+                    && let Some(attempt) = attempt()
+                {
                     // The client will retry, so later publishes must wait for that, as after a failed append.
                     retry_order
                         .get_or_insert_with(new_order)
                         .on_append_failed(now, vec![attempt]);
                 }
-                close = (is_raw && rejection == Rejection::CompanionGroup)
-                    .then(|| raw_refusal_close(message));
+                if is_raw && rejection == Rejection::CompanionGroup {
+                    close = Some(raw_refusal_close(message));
+                }
                 let original = (hub.original_position)(&body, rejection);
                 Slot::Response(
                     message
@@ -828,9 +837,12 @@ impl Session {
     ) -> CallOutcome {
         let mut outcome = CallOutcome::NotPending;
         let connection_id = &self.identity.connection_id;
-        self.requests.complete_call(batch_number, |ack| {
-            let (slot, call_outcome) = match response {
-                Ok((None, None)) if ack.is_none() => (Slot::Response(None), CallOutcome::Resolved),
+        self.requests
+            .complete_call(batch_number, |ack| match response {
+                Ok((None, None)) if ack.is_none() => {
+                    outcome = CallOutcome::Resolved;
+                    Slot::Response(None)
+                }
                 Ok((reply, state)) => {
                     let (key, time) = proposer.next_key(now, ack);
                     let body = Body::Handled {
@@ -845,27 +857,17 @@ impl Session {
                         producer: None,
                         body,
                     });
-                    let append = CallOutcome::Append(Arc::clone(&record));
-                    (
-                        Slot::Append {
-                            record,
-                            outcome: AppendOutcome::Pending,
-                        },
-                        append,
-                    )
+                    outcome = CallOutcome::Append(Arc::clone(&record));
+                    Slot::Append {
+                        record,
+                        outcome: AppendOutcome::Pending,
+                    }
                 }
                 Err(error) => {
-                    let refusal = |AckKey { ack_id, .. }| Downstream::Ack {
-                        ack_id,
-                        error: Some(error),
-                        position: None,
-                    };
-                    (Slot::Response(ack.map(refusal)), CallOutcome::Failed)
+                    outcome = CallOutcome::Failed;
+                    Slot::Response(ack.map(|ack| Downstream::error_ack(ack.ack_id, error)))
                 }
-            };
-            outcome = call_outcome;
-            slot
-        });
+            });
         outcome
     }
 }

@@ -105,6 +105,16 @@ pub struct AckError {
     pub message: String,
 }
 
+impl AckError {
+    /// Creates an error with this name and explanation.
+    pub fn new(name: ErrorName, message: impl Into<String>) -> Self {
+        Self {
+            name,
+            message: message.into(),
+        }
+    }
+}
+
 /// The reason why a frame is not a valid message of its subprotocol. If a client sent the frame, the gateway
 /// ends its session with the close frame from [`DecodeError::close`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -272,6 +272,17 @@ pub enum Downstream {
     },
 }
 
+impl Downstream {
+    /// Creates the ack of a request that has failed.
+    pub fn error_ack(ack_id: AckId, error: AckError) -> Self {
+        Self::Ack {
+            ack_id,
+            error: Some(error),
+            position: None,
+        }
+    }
+}
+
 /// The fields that an ack or a `connected` message has in groups with history. An Oncewire extension.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PositionFields {

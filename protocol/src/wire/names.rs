@@ -205,9 +205,10 @@ fn validate_name(
     } else {
         Some(first)
     };
-    invalid_char.map_or(Ok(()), |character| {
-        Err(NameError::BadCharacter { character, allowed })
-    })
+    match invalid_char {
+        Some(character) => Err(NameError::BadCharacter { character, allowed }),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

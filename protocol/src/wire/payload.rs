@@ -47,7 +47,8 @@ impl Payload {
 
     /// Creates a text payload from the application's bytes. Returns `None` if they are not UTF-8.
     pub fn text(text: Bytes) -> Option<Self> {
-        std::str::from_utf8(&text).is_ok().then_some(Self {
+        std::str::from_utf8(&text).ok()?;
+        Some(Self {
             kind: PayloadKind::Text,
             bytes: text,
         })
@@ -177,8 +178,10 @@ impl Metadata {
             .map_or(("", &[]), |block| (&block.text, &block.ends));
         let mut start = 0;
         let mut next_part = move |end: u16| {
-            text.get(std::mem::replace(&mut start, end.into())..end.into())
-                .unwrap_or_default()
+            let end = usize::from(end);
+            let part = text.get(start..end).unwrap_or_default();
+            start = end;
+            part
         };
         ends.chunks_exact(2)
             .map(move |ends| (next_part(ends[0]), next_part(ends[1])))
@@ -233,9 +236,9 @@ impl MetadataBuilder {
         mut self,
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Metadata, MetadataError> {
-        entries
-            .into_iter()
-            .try_for_each(|(key, value)| self.insert(key.as_ref(), value.as_ref()))?;
+        for (key, value) in entries {
+            self.insert(key.as_ref(), value.as_ref())?;
+        }
         Ok(self.build())
     }
 

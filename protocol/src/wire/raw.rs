@@ -60,14 +60,7 @@ pub(super) fn decode_downstream(
     kind: FrameKind,
     data: &Bytes,
 ) -> Result<ServerMessage, DecodeError> {
-    let payload = payload(kind, data)?;
-    let message = Message {
-        sender: Sender::Server,
-        payload,
-        metadata: Metadata::default(),
-        revision: None,
-        detail: None,
-    };
+    let message = Message::new(Sender::Server, payload(kind, data)?, Metadata::default());
     Ok(ServerMessage::Message {
         message,
         sequence_id: None,

@@ -86,7 +86,9 @@ impl SharedBody {
         if payload_bytes > FRAME_PAYLOAD_BYTES_MAX {
             let pieces = self.pieces(sequence_id);
             out.reserve(pieces.iter().map(Bytes::len).sum());
-            pieces.iter().for_each(|piece| out.extend_from_slice(piece));
+            for piece in &pieces {
+                out.extend_from_slice(piece);
+            }
             return;
         }
         // Build the prefix on the stack, because `out` would check its capacity for each small piece.
@@ -261,11 +263,12 @@ impl Buf for UnwrittenBytes {
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let pieces = self.pieces.iter().filter(|piece| !piece.is_empty());
-        slices
-            .iter_mut()
-            .zip(pieces)
-            .map(|(slice, piece)| *slice = IoSlice::new(piece))
-            .count()
+        let mut count = 0;
+        for (slice, piece) in slices.iter_mut().zip(pieces) {
+            *slice = IoSlice::new(piece);
+            count += 1;
+        }
+        count
     }
 
     fn advance(&mut self, bytes: usize) {

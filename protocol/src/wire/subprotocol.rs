@@ -83,11 +83,13 @@ pub fn negotiate(offer: &str, is_resume: bool) -> Option<(Subprotocol, &str)> {
             .map(str::trim)
             .filter_map(|name| Some((Subprotocol::from_name(name)?, name)))
     };
-    let first_reliable = || supported_offers().find(|(subprotocol, _)| subprotocol.is_reliable());
-    is_resume
-        .then(first_reliable)
-        .flatten()
-        .or_else(|| supported_offers().next())
+    if is_resume
+        && let Some(reliable) =
+            supported_offers().find(|(subprotocol, _)| subprotocol.is_reliable())
+    {
+        return Some(reliable);
+    }
+    supported_offers().next()
 }
 
 #[cfg(test)]

@@ -76,8 +76,12 @@ pub fn tagged_connection_id(random: u128, address_tag: u32) -> ConnectionId {
 
 /// Returns the address tag of a connection id, or `None` if the id is not of the generated form.
 fn address_tag(connection_id: &ConnectionId) -> Option<u32> {
-    let id = Some(connection_id.as_str()).filter(|id| id.len() == CONNECTION_ID_DIGITS)?;
-    u32::from_str_radix(id.get(CONNECTION_ID_DIGITS - ADDRESS_TAG_DIGITS..)?, 16).ok()
+    let id = connection_id.as_str();
+    if id.len() != CONNECTION_ID_DIGITS {
+        return None;
+    }
+    let tag = id.get(CONNECTION_ID_DIGITS - ADDRESS_TAG_DIGITS..)?;
+    u32::from_str_radix(tag, 16).ok()
 }
 
 #[cfg(test)]

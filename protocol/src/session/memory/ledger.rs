@@ -80,18 +80,14 @@ impl Ledger {
     pub fn largest(&self) -> Option<Account> {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;
-        let (hub, principal) = if principal_bytes.saturating_mul(DOMINANCE_FACTOR) > hub_bytes {
-            (
-                self.hubs_of_principal.largest(Principal(principal))?.1,
-                principal,
-            )
+        let mut hub = HubId(hub);
+        let mut principal = Principal(principal);
+        if principal_bytes.saturating_mul(DOMINANCE_FACTOR) > hub_bytes {
+            hub = HubId(self.hubs_of_principal.largest(principal)?.1);
         } else {
-            (hub, self.principals_in_hub.largest(HubId(hub))?.1)
-        };
-        Some(Account {
-            hub: HubId(hub),
-            principal: Principal(principal),
-        })
+            principal = Principal(self.principals_in_hub.largest(hub)?.1);
+        }
+        Some(Account { hub, principal })
     }
 }
 

@@ -129,14 +129,17 @@ impl StateAccounts {
     /// Subtracts `from` bytes from the account and from its hub's total, and adds `to` bytes to both.
     fn update(&mut self, account: Account, from: usize, to: usize) {
         let application = Account::application(account.hub);
-        for account in
-            std::iter::once(account).chain((account != application).then_some(application))
-        {
-            let bytes = self.0.entry(account).or_default();
-            *bytes = (*bytes + to).saturating_sub(from);
-            if *bytes == 0 {
-                self.0.remove(&account);
-            }
+        self.update_one(account, from, to);
+        if account != application {
+            self.update_one(application, from, to);
+        }
+    }
+
+    fn update_one(&mut self, account: Account, from: usize, to: usize) {
+        let bytes = self.0.entry(account).or_default();
+        *bytes = (*bytes + to).saturating_sub(from);
+        if *bytes == 0 {
+            self.0.remove(&account);
         }
     }
 }
@@ -264,9 +267,9 @@ impl MemoryBudget {
     pub fn adjust_notification_bytes(&self, delta: isize) {
         self.notification_bytes
             .fetch_add(delta as usize, Ordering::Relaxed);
-        self.root
-            .iter()
-            .for_each(|root| root.adjust_notification_bytes(delta));
+        if let Some(root) = &self.root {
+            root.adjust_notification_bytes(delta);
+        }
     }
 
     /// Returns true if the existing session state, all reservations and this many more bytes together fit
@@ -376,7 +379,9 @@ impl MemoryBudget {
     /// include messages that clients had already acknowledged, which must not cause an eviction (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.raise_limit(bytes));
+        if let Some(root) = &self.root {
+            root.raise_limit(bytes);
+        }
     }
 
     /// Ends the temporary increase that `raise_limit` gave this part.
@@ -453,27 +458,31 @@ impl MemoryBudget {
 
     pub(super) fn charge(&self, bytes: usize) {
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.charge(bytes));
+        if let Some(root) = &self.root {
+            root.charge(bytes);
+        }
     }
 
     pub(super) fn release(&self, bytes: usize) {
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.release(bytes));
+        if let Some(root) = &self.root {
+            root.release(bytes);
+        }
     }
 
     fn update_state_bytes(&self, from: usize, to: usize) {
         self.state_bytes
             .fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
-        self.root
-            .iter()
-            .for_each(|root| root.update_state_bytes(from, to));
+        if let Some(root) = &self.root {
+            root.update_state_bytes(from, to);
+        }
     }
 
     fn adjust_sessions(&self, delta: isize) {
         self.sessions.fetch_add(delta as usize, Ordering::Relaxed);
-        self.root
-            .iter()
-            .for_each(|root| root.adjust_sessions(delta));
+        if let Some(root) = &self.root {
+            root.adjust_sessions(delta);
+        }
     }
 }
 
@@ -495,7 +504,9 @@ pub struct Reservation {
 impl Reservation {
     /// Merges another reservation of the same account, if any, into this one.
     pub(super) fn merge(mut self, other: Option<Self>) -> Self {
-        self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
+        if let Some(mut other) = other {
+            self.bytes += std::mem::take(&mut other.bytes);
+        }
         self
     }
 }
@@ -670,10 +681,8 @@ impl PartialCharge {
     #[must_use]
     pub fn set(&mut self, bytes: usize) -> bool {
         let Self { budget, key, abort } = self;
-        let before = PartialKey {
-            bytes: std::mem::replace(&mut key.bytes, bytes),
-            ..*key
-        };
+        let before = *key;
+        key.bytes = bytes;
         if before.bytes == 0 && bytes == 0 {
             return true;
         }

@@ -76,12 +76,10 @@ impl PartialMessages {
             bytes: usize::MAX,
             number: Reverse(0),
         };
-        let key = *self
-            .abortable
-            .range(..=last)
-            .next_back()
-            .filter(|(key, _)| key.account == account)?
-            .0;
+        let (&key, _) = self.abortable.range(..=last).next_back()?;
+        if key.account != account {
+            return None;
+        }
         self.abortable.remove(&key)?.abort();
         self.ledger
             .update(account, Usage::exclusive(key.bytes), Usage::default());

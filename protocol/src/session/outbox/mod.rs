@@ -316,9 +316,13 @@ impl Outbox {
     /// message's id minus 1, or the last assigned id if there is no such message. Returns `None` for an
     /// unreliable session or a freed outbox.
     pub fn ack_floor(&self) -> Option<SequenceId> {
-        let first = self.entries.iter().find(|entry| entry.message.is_some());
-        let has_floor = self.subprotocol.is_reliable() && !self.is_freed;
-        has_floor.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
+        if !self.subprotocol.is_reliable() || self.is_freed {
+            return None;
+        }
+        match self.entries.iter().find(|entry| entry.message.is_some()) {
+            Some(first) => Some(first.id - 1),
+            None => Some(self.ids.last()),
+        }
     }
 
     /// Takes the pending ack floor update, if any, and returns the floor. The caller must write it to the
@@ -373,15 +377,17 @@ impl Outbox {
     /// and any others that the client may already have seen. Further messages wait until the ack arrives, a
     /// timeout passes, or the outbox is half full or closing.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
-        self.resume_check
-            .get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
+        if self.resume_check.is_none() {
+            let check = ResumeCheck::new(self.ids.last(), should_withhold);
+            self.resume_check = Some(Box::new(check));
+        }
     }
 
     /// Makes the resume check, if there is one, wait longer for the client's first sequence ack.
     pub fn expect_slow_ack(&mut self) {
-        self.resume_check
-            .iter_mut()
-            .for_each(|check| check.expect_slow_ack());
+        if let Some(check) = &mut self.resume_check {
+            check.expect_slow_ack();
+        }
     }
 
     /// Cancels the resume check. Call it if another gateway or process may have sent messages to the client,
@@ -568,7 +574,9 @@ impl Outbox {
             self.reader_waker.take(),
             self.blocked_writer_waker.take(),
         ];
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
 
     /// Returns true if a socket is attached.
@@ -656,7 +664,9 @@ impl Outbox {
             self.drop_front();
             self.departures.removed += 1;
         }
-        self.restored_up_to.take_if(|last| id >= *last);
+        if self.restored_up_to.is_some_and(|last| id >= last) {
+            self.restored_up_to = None;
+        }
         self.shrink_if_empty();
         if self.observers.is_some() {
             self.notify_acknowledged();
@@ -702,11 +712,13 @@ impl Outbox {
     /// Whatever the result, if the socket is attached and `id` has not been assigned yet, the id is also kept
     /// for [`Outbox::apply_early_ack`].
     pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
-        let is_current = self.is_current(attach_id);
-        if is_current && id > self.ids.last() {
+        if !self.is_current(attach_id) {
+            return true;
+        }
+        if id > self.ids.last() {
             self.early_ack = Some(id);
         }
-        let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else {
+        let Some(check) = &mut self.resume_check else {
             return true;
         };
         if !check.accepts(id) {
@@ -769,7 +781,9 @@ impl Outbox {
     /// no unanswered ping, so that a client can't make work for the shard with unsolicited pongs.
     pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
         let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;
-        self.unanswered_pings -= u32::from(is_expected);
+        if is_expected {
+            self.unanswered_pings -= 1;
+        }
         is_expected
     }
 

@@ -68,14 +68,16 @@ impl super::Outbox {
         mut should_keep: impl FnMut(u64, &mut dyn DeliveryObserver) -> bool,
     ) {
         let is_freed = self.is_freed;
-        self.observers.take_if(|observers| {
-            let Observers(observers) = &mut **observers;
-            // `is_freed` means that the outbox has discarded all its messages, so drop their observers
-            // without reporting an ack.
-            observers.retain_mut(|(position, observer)| {
-                !is_freed && should_keep(*position, &mut **observer)
-            });
-            observers.is_empty()
+        let Some(Observers(observers)) = self.observers.as_deref_mut() else {
+            return;
+        };
+        // `is_freed` means that the outbox has discarded all its messages, so drop their observers
+        // without reporting an ack.
+        observers.retain_mut(|(position, observer)| {
+            !is_freed && should_keep(*position, &mut **observer)
         });
+        if observers.is_empty() {
+            self.observers = None;
+        }
     }
 }

@@ -171,18 +171,21 @@ impl Outbox {
     /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer
     /// must call [`Outbox::transmit`] then, even if it is not woken.
     pub fn withheld_until(&self) -> Option<Time> {
-        self.resume_check
-            .as_ref()?
-            .deadline()
-            .filter(|_| self.cursor < self.entries.len())
+        let check = self.resume_check.as_ref()?;
+        if self.cursor >= self.entries.len() {
+            return None;
+        }
+        check.deadline()
     }
 
     /// Returns true if the resume check makes the next message wait for the client's first sequence ack. The
     /// wait ends early if the outbox is half full, or must be flushed before a close. An expired message
     /// never waits. Any other message that need not wait is recorded in the check as sent.
     fn should_withhold_next(&mut self, now: Time) -> bool {
-        let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor))
-        else {
+        let Some(check) = &mut self.resume_check else {
+            return false;
+        };
+        let Some(entry) = self.entries.get(self.cursor) else {
             return false;
         };
         let is_urgent = self.closing.is_some()
@@ -219,17 +222,11 @@ impl Outbox {
         let Item::Delivery(position) = sent.item else {
             return None;
         };
-        let entry = self
-            .entries
-            .get(position.checked_sub(self.base_position())? as usize)?;
+        let index = position.checked_sub(self.base_position())?;
+        let entry = self.entries.get(index as usize)?;
         let id = self.subprotocol.is_reliable().then_some(entry.id);
-        Some(
-            entry
-                .message
-                .as_ref()?
-                .body(self.subprotocol.encoding())
-                .message_remainder(id, remaining_bytes),
-        )
+        let body = entry.message.as_ref()?.body(self.subprotocol.encoding());
+        Some(body.message_remainder(id, remaining_bytes))
     }
 
     /// Requeues `unwritten`, the items of the last transmission of which no byte was written. The writer must
@@ -276,10 +273,9 @@ impl Outbox {
     /// messages. Then wakes the socket's reader, which may be waiting for the space.
     fn drop_written(&mut self) {
         for _ in 0..std::mem::take(&mut self.replies_sent) {
-            self.reply_bytes -= self
-                .replies
-                .pop_front()
-                .map_or(0, |reply| reply.memory_bytes());
+            if let Some(reply) = self.replies.pop_front() {
+                self.reply_bytes -= reply.memory_bytes();
+            }
         }
         if self.replies.is_empty() && self.replies.capacity() > 0 {
             // Free the buffer: most sessions get no reply after their `Connected` message.

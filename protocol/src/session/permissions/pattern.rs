@@ -68,7 +68,10 @@ impl GroupPattern {
         let is_fixed =
             |token: &&Token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot);
         let fixed_chars = tokens.iter().filter(is_fixed).count();
-        (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self {
+        if asterisks > PATTERN_ASTERISKS_MAX {
+            return None;
+        }
+        Some(Self {
             tokens: tokens.into(),
             fixed_chars,
         })
@@ -256,13 +259,16 @@ impl NameIndex {
 
 impl std::fmt::Display for GroupPattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.tokens.iter().try_for_each(|token| match token {
-            Token::Literal(c @ ('*' | '?' | '\\')) => write!(f, "\\{c}"),
-            Token::Literal(c) => write!(f, "{c}"),
-            Token::AnyCharExceptDot => f.write_str("?"),
-            Token::AnyRunExceptDot => f.write_str("*"),
-            Token::AnyRun => f.write_str("**"),
-        })
+        for token in &self.tokens {
+            match token {
+                Token::Literal(c @ ('*' | '?' | '\\')) => write!(f, "\\{c}")?,
+                Token::Literal(c) => write!(f, "{c}")?,
+                Token::AnyCharExceptDot => f.write_str("?")?,
+                Token::AnyRunExceptDot => f.write_str("*")?,
+                Token::AnyRun => f.write_str("**")?,
+            }
+        }
+        Ok(())
     }
 }
 

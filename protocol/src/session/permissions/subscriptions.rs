@@ -27,8 +27,11 @@ impl SubscriptionAccess {
         let name =
             |role: &String| SubscriptionName::new(role.strip_prefix(ROLE)?.strip_prefix('.')?).ok();
         let sorted: BTreeSet<_> = roles.iter().filter_map(name).collect();
-        (!sorted.is_empty())
-            .then(|| Self::Named(sorted.into_iter().take(PERMISSION_LITERALS_MAX).collect()))
+        if sorted.is_empty() {
+            return None;
+        }
+        let names = sorted.into_iter().take(PERMISSION_LITERALS_MAX).collect();
+        Some(Self::Named(names))
     }
 
     /// Returns the roles that give this access.

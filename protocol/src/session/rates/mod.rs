@@ -124,12 +124,16 @@ impl Throttle {
             let is_kept = keep(request);
             if !is_kept {
                 self.delayed_bytes -= request.bytes;
-                self.ready_at.take_if(|_| is_first);
+                if is_first {
+                    self.ready_at = None;
+                }
             }
             is_first = false;
             is_kept
         });
-        self.was_overfull &= !self.delayed.is_empty();
+        if self.delayed.is_empty() {
+            self.was_overfull = false;
+        }
     }
 
     /// Moves the delayed requests that the rate limits now allow to `requests`, in order, and returns the
@@ -166,21 +170,18 @@ impl Throttle {
                 if self.was_overfull && self.is_overfull(request_limits) {
                     return Backlog::TooLong;
                 }
-                let outage = self
-                    .outage
-                    .filter(|outage| arrival.time <= outage.resumed_at.plus_ms(CATCH_UP_MS));
-                let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
                 let rates = SessionRates {
                     limits,
                     users,
                     user: self.user.as_ref(),
                     retention_ms,
-                    outage_ms,
+                    outage_ms: self.outage_ms(now, arrival.time),
                 };
                 let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
-                self.ready_at = self
-                    .ready_at
-                    .or_else(|| rates.charge(&mut self.buckets, now, Cost::of(request), deadline));
+                if self.ready_at.is_none() {
+                    let cost = Cost::of(request);
+                    self.ready_at = rates.charge(&mut self.buckets, now, cost, deadline);
+                }
                 let Some(ready_at) = self.ready_at else {
                     return Backlog::TooLong;
                 };
@@ -210,16 +211,12 @@ impl Throttle {
         (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
         joins: u64,
     ) {
-        let outage = self
-            .outage
-            .filter(|outage| now <= outage.resumed_at.plus_ms(CATCH_UP_MS));
-        let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
         let rates = SessionRates {
             limits,
             users,
             user: self.user.as_ref(),
             retention_ms,
-            outage_ms,
+            outage_ms: self.outage_ms(now, now),
         };
         // Skip the charge if it would delay the client by more than half of the longest wait. A burst of
         // rewinds could otherwise add up to a wait that ends the session.
@@ -239,7 +236,9 @@ impl Throttle {
         let (_, request) = self.delayed.pop_front()?;
         self.delayed_bytes -= request.bytes;
         self.ready_at = None;
-        self.was_overfull &= !self.delayed.is_empty();
+        if self.delayed.is_empty() {
+            self.was_overfull = false;
+        }
         shrink_if_empty(&mut self.delayed);
         Some(request)
     }
@@ -269,12 +268,8 @@ impl Throttle {
     /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is `Duplicate`, or
     /// `PayloadMismatch` if the request differs from the one that was executed with that id.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
-        let message =
-            "The client sends faster than it may. The request was not executed.".to_owned();
-        let error = AckError {
-            name: ErrorName::TooManyRequests,
-            message,
-        };
+        let message = "The client sends faster than it may. The request was not executed.";
+        let error = AckError::new(ErrorName::TooManyRequests, message);
         if let Upstream::Invoke { invocation_id, .. } = &request.message {
             return Some(Downstream::InvokeFailed {
                 invocation_id: invocation_id.clone(),
@@ -286,11 +281,7 @@ impl Throttle {
             AckIdStatus::New => error,
             status => reused_ack_id_error(ack_id, status),
         };
-        Some(Downstream::Ack {
-            ack_id,
-            error: Some(error),
-            position: None,
-        })
+        Some(Downstream::error_ack(ack_id, error))
     }
 
     /// Returns true if several requests are delayed and they exceed half of a socket's limit on pending
@@ -300,6 +291,16 @@ impl Throttle {
         let is_over = self.delayed.len() > request_limits.requests_max / 2
             || self.delayed_bytes > request_limits.request_bytes_max / 2;
         is_over && self.delayed.len() > 1
+    }
+
+    /// Returns the time since the last outage began, if a request that arrived at `arrived_at` is still
+    /// catching up on it.
+    fn outage_ms(&self, now: Time, arrived_at: Time) -> Option<u64> {
+        let outage = self.outage?;
+        if arrived_at > outage.resumed_at.plus_ms(CATCH_UP_MS) {
+            return None;
+        }
+        Some(now.0.saturating_sub(outage.since.0))
     }
 }
 

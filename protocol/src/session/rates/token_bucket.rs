@@ -273,31 +273,30 @@ impl SessionRates<'_> {
             user: user_limits,
             burst_seconds,
         } = *self.limits;
-        let within_deadline = |ready_at: Time| (ready_at <= deadline).then_some(ready_at);
         let policy = BurstPolicy {
             burst_seconds,
             saved_ms_max: self.retention_ms,
             outage_ms: self.outage_ms,
         };
         let mut updated = *session_buckets;
-        let mut ready_at = within_deadline(updated.take(now, cost, session, policy))?;
+        let mut ready_at = updated.take(now, cost, session, policy);
+        if ready_at > deadline {
+            return None;
+        }
         if self.outage_ms.is_none() {
             // The client has not just resumed, so it has no offline requests to catch up on. The user's
             // savings stay, because another of the user's sessions may need them.
             updated.forfeit_savings();
         }
-        if let Some(user) = self
-            .user
-            .filter(|_| user_limits != RatesPerSecond::default())
+        if let Some(user) = self.user
+            && user_limits != RatesPerSecond::default()
         {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
-            ready_at = ready_at.max(within_deadline(user_buckets.take(
-                now,
-                cost,
-                user_limits,
-                policy,
-            ))?);
+            ready_at = ready_at.max(user_buckets.take(now, cost, user_limits, policy));
+            if ready_at > deadline {
+                return None;
+            }
             // Keep a user's full buckets for one retention period. A bucket that is created for a resumed
             // session starts with savings for the whole outage. So if the buckets were dropped sooner, each
             // resuming session of the user could claim those savings again.

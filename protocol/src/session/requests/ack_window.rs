@@ -113,18 +113,14 @@ impl AckWindow {
                 }
                 (next, _) => next.is_none(),
             };
-            let Entry {
-                ack_id,
-                fingerprint,
-                ..
-            } = *if is_out_of_order_next {
-                out_of_order.next()
+            let entry = if is_out_of_order_next {
+                out_of_order.next()?
             } else {
-                in_order.next()
-            }?;
+                in_order.next()?
+            };
             Some(AckKey {
-                ack_id,
-                fingerprint,
+                ack_id: entry.ack_id,
+                fingerprint: entry.fingerprint,
             })
         })
     }

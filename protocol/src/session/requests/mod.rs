@@ -201,8 +201,10 @@ impl RequestQueue {
 
     /// Returns the arrival of the oldest request that is queued or in flight, not counting invocations.
     pub fn oldest_arrival(&self) -> Option<Arrival> {
-        let queued = self.queue.front().map(|(arrival, _)| *arrival);
-        self.has_batch().then_some(self.batch_arrival).or(queued)
+        if self.has_batch() {
+            return Some(self.batch_arrival);
+        }
+        self.queue.front().map(|(arrival, _)| *arrival)
     }
 
     /// Returns true if a batch is in flight.
@@ -253,12 +255,10 @@ impl RequestQueue {
         self.is_in_doubt = false;
         self.batch_arrival = self.oldest_arrival().unwrap_or_default();
         let mut call = None;
-        let is_from_worker = |(_, request): &(Arrival, Request)| request.message.is_from_worker();
-        let only_from_worker = self
-            .queue
-            .front()
-            .filter(|_| self.may_be_full)
-            .map(is_from_worker);
+        let only_from_worker = match self.queue.front() {
+            Some((_, request)) if self.may_be_full => Some(request.message.is_from_worker()),
+            _ => None,
+        };
         let mut batch_bytes = 0;
         while !self.is_paused()
             && let Some((arrival, Request { message, bytes })) = self.queue.front()
@@ -302,13 +302,11 @@ impl RequestQueue {
                     || matches!(&record.body, Body::Streamed(streamed) if streamed.is_end());
                 // Only later requests of the batch look at `ack_ids`. Skip the insertion if none is queued,
                 // so that the usual batch of one request allocates no set.
-                ack_ids.extend(
-                    record
-                        .key
-                        .ack
-                        .filter(|_| !self.queue.is_empty())
-                        .map(|ack| ack.ack_id),
-                );
+                if let Some(ack) = record.key.ack
+                    && !self.queue.is_empty()
+                {
+                    ack_ids.insert(ack.ack_id);
+                }
                 records.push(Arc::clone(record));
             }
             self.batch.push_back((slot, bytes));
@@ -396,7 +394,9 @@ impl RequestQueue {
     /// which requires that every attempt so far has definitely failed.
     pub fn record_failure(&mut self, certainty: FailureCertainty) -> bool {
         self.may_be_full = true;
-        self.is_in_doubt |= certainty == FailureCertainty::Indefinite;
+        if certainty == FailureCertainty::Indefinite {
+            self.is_in_doubt = true;
+        }
         !self.is_in_doubt
     }
 
@@ -413,8 +413,8 @@ impl RequestQueue {
                 if self.may_be_full && new_outcome == AppendOutcome::Applied {
                     self.may_be_full = record.body.info().class != ReserveClass::Ordinary;
                 }
-                if let (AppendOutcome::Rejected(why, original), Some(ack)) =
-                    (new_outcome, record.key.ack)
+                if let AppendOutcome::Rejected(why, original) = new_outcome
+                    && let Some(ack) = record.key.ack
                 {
                     self.reject_duplicates(ack, why, original);
                 }
@@ -460,11 +460,7 @@ impl RequestQueue {
             Slot::Call(_) => None,
             Slot::Append { record, outcome } => {
                 record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
-                    AppendOutcome::Failed => Downstream::Ack {
-                        ack_id,
-                        error: Some(append_failed_error()),
-                        position: None,
-                    },
+                    AppendOutcome::Failed => Downstream::error_ack(ack_id, append_failed_error()),
                     AppendOutcome::Rejected(why, original) => why.to_ack(ack_id, original),
                     AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
                     AppendOutcome::Applied | AppendOutcome::Pending => {
@@ -477,11 +473,8 @@ impl RequestQueue {
                 fingerprint,
             }) => {
                 let status = window.lookup(ack_id, fingerprint);
-                Some(Downstream::Ack {
-                    ack_id,
-                    error: Some(reused_ack_id_error(ack_id, status)),
-                    position: None,
-                })
+                let error = reused_ack_id_error(ack_id, status);
+                Some(Downstream::error_ack(ack_id, error))
             }
         };
         shrink_if_empty(&mut self.batch);
@@ -501,13 +494,13 @@ impl RequestQueue {
 /// `RetrySuppressed`: the retry guard has recognised the request as a retry, so it was not executed again,
 /// and the ack has the error `Duplicate`.
 pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
-    let error = matches!(body, Body::RetrySuppressed { .. }).then(|| AckError {
-        name: ErrorName::Duplicate,
-        message: "The same request was already executed before the connection dropped.".to_owned(),
-    });
+    if matches!(body, Body::RetrySuppressed { .. }) {
+        let message = "The same request was already executed before the connection dropped.";
+        return Downstream::error_ack(ack_id, AckError::new(ErrorName::Duplicate, message));
+    }
     Downstream::Ack {
         ack_id,
-        error,
+        error: None,
         position: None,
     }
 }
@@ -551,9 +544,6 @@ pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckErro
 }
 
 fn append_failed_error() -> AckError {
-    AckError {
-        name: ErrorName::InternalServerError,
-        message: "The request could not be stored. It may be sent again with the same ack id."
-            .to_owned(),
-    }
+    let message = "The request could not be stored. It may be sent again with the same ack id.";
+    AckError::new(ErrorName::InternalServerError, message)
 }

@@ -150,10 +150,9 @@ impl RetryOrder {
     /// order, because any publishes that `admit` has refused were sent after them. Also restarts the timeout
     /// and resets `early_retries_left`.
     pub fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
-        attempts
-            .into_iter()
-            .rev()
-            .for_each(|attempt| self.expected_retries.push_front(attempt));
+        for attempt in attempts.into_iter().rev() {
+            self.expected_retries.push_front(attempt);
+        }
         self.expected_retries.truncate(RETRIES_MAX);
         self.expected_retries.shrink_to(RETRIES_MAX);
         self.early_retries_left = EARLY_RETRIES_MAX * self.expected_retries.len() as i64;
@@ -185,8 +184,9 @@ impl RetryOrder {
             return true;
         };
         if attempt.is_retry_of(first) {
-            self.is_retry_in_flight |=
-                attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
+            if attempt.ack_id == first.ack_id || self.early_retries_left >= 0 {
+                self.is_retry_in_flight = true;
+            }
             self.expected_retries.pop_front();
             return true;
         }
@@ -195,12 +195,12 @@ impl RetryOrder {
             .iter()
             .find(|earlier| attempt.is_retry_of(earlier))
         {
-            Some(earlier) => self.early_retries_left -= i64::from(earlier.ack_id != attempt.ack_id),
+            Some(earlier) if earlier.ack_id != attempt.ack_id => self.early_retries_left -= 1,
             None if self.expected_retries.len() < RETRIES_MAX => {
                 self.expected_retries.push_back(attempt);
                 self.early_retries_left += EARLY_RETRIES_MAX;
             }
-            None => {}
+            Some(_) | None => {}
         }
         false
     }

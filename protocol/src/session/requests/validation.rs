@@ -90,10 +90,7 @@ impl Rejection {
                     SubscriptionError::TooManyWorkers => ErrorName::TooManyRequests,
                     _ => ErrorName::BadRequest,
                 };
-                return AckError {
-                    name,
-                    message: error.to_string(),
-                };
+                return AckError::new(name, error.to_string());
             }
             Self::CompanionGroup => (
                 ErrorName::Forbidden,
@@ -104,10 +101,7 @@ impl Rejection {
                 "The hub has not reached the feature level that this request needs.",
             ),
         };
-        AckError {
-            name,
-            message: message.to_owned(),
-        }
+        AckError::new(name, message)
     }
 }
 
@@ -271,12 +265,8 @@ impl RequestValidator<'_> {
             AckIdStatus::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Duplicate(ack)),
             AckIdStatus::New => None,
             status => {
-                let error = Some(reused_ack_id_error(ack_id, status));
-                Some(Slot::Response(Some(Downstream::Ack {
-                    ack_id,
-                    error,
-                    position: None,
-                })))
+                let error = reused_ack_id_error(ack_id, status);
+                Some(Slot::Response(Some(Downstream::error_ack(ack_id, error))))
             }
         }
     }
@@ -353,12 +343,7 @@ impl RequestValidator<'_> {
                 ..
             } => {
                 self.check_transaction(messages.len(), *sequence_id, settlements.len())
-                    .map_err(|message| {
-                        refuse(AckError {
-                            name: ErrorName::BadRequest,
-                            message,
-                        })
-                    })?;
+                    .map_err(|message| refuse(AckError::new(ErrorName::BadRequest, message)))?;
                 let settlements = worker.settlements(settlements).map_err(refuse)?;
                 for TransactionMessage { group, .. } in messages {
                     self.require_permission(
@@ -428,14 +413,8 @@ impl RequestValidator<'_> {
         if self.permissions.allows(permission, group) {
             return Ok(());
         }
-        let message_text = format!("The client does not have permission to {verb} '{group}'.");
-        Err(refusal(
-            message,
-            AckError {
-                name: ErrorName::Forbidden,
-                message: message_text,
-            },
-        ))
+        let text = format!("The client does not have permission to {verb} '{group}'.");
+        Err(refusal(message, AckError::new(ErrorName::Forbidden, text)))
     }
 }
 
@@ -462,11 +441,7 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
 
 /// Returns an ack with this error, or `None` if the request has no ack id.
 pub fn refusal(message: &Upstream, error: AckError) -> Option<Downstream> {
-    message.ack_id().map(|ack_id| Downstream::Ack {
-        ack_id,
-        error: Some(error),
-        position: None,
-    })
+    Some(Downstream::error_ack(message.ack_id()?, error))
 }
 
 /// Returns the close frame that reports a refused request to a raw client, which receives no acks.
@@ -486,11 +461,8 @@ fn unsupported_error(feature: &str) -> AckError {
 
 /// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
 fn low_memory_error() -> AckError {
-    let message = "The gateway is short of memory: no group can be joined now.".to_owned();
-    AckError {
-        name: ErrorName::InternalServerError,
-        message,
-    }
+    let message = "The gateway is short of memory: no group can be joined now.";
+    AckError::new(ErrorName::InternalServerError, message)
 }
 
 fn too_many_groups_error(groups_max: usize) -> AckError {
@@ -507,8 +479,5 @@ fn group_names_too_long_error() -> AckError {
         "The names of the connection's groups would take more than {GROUP_NAMES_BYTES_MAX} bytes, the most that the \
          gateway allows."
     );
-    AckError {
-        name: ErrorName::BadRequest,
-        message,
-    }
+    AckError::new(ErrorName::BadRequest, message)
 }

@@ -66,9 +66,9 @@ impl WorkerValidator<'_> {
             .map(parse_settlement)
             .collect::<Result<Vec<_>, _>>()?;
         Settlement::validate_all(&settlements).map_err(|error| bad_request(error.to_string()))?;
-        settlements
-            .iter()
-            .try_for_each(|settlement| self.require_access(&settlement.subscription))?;
+        for settlement in &settlements {
+            self.require_access(&settlement.subscription)?;
+        }
         Ok(settlements)
     }
 
@@ -78,10 +78,7 @@ impl WorkerValidator<'_> {
         }
         let message =
             format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
-        Err(AckError {
-            name: ErrorName::Forbidden,
-            message,
-        })
+        Err(AckError::new(ErrorName::Forbidden, message))
     }
 }
 
@@ -101,8 +98,5 @@ fn parse_name(name: &str) -> Result<SubscriptionName, AckError> {
 }
 
 fn bad_request(message: impl Into<String>) -> AckError {
-    AckError {
-        name: ErrorName::BadRequest,
-        message: message.into(),
-    }
+    AckError::new(ErrorName::BadRequest, message)
 }

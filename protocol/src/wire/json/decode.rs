@@ -24,11 +24,7 @@ use crate::wire::{
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     let mut object = Object::default();
     object.parse(frame)?;
-    let kind = object
-        .string(Property::Type)
-        .ok()
-        .flatten()
-        .ok_or(DecodeError::Malformed)?;
+    let kind = message_type(&object)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
             // A `rewind` that is not a string becomes an empty string, which is not a valid rewind either.
@@ -79,14 +75,11 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         }),
         RequestKind::StreamData => stream_request(&object, stream_data(frame, &object)?, None),
         RequestKind::StreamEnd => {
-            let error = object
-                .object(Property::Error)?
-                .map(|error| stream_error(&error, ErrorName::UserError));
-            stream_request(
-                &object,
-                StreamAction::End(error.transpose()?.map(Box::new)),
-                None,
-            )
+            let error = match object.object(Property::Error)? {
+                Some(error) => Some(Box::new(stream_error(&error, ErrorName::UserError)?)),
+                None => None,
+            };
+            stream_request(&object, StreamAction::End(error), None)
         }
         RequestKind::GroupState => Ok(Upstream::GroupState {
             group: group(&object)?,
@@ -99,11 +92,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     let mut object = Object::default();
     object.parse(frame)?;
-    let kind = object
-        .string(Property::Type)
-        .ok()
-        .flatten()
-        .ok_or(DecodeError::Malformed)?;
+    let kind = message_type(&object)?;
     match &*kind {
         "message" => message(frame, &object),
         "system" => system(&object),
@@ -525,6 +514,13 @@ fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeEr
         rewound.map_err(|_| Property::Rewound.invalid())?,
         object.boolean(Property::Complete)?,
     ))
+}
+
+fn message_type<'a>(object: &Object<'a>) -> Result<Cow<'a, str>, DecodeError> {
+    match object.string(Property::Type) {
+        Ok(Some(name)) => Ok(name),
+        _ => Err(DecodeError::Malformed),
+    }
 }
 
 fn group(object: &Object<'_>) -> Result<GroupName, DecodeError> {

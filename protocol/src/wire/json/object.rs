@@ -121,10 +121,11 @@ impl<'a> Object<'a> {
             return Err(DecodeError::Malformed);
         }
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let parsed = deserializer
-            .deserialize_map(ObjectVisitor(self))
-            .and_then(|()| deserializer.end());
-        if parsed.is_err() || (must_be_transaction && !self.is_transaction()) {
+        if deserializer.deserialize_map(ObjectVisitor(self)).is_err() || deserializer.end().is_err()
+        {
+            return Err(DecodeError::Malformed);
+        }
+        if must_be_transaction && !self.is_transaction() {
             return Err(DecodeError::Malformed);
         }
         Ok(())
@@ -341,7 +342,9 @@ impl<'de, F: FnMut(&Object<'de>) -> Result<(), DecodeError>> Visitor<'de> for El
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<Self::Value, A::Error> {
         let mut result = Ok(());
         while let Some(object) = elements.next_element::<Object<'de>>()? {
-            result = result.and_then(|()| (self.0)(&object));
+            if result.is_ok() {
+                result = (self.0)(&object);
+            }
         }
         Ok(result)
     }
@@ -387,7 +390,9 @@ impl<'de> Visitor<'de> for MetadataVisitor {
         let Self(mut metadata) = self;
         let mut result = Ok(());
         while let Some((Text(key), Text(value))) = map.next_entry()? {
-            result = result.and_then(|()| metadata.insert(&key, &value));
+            if result.is_ok() {
+                result = metadata.insert(&key, &value);
+            }
         }
         Ok(result.map(|()| metadata.build()))
     }

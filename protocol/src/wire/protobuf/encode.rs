@@ -277,8 +277,10 @@ fn stream_request(
     let stream_id = id.to_string();
     match action {
         StreamAction::Start(options) => {
-            let idle_timeout_ms =
-                Some(options.idle_timeout_ms).filter(|ms| *ms != STREAM_IDLE_MS_DEFAULT);
+            let idle_timeout_ms = match options.idle_timeout_ms {
+                STREAM_IDLE_MS_DEFAULT => None,
+                ms => Some(ms),
+            };
             Request::SendToGroup(schema::SendToGroup {
                 group: options.group.to_string(),
                 ack_id,
