@@ -31,20 +31,16 @@ impl FromStr for FaultPlan {
     type Err = FaultPlanError;
 
     fn from_str(text: &str) -> Result<Self, FaultPlanError> {
-        let parse_fault = |part: &str| {
-            let (certainty, number) = part.trim().split_once(':')?;
-            let certainty = match certainty {
-                "definite" => FailureCertainty::Definite,
-                "indefinite" => FailureCertainty::Indefinite,
-                _ => return None,
+        let mut faults = BTreeMap::new();
+        for part in text.split(',') {
+            let (certainty, number) = match part.trim().split_once(':') {
+                Some(("definite", number)) => (FailureCertainty::Definite, number),
+                Some(("indefinite", number)) => (FailureCertainty::Indefinite, number),
+                _ => return Err(FaultPlanError),
             };
-            Some((number.parse().ok()?, certainty))
-        };
-        text.split(',')
-            .map(parse_fault)
-            .collect::<Option<_>>()
-            .map(Self)
-            .ok_or(FaultPlanError)
+            faults.insert(number.parse().map_err(|_| FaultPlanError)?, certainty);
+        }
+        Ok(Self(faults))
     }
 }
 

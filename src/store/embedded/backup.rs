@@ -85,13 +85,23 @@ impl Backup<'_> {
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
         let is_new = self.check_target()?;
-        self.write_files(copy_hub, on_hub_done).inspect_err(|_| {
+        let result = self.write_files(copy_hub, on_hub_done);
+        if result.is_err() {
             // A partial backup would use disk space that the original may need.
-            let remove_target = |()| if is_new { fs::remove_dir(self.target) } else { Ok(()) };
-            if let Err(error) = abort_backup(self.disk, self.target).and_then(remove_target) {
+            if let Err(error) = self.remove_files(is_new) {
                 tracing::warn!(to = %self.target.display(), %error, "an incomplete backup could not be removed");
             }
-        })
+        }
+        result
+    }
+
+    /// Removes an incomplete backup, and the target directory too if the backup has created it.
+    fn remove_files(&self, is_target_new: bool) -> io::Result<()> {
+        abort_backup(self.disk, self.target)?;
+        if is_target_new {
+            fs::remove_dir(self.target)?;
+        }
+        Ok(())
     }
 
     fn write_files(
@@ -129,9 +139,10 @@ impl Backup<'_> {
         finish_backup(self.disk, self.target)?;
         // Make the target's entry in its parent directory durable. This comes last, because losing an
         // incomplete backup does no harm.
-        self.target
-            .parent()
-            .map_or(Ok(()), |parent| self.sync_directory(parent))
+        if let Some(parent) = self.target.parent() {
+            self.sync_directory(parent)?;
+        }
+        Ok(())
     }
 
     /// Copies a hub whose log is open. Returns the number of records copied.
@@ -197,7 +208,8 @@ impl Backup<'_> {
         let mut open_segment = last_segment;
         let read_batches = |base, from, until| {
             if base != open_base {
-                (open_base, open_segment) = (base, open(base)?);
+                open_segment = open(base)?;
+                open_base = base;
             }
             open_segment
                 .contents()

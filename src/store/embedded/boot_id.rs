@@ -5,8 +5,10 @@ use std::sync::LazyLock;
 
 /// Returns the kernel's boot id, or `None` if the system does not provide one.
 pub fn kernel_boot_id() -> Option<String> {
-    static ID: LazyLock<Option<String>> =
-        LazyLock::new(|| Some(read()?.trim().to_owned()).filter(|id| !id.is_empty()));
+    static ID: LazyLock<Option<String>> = LazyLock::new(|| match read()?.trim() {
+        "" => None,
+        id => Some(id.to_owned()),
+    });
     ID.clone()
 }
 
@@ -17,9 +19,10 @@ fn read() -> Option<String> {
             .args(["-n", "kern.bootsessionuuid"])
             .output()
             .ok()?;
-        String::from_utf8(output.stdout)
-            .ok()
-            .filter(|_| output.status.success())
+        if !output.status.success() {
+            return None;
+        }
+        String::from_utf8(output.stdout).ok()
     } else {
         std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
     }

@@ -192,7 +192,8 @@ impl DataDirectory {
             Ok(bytes) => bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let secret: [u8; SECRET_BYTES] = rand::random();
-                write_atomically(&*self.disk, &path, &secret).map(|()| secret)
+                write_atomically(&*self.disk, &path, &secret)?;
+                Ok(secret)
             }
             Err(error) => Err(io_error(&path, &error)),
         }
@@ -329,15 +330,13 @@ impl DataDirectory {
         }
         let meta_path = path.join(META_FILE);
         let removed_path = path.join(REMOVED_FILE);
-        let result = match self.disk.rename(&meta_path, &removed_path) {
+        match self.disk.rename(&meta_path, &removed_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.disk.create(&removed_path).map(drop)
+                self.disk.create(&removed_path).with_path(&path)?;
             }
-            result => result,
-        };
-        result
-            .and_then(|()| self.disk.sync_directory(&path))
-            .with_path(&path)?;
+            result => result.with_path(&path)?,
+        }
+        self.disk.sync_directory(&path).with_path(&path)?;
         self.finish_removal(hub)
     }
 
@@ -423,9 +422,8 @@ impl DataDirectory {
             self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        create_directory(&path)
-            .and_then(|()| self.disk.sync_directory(&hubs))
-            .with_path(&path)?;
+        create_directory(&path).with_path(&path)?;
+        self.disk.sync_directory(&hubs).with_path(&path)?;
         Ok(path)
     }
 }
@@ -451,8 +449,8 @@ pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
 pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     write_format(disk, path)?;
     disk.remove(&path.join(BACKUP_MARKER_FILE))
-        .and_then(|()| disk.sync_directory(path))
-        .with_path(path)
+        .with_path(path)?;
+    disk.sync_directory(path).with_path(path)
 }
 
 fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
@@ -508,12 +506,10 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
         return Ok(bases);
     }
     for (name, path) in list_entries(directory)? {
-        match segment::parse_base(&name) {
-            Some(base) => drop(bases.insert(base)),
-            None if segment::is_malformed_name(&name) => {
-                return Err(damaged(&path, "malformed segment name"));
-            }
-            None => {}
+        if let Some(base) = segment::parse_base(&name) {
+            bases.insert(base);
+        } else if segment::is_malformed_name(&name) {
+            return Err(damaged(&path, "malformed segment name"));
         }
     }
     Ok(bases)
@@ -521,16 +517,13 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
 
 /// Returns the name and path of each entry of a directory.
 pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let name_and_path = |entry: fs::DirEntry| {
-        (
-            entry.file_name().to_string_lossy().into_owned(),
-            entry.path(),
-        )
-    };
-    let entries = fs::read_dir(directory).with_path(directory)?;
-    entries
-        .map(|entry| entry.map(name_and_path).with_path(directory))
-        .collect()
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(directory).with_path(directory)? {
+        let entry = entry.with_path(directory)?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        entries.push((name, entry.path()));
+    }
+    Ok(entries)
 }
 
 /// Creates a directory and its missing parents, accessible only to the Unix user that creates them.

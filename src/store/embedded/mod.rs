@@ -433,9 +433,9 @@ impl Store for EmbeddedStore {
                 .await
                 .unwrap_or_default();
             if pressure != StoragePressure::Normal {
-                self.open_logs()
-                    .iter()
-                    .for_each(|log| log.release_trimmed());
+                for log in self.open_logs() {
+                    log.release_trimmed();
+                }
             }
             pressure
         }
@@ -450,9 +450,9 @@ impl Store for EmbeddedStore {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
         run_blocking(move || {
-            logs.iter()
-                .map(|log| log.close(None))
-                .fold(Ok(()), Result::and)
+            // Close every log, even after a failure, and report the first error.
+            let results: Vec<_> = logs.iter().map(|log| log.close(None)).collect();
+            results.into_iter().collect()
         })
         .boxed()
     }

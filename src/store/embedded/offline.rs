@@ -255,8 +255,10 @@ impl OfflineStore {
 
     /// Fails if the scanned log does not match its high-water mark, which means that history was lost.
     fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<()> {
-        let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch)
-        else {
+        let Some(mark) = HighWaterMark::read(&self.directory, hub)? else {
+            return Ok(());
+        };
+        let Some(epoch) = report.epoch else {
             return Ok(());
         };
         let (base, end) = report

@@ -135,13 +135,12 @@ impl SpaceTracker {
             write_failed_at: None,
             ballast_lost_at: None,
         };
-        let (is_low, reserve_bytes) = Default::default();
         let space = Self {
             disk,
             path: path.to_owned(),
             state: Mutex::new(state),
-            is_low,
-            reserve_bytes,
+            is_low: AtomicBool::default(),
+            reserve_bytes: AtomicU64::default(),
         };
         space.measure_capacity();
         space
@@ -334,17 +333,18 @@ pub fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
     let Some(remaining_depth) = depth.checked_sub(1) else {
         return 0;
     };
-    let sizes = fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| {
-            let metadata = entry.metadata().ok()?;
-            Some(if metadata.is_dir() {
+    let Ok(entries) = fs::read_dir(directory) else {
+        return 0;
+    };
+    let mut bytes = 0;
+    for entry in entries.flatten() {
+        bytes += match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => {
                 allocated_bytes_under(&entry.path(), remaining_depth)
-            } else {
-                allocated_bytes(&metadata)
-            })
-        });
-    sizes.sum()
+            }
+            Ok(metadata) => allocated_bytes(&metadata),
+            Err(_) => 0,
+        };
+    }
+    bytes
 }

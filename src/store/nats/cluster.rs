@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::stream::PeerInfo;
 use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -157,10 +156,9 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
             StoreErrorCause::Full(detail) => detail,
             other => other.to_string(),
         });
-    let (server, version) = (server.server_name, server.version);
     let mut report = ClusterReport {
-        server,
-        version,
+        server: server.server_name,
+        version: server.version,
         streams: Vec::new(),
         full_reason,
         problems,
@@ -218,11 +216,9 @@ fn add_stream(
     info: StreamInfo,
 ) {
     let problems = &mut report.problems;
-    problems.extend(
-        kind.check_settings(&connection.settings, &info)
-            .err()
-            .map(|error| error.to_string()),
-    );
+    if let Err(error) = kind.check_settings(&connection.settings, &info) {
+        problems.push(error.to_string());
+    }
     let has_leader = info.is_from_leader();
     // A server that is out of space stops replicating, which looks as if it were down. So while storage is
     // exhausted, don't report a missing leader or a silent replica as a server that is down.
@@ -232,14 +228,11 @@ fn add_stream(
             "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
         ));
     }
-    let is_down = |replica: &&PeerInfo| replica.offline || !(is_active(replica) || is_out_of_space);
-    for replica in info
-        .cluster
-        .replicas
-        .iter()
-        .filter(is_down)
-        .filter(|_| has_leader)
-    {
+    for replica in &info.cluster.replicas {
+        let is_down = replica.offline || !(is_active(replica) || is_out_of_space);
+        if !has_leader || !is_down {
+            continue;
+        }
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",
             replica.name

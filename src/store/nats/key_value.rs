@@ -140,8 +140,8 @@ impl KeyValueStore {
         self.stream
             .connection
             .publish(&self.subject(key), None, value.into(), REQUEST_TIMEOUT)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     pub async fn delete(&self, key: &str) -> Result<()> {
@@ -155,17 +155,13 @@ impl KeyValueStore {
         let Some(mut bytes) = self.get(&key).await? else {
             return Ok(None);
         };
-        let mark = bytes
-            .try_get_u128_le()
-            .map(LogEpoch)
-            .ok()
-            .zip(bytes.try_get_u64_le().ok());
-        mark.map(Some).ok_or_else(|| {
-            damaged(
-                &self.stream.name,
-                format!("the high-water mark {key} is too short"),
-            )
-        })
+        let too_short_error = |_| {
+            let detail = format!("the high-water mark {key} is too short");
+            damaged(&self.stream.name, detail)
+        };
+        let epoch = bytes.try_get_u128_le().map_err(too_short_error)?;
+        let sequence = bytes.try_get_u64_le().map_err(too_short_error)?;
+        Ok(Some((LogEpoch(epoch), sequence)))
     }
 
     /// Sets a log's high-water mark to the last sequence that `fetcher` has read. A *fetcher* is the task

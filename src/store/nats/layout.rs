@@ -225,7 +225,8 @@ impl StreamKind {
                 self.create(&stream, config).await?
             }
         };
-        self.check(&connection.settings, &info).map(|()| info)
+        self.check(&connection.settings, &info)?;
+        Ok(info)
     }
 
     /// Creates the stream, with a `max_bytes` if the account requires one.

@@ -99,9 +99,10 @@ impl NatsLog {
         let time_limit = self.fetcher.connection().timeouts.operation;
         let result = timeout(time_limit, self.fetcher.stopped()).await;
         self.abort();
-        result
-            .map(drop)
-            .map_err(|_| in_doubt(transient("the last append was not acknowledged")))
+        match result {
+            Ok(_) => Ok(()),
+            Err(_) => Err(in_doubt(transient("the last append was not acknowledged"))),
+        }
     }
 }
 
@@ -186,9 +187,10 @@ impl Log for NatsLog {
                 // request after this call started, the response is recent enough to reuse.
                 Some((requested_at, sequence)) if requested_at > called_at => sequence,
                 _ => {
-                    last_end_query
-                        .insert((Instant::now(), last_sequence(&fetcher).await?))
-                        .1
+                    let requested_at = Instant::now();
+                    let sequence = last_sequence(&fetcher).await?;
+                    *last_end_query = Some((requested_at, sequence));
+                    sequence
                 }
             };
             drop(last_end_query);
@@ -228,7 +230,8 @@ impl Log for NatsLog {
             let before = sequence_of(before).min(fetcher.state.lock().last_sequence);
             fetcher.source.stream.purge(None, Some(before)).await?;
             // Ask the leader again, which updates the stream's first sequence and size in the fetcher.
-            last_sequence(&fetcher).await.map(drop)
+            last_sequence(&fetcher).await?;
+            Ok(())
         }
         .boxed()
     }
@@ -270,9 +273,7 @@ impl Log for NatsLog {
         let log = self.fetcher.source.stream.clone();
         let checkpoints = StreamKind::Checkpoints.stream(&log.connection);
         async move {
-            join(log.step_down(), checkpoints.step_down())
-                .map(drop)
-                .await
+            join(log.step_down(), checkpoints.step_down()).await;
         }
         .boxed()
     }

@@ -183,7 +183,9 @@ impl LossTracker {
             }
         }
         for hub in self.hubs().await? {
-            losses.extend(self.sync_hub(&hub).await?.map(|loss| (hub, loss)));
+            if let Some(loss) = self.sync_hub(&hub).await? {
+                losses.insert(hub, loss);
+            }
         }
         Ok(losses
             .iter()
@@ -271,7 +273,9 @@ impl LossTracker {
                 .lock()
                 .get(&hub)
                 .and_then(|(fetcher, _)| fetcher.upgrade());
-            if let Some((loss, fetcher)) = self.sync_hub(&hub).await?.zip(fetcher) {
+            if let Some(loss) = self.sync_hub(&hub).await?
+                && let Some(fetcher) = fetcher
+            {
                 fetcher.report_loss(loss);
             }
         }

@@ -166,8 +166,10 @@ impl NatsStore {
         let registration = connection
             .with_retries(|| placement::register(&connection, &keys))
             .await;
-        registration
-            .inspect_err(|_| tracing::error!("NATS did not store the list in gateway_sets"))?;
+        if let Err(error) = registration {
+            tracing::error!("NATS did not store the list in gateway_sets");
+            return Err(error);
+        }
         validation::check_max_payload(&connection)?;
         payload_limit::spawn(&connection);
         let losses = LossTracker::new(&connection, true);
@@ -349,10 +351,8 @@ impl Store for NatsStore {
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
-        let (hub, stream) = (
-            hub.clone(),
-            StreamKind::Hub(hub.clone()).stream(&self.connection),
-        );
+        let hub = hub.clone();
+        let stream = StreamKind::Hub(hub.clone()).stream(&self.connection);
         async move {
             let _guard = self.lookup_permits.acquire().await;
             let attempt = || async {
@@ -396,7 +396,11 @@ impl Store for NatsStore {
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         let space = &self.connection.space;
-        space.measure().map(|()| space.pressure()).boxed()
+        async move {
+            space.measure().await;
+            space.pressure()
+        }
+        .boxed()
     }
 
     fn capacity_bytes(&self) -> u64 {

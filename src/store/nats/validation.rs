@@ -30,9 +30,11 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;
-    let permanent_problem = problems.iter().find(|problem| !problem.is_transient());
-    if let Some(problem) =
-        permanent_problem.or(problems.first().filter(|_| problems.len() == monitor_count))
+    if let Some(problem) = problems.iter().find(|problem| !problem.is_transient()) {
+        return Err(problem.clone());
+    }
+    if problems.len() == monitor_count
+        && let Some(problem) = problems.first()
     {
         return Err(problem.clone());
     }
@@ -70,12 +72,12 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let is_reported = monitored_results
         .iter()
         .any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_transient()));
-    let connected_result = Some(connected_result).filter(|_| !is_reported);
-    connected_result
-        .into_iter()
-        .chain(monitored_results)
-        .filter_map(Result::err)
-        .collect()
+    let mut problems = Vec::new();
+    if !is_reported && let Err(problem) = connected_result {
+        problems.push(problem);
+    }
+    problems.extend(monitored_results.into_iter().filter_map(Result::err));
+    problems
 }
 
 /// Checks that the largest record fits the connection's `max_payload`, which may be set for the NATS server,

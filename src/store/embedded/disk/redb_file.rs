@@ -94,7 +94,11 @@ impl RedbFile {
                 file,
             })
         };
-        create().inspect_err(|_| drop(disk.remove(&temp)))
+        let result = create();
+        if result.is_err() {
+            let _ = disk.remove(&temp);
+        }
+        result
     }
 
     /// Opens an existing file for writing, after verifying its integrity.

@@ -105,21 +105,19 @@ impl Worker for CheckpointWorker {
     }
 
     fn run_job(&mut self, _: &CommandQueue) {
-        match self.command.take() {
-            None => {}
-            Some(Command::ApplyChanges(changes, reply)) => {
-                drop(reply.send(self.apply_changes(&changes)))
-            }
-            Some(Command::Trim(before, reply)) => {
-                drop(reply.send(self.files.segments.trim(before)))
-            }
-            Some(Command::StartEpoch(reply)) => drop(reply.send(self.start_epoch())),
+        let (result, reply) = match self.command.take() {
+            None => return,
+            Some(Command::ApplyChanges(changes, reply)) => (self.apply_changes(&changes), reply),
+            Some(Command::Trim(before, reply)) => (self.files.segments.trim(before), reply),
+            Some(Command::StartEpoch(reply)) => (self.start_epoch(), reply),
             Some(Command::RetryTrim) => {
                 if let Err(error) = self.files.segments.trim(self.queue.trim_offset()) {
                     tracing::warn!(%error, "trimmed segments of the log could not be removed");
                 }
+                return;
             }
-        }
+        };
+        let _ = reply.send(result);
     }
 
     /// Shrinks the checkpoint file. Returns false if a reader of the file prevented the shrinking, which must
@@ -165,19 +163,19 @@ impl CheckpointWorker {
         let mut total_bytes = 0;
         for change in changes {
             if let CheckpointChange::Save { key, bytes, .. } = change {
-                let is_message =
-                    matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_)));
-                priority = priority.min(if is_message {
-                    Priority::MessageCopy
-                } else {
-                    Priority::Checkpoint
-                });
+                priority = match CheckpointKey::parse(key) {
+                    Some(CheckpointKey::Message(_)) => Priority::MessageCopy,
+                    _ => priority.min(Priority::Checkpoint),
+                };
                 total_bytes += (key.len() + bytes.len()) as u64;
             }
         }
         let _claim = self.space.claim(priority, total_bytes)?;
         let outcome = self.files.meta.apply_changes(changes, &self.space);
-        self.fail_log_if_fatal(outcome.inspect_err(|error| self.space.record_write_failure(error)))
+        if let Err(error) = &outcome {
+            self.space.record_write_failure(error);
+        }
+        self.fail_log_if_fatal(outcome)
     }
 
     fn start_epoch(&self) -> Result<()> {

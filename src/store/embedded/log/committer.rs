@@ -218,15 +218,16 @@ impl AppendQueue {
 impl QueueState {
     fn fail(&mut self, cause: StoreErrorCause) {
         self.failure.get_or_insert(cause.clone());
-        self.appends
-            .drain(..)
-            .for_each(|append| append.refuse(definite(cause.clone())));
+        for append in self.appends.drain(..) {
+            append.refuse(definite(cause.clone()));
+        }
     }
 
     fn check_not_failed(&self) -> Result<()> {
-        self.failure
-            .as_ref()
-            .map_or(Ok(()), |cause| Err(definite(cause.clone())))
+        match &self.failure {
+            Some(cause) => Err(definite(cause.clone())),
+            None => Ok(()),
+        }
     }
 
     fn check_open(&self) -> Result<()> {
@@ -254,13 +255,17 @@ impl QueueState {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;
         let trimmed_records = self.trim_offset.0.saturating_sub(self.active.base.0);
-        records > 0
-            && (self.active.bytes >= limits.bytes_max
-                || self.active.bytes >= limits.trimmed_bytes_min && trimmed_records >= records / 2
-                || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed_records == records
-                || self.active.bytes >= LOW_SPACE_SEGMENT_BYTES_MIN
-                    && self.space.is_low()
-                    && (trimmed_records > 0 || self.active.bytes >= self.space.reserve_bytes() / 4))
+        if records == 0 {
+            return false;
+        }
+        let bytes = self.active.bytes;
+        let is_full = bytes >= limits.bytes_max;
+        let is_half_trimmed = bytes >= limits.trimmed_bytes_min && trimmed_records >= records / 2;
+        let is_all_trimmed = bytes >= limits.trimmed_bytes_min / 8 && trimmed_records == records;
+        let may_free_space = bytes >= LOW_SPACE_SEGMENT_BYTES_MIN
+            && self.space.is_low()
+            && (trimmed_records > 0 || bytes >= self.space.reserve_bytes() / 4);
+        is_full || is_half_trimmed || is_all_trimmed || may_free_space
     }
 }
 
@@ -355,10 +360,10 @@ impl Committer {
         let mut records_per_append = VecDeque::new();
         for append in &self.appends {
             let records = &append.records[append.committed_records..];
-            let count = records
-                .iter()
-                .take_while(|record| encoded.push(record, COMMIT_BYTES_MAX))
-                .count();
+            let mut count = 0;
+            while count < records.len() && encoded.push(&records[count], COMMIT_BYTES_MAX) {
+                count += 1;
+            }
             records_per_append.push_back(count);
             if count < records.len() {
                 break;
@@ -408,7 +413,9 @@ impl Committer {
             state.is_roll_requested |= state.should_roll();
             wakers
         });
-        wakers.into_iter().for_each(std::task::Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         for count in records_per_append {
             let Some(append) = self.appends.front_mut() else {
                 return;
@@ -428,13 +435,13 @@ impl Committer {
     /// other appends, both those in `self.appends` and those still in the queue.
     fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
         self.space.record_write_failure(&error);
-        self.appends
-            .drain(..append_count)
-            .for_each(|append| append.refuse(error.clone()));
+        for append in self.appends.drain(..append_count) {
+            append.refuse(error.clone());
+        }
         if error.is_fatal() {
-            self.appends
-                .drain(..)
-                .for_each(|append| append.refuse(definite(error.cause.clone())));
+            for append in self.appends.drain(..) {
+                append.refuse(definite(error.cause.clone()));
+            }
             queue.fail(error.cause);
         }
     }

@@ -142,7 +142,8 @@ pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
         meta.set_unsynced_kernel_boot(Some(DISCARDED_KERNEL_BOOT_ID))?;
         meta.close();
     }
-    reset_hub(directory, disk, hub).map(drop)
+    reset_hub(directory, disk, hub)?;
+    Ok(())
 }
 
 /// Deletes a hub's high-water mark and segments, and creates a new `meta.redb`.

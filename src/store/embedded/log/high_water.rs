@@ -101,8 +101,8 @@ impl HighWaterMark {
             );
             return Err(history_lost(directory, hub, &detail));
         }
-        if let (Some(expected), Some(last_offset)) =
-            (self.last_batch_checksum, self.end.0.checked_sub(1))
+        if let Some(expected) = self.last_batch_checksum
+            && let Some(last_offset) = self.end.0.checked_sub(1)
             && (log.checksum_at)(Offset(last_offset))?.is_some_and(|actual| actual != expected)
         {
             let detail =
@@ -125,12 +125,16 @@ impl HighWaterMark {
 
     fn decode(bytes: &[u8; MARK_BYTES]) -> Option<Self> {
         let (mut content, checksum) = bytes.split_last_chunk()?;
-        (xxh3_64(content) == u64::from_le_bytes(*checksum)).then(|| Self {
-            epoch: Some(content.get_u128_le())
-                .filter(|epoch| *epoch != 0)
-                .map(LogEpoch),
-            end: Offset(content.get_u64_le()),
-            last_batch_checksum: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
+        if xxh3_64(content) != u64::from_le_bytes(*checksum) {
+            return None;
+        }
+        let epoch = content.get_u128_le();
+        let end = content.get_u64_le();
+        let last_batch_checksum = content.get_u64_le();
+        Some(Self {
+            epoch: (epoch != 0).then_some(LogEpoch(epoch)),
+            end: Offset(end),
+            last_batch_checksum: (last_batch_checksum != 0).then_some(last_batch_checksum),
         })
     }
 }
@@ -197,7 +201,10 @@ impl HighWaterWriter {
     /// Writes the mark after a commit, without syncing it. `end` is the log's new end offset, and
     /// `last_batch_checksum` the checksum of the commit's last record batch. A failure is only logged.
     pub fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
-        self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
+        self.update(|mark| {
+            mark.end = end;
+            mark.last_batch_checksum = last_batch_checksum;
+        });
     }
 
     /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared and synced first, and

@@ -141,13 +141,15 @@ impl EmbeddedLog {
     /// `empty_since`, if given, is stored as the time since which the hub has been empty and unused.
     pub fn close(&self, empty_since: Option<Time>) -> Result<()> {
         let mut is_closed = self.is_closed.lock();
-        if std::mem::replace(&mut *is_closed, true) {
+        if *is_closed {
             return Ok(());
         }
-        let stopped_cleanly = self.queue.close() & self.commands.close();
+        *is_closed = true;
+        let has_committer_stopped = self.queue.close();
+        let has_worker_stopped = self.commands.close();
         self.files.high_water.close();
         self.queue.check_not_failed()?;
-        if !stopped_cleanly {
+        if !has_committer_stopped || !has_worker_stopped {
             return Err(definite(StoreErrorCause::Fatal(
                 "a thread of the log has panicked".to_owned(),
             )));

@@ -103,7 +103,9 @@ impl<W: Worker> WorkQueue<W> {
             let thread_worker = Arc::clone(&worker);
             let run = move || {
                 let worker = thread_worker.lock().take();
-                worker.into_iter().for_each(|worker| queue.run(worker));
+                if let Some(worker) = worker {
+                    queue.run(worker);
+                }
             };
             match std::thread::Builder::new()
                 .name(W::NAME.to_owned())
@@ -139,7 +141,9 @@ impl<W: Worker> WorkQueue<W> {
         let thread = state.thread.take();
         drop(state);
         self.wakeup.notify_one();
-        idle_worker.into_iter().for_each(|worker| self.run(worker));
+        if let Some(worker) = idle_worker {
+            self.run(worker);
+        }
         thread.is_none_or(|thread| thread.join().is_ok())
     }
 

@@ -243,8 +243,8 @@ impl Meta {
             Ok(size_delta)
         })?;
         // If a reader is active, the rewrite is postponed until the next change.
-        self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space)
-            .map(drop)
+        self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space)?;
+        Ok(())
     }
 
     /// Rewrites the file if it exceeds `IDLE_REWRITE_THRESHOLD` and there is space for a copy. Returns false
@@ -475,7 +475,9 @@ impl<'a> MetaContents<'a> {
                 }
                 Ok(())
             });
-        decode_result.and(result.map(drop))
+        decode_result?;
+        result?;
+        Ok(())
     }
 
     fn stats(&self) -> Result<Stats> {
@@ -523,7 +525,8 @@ impl<'a> MetaContents<'a> {
                 }
                 match visit(key.value(), encoded.value()) {
                     Ok(true) => {}
-                    result => return Ok(result.map(drop)),
+                    Ok(false) => break,
+                    Err(error) => return Ok(Err(error)),
                 }
             }
             Ok(Ok(()))

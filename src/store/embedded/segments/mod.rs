@@ -263,7 +263,8 @@ impl SegmentList {
             "no record at offset {} in a log that ends at {}",
             from.0, end.0
         );
-        page.and(Err(damaged(&segment::path(&self.directory, base), detail)))
+        page?;
+        Err(damaged(&segment::path(&self.directory, base), detail))
     }
 
     /// Calls `read` with the contents of the segment at `base`, whether that is active or sealed.
@@ -272,11 +273,8 @@ impl SegmentList {
         base: Offset,
         read: impl FnOnce(SegmentContents<'_>) -> Result<T>,
     ) -> Result<T> {
-        if let Some(active) = self
-            .active
-            .read()
-            .as_ref()
-            .filter(|active| active.base == base)
+        if let Some(active) = &*self.active.read()
+            && active.base == base
         {
             return read(active.contents());
         }
@@ -378,11 +376,11 @@ impl SegmentList {
                 return Ok(());
             }
             let mut bases = self.bases.lock();
-            let mut first_two = bases.iter();
-            let (Some(&first), Some(&second)) = (first_two.next(), first_two.next()) else {
+            let mut oldest = bases.iter();
+            let Some(&first) = oldest.next() else {
                 return Ok(());
             };
-            if second > before {
+            if oldest.next().is_none_or(|second| *second > before) {
                 return Ok(());
             }
             bases.remove(&first);

@@ -167,13 +167,14 @@ pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
 /// Each record has its own allocation, so retaining one record does not retain the whole batch.
 pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
     let records = split(first, encoded)?;
-    let with_offsets = records
-        .into_iter()
-        .zip(first.0..)
-        .skip_while(|(_, offset)| *offset < from.0);
-    with_offsets
-        .map(|(bytes, offset)| Ok((Offset(offset), decode_record(Offset(offset), bytes)?.into())))
-        .collect()
+    let mut page = Vec::new();
+    for (bytes, offset) in records.into_iter().zip(first.0..) {
+        let offset = Offset(offset);
+        if offset >= from {
+            page.push((offset, decode_record(offset, bytes)?.into()));
+        }
+    }
+    Ok(page)
 }
 
 /// Decodes one record of a batch.

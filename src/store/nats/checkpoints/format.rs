@@ -143,13 +143,12 @@ impl CheckpointSet {
         if pieces.len() < piece_count as usize {
             return Some(());
         }
-        let write = Vec::from_iter(
-            self.incomplete_writes
-                .remove(&(write_number, hash))?
-                .into_values(),
-        )
-        .concat();
-        let (is_base, changes) = write.split_first().filter(|_| xxh3_64(&write) == hash)?;
+        let pieces = self.incomplete_writes.remove(&(write_number, hash))?;
+        let write = Vec::from_iter(pieces.into_values()).concat();
+        if xxh3_64(&write) != hash {
+            return None;
+        }
+        let (is_base, changes) = write.split_first()?;
         if *is_base == 1 {
             self.parts.clear();
         } else if write_number != self.write_number + 1 {

@@ -181,9 +181,9 @@ impl CheckpointSets {
             let set = self.read(term).await?.ok_or_else(|| self.damaged_error())?;
             writer.write_number = set.write_number;
             writer.stored_bytes = set.stored_bytes;
-            set.parts
-                .iter()
-                .for_each(|(key, part)| writer.track_part(key, Some(&part.bytes)));
+            for (key, part) in &set.parts {
+                writer.track_part(key, Some(&part.bytes));
+            }
         }
         Ok(writer)
     }
@@ -212,19 +212,11 @@ impl CheckpointSets {
         let parts = set.ok_or_else(|| self.damaged_error())?.parts.into_iter();
         writer.stored_bytes = 0;
         writer.piece_count = 0;
-        let saves = parts.map(
-            |(
-                key,
-                Checkpoint {
-                    covered_offset,
-                    bytes,
-                },
-            )| CheckpointChange::Save {
-                key,
-                covered_offset,
-                bytes,
-            },
-        );
+        let saves = parts.map(|(key, part)| CheckpointChange::Save {
+            key,
+            covered_offset: part.covered_offset,
+            bytes: part.bytes,
+        });
         self.start_write(writer, true, saves);
         self.finish_write(writer).await
     }
@@ -324,7 +316,7 @@ impl CheckpointSets {
                     .ok_or_else(|| self.damaged_error())?;
             }
         }
-        Ok(Some(set).filter(CheckpointSet::has_no_gaps))
+        Ok(set.has_no_gaps().then_some(set))
     }
 
     /// Returns the terms that have a set, each with the set's message count.
@@ -362,12 +354,9 @@ fn classify(changes: &[CheckpointChange]) -> (Priority, usize) {
             }
         }
     }
-    (
-        if copied_bytes > SMALL_COPY_BYTES_MAX {
-            Priority::MessageCopy
-        } else {
-            Priority::Checkpoint
-        },
-        size,
-    )
+    if copied_bytes > SMALL_COPY_BYTES_MAX {
+        (Priority::MessageCopy, size)
+    } else {
+        (Priority::Checkpoint, size)
+    }
 }

@@ -272,9 +272,11 @@ impl Connection {
                 ))),
             }
         };
-        attempt
-            .await
-            .inspect_err(|error| self.report_failure(stream, error))
+        let result = attempt.await;
+        if let Err(error) = &result {
+            self.report_failure(stream, error);
+        }
+        result
     }
 
     /// Sends a JetStream API request that `async_nats` has no suitable method for. Pass the future to
@@ -311,9 +313,10 @@ impl Connection {
             error: Option<jetstream::Error>,
             seq: Option<u64>,
         }
-        let request = headers
-            .into_iter()
-            .fold(Request::new().payload(bytes), Request::headers);
+        let mut request = Request::new().payload(bytes);
+        if let Some(headers) = headers {
+            request = request.headers(headers);
+        }
         let Some(response) = self.request(subject, request, time_limit).await? else {
             return Err(transient(format!(
                 "no server responds to {subject}: {NO_RESPONDERS_ADVICE}"
@@ -331,8 +334,10 @@ impl Connection {
                 "the response to {subject} is malformed"
             )))),
         };
-        if outcome.as_ref().err().is_none_or(StoreError::is_full) {
-            self.space.set_rejecting(outcome.is_err());
+        match &outcome {
+            Ok(_) => self.space.set_rejecting(false),
+            Err(error) if error.is_full() => self.space.set_rejecting(true),
+            Err(_) => {}
         }
         outcome
     }
@@ -453,8 +458,9 @@ impl Events {
             Event::ServerError(error) => self.report_error(error.to_string()),
             event => tracing::debug!(%event, "NATS client event"),
         }
-        self.state_changes
-            .send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
+        if matches!(event, Event::Connected | Event::Disconnected) {
+            self.state_changes.send_replace(());
+        }
     }
 
     fn report_error(&self, mut error: String) {

@@ -97,7 +97,8 @@ impl Login {
                 auth.password = Some(password.expose().to_owned());
             }
             Credentials::Jwt { jwt, key } => {
-                (auth.jwt, auth.signature) = (Some(jwt.clone()), key.sign(nonce).ok())
+                auth.jwt = Some(jwt.clone());
+                auth.signature = key.sign(nonce).ok();
             }
         }
         auth

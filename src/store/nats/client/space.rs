@@ -154,18 +154,14 @@ pub struct Claim<'a> {
 
 impl SpaceTracker {
     pub fn new(client: Client, monitor: Monitor, settings: &NatsSettings) -> Self {
-        let monitor_urls = settings.monitor_urls.clone();
-        let replicas = settings.replicas;
-        let (state, measure_lock) = Default::default();
-        let checkpoint_stream = settings.checkpoint_stream();
         Self {
             client,
             monitor,
-            monitor_urls,
-            replicas,
-            checkpoint_stream,
-            state,
-            measure_lock,
+            monitor_urls: settings.monitor_urls.clone(),
+            replicas: settings.replicas,
+            checkpoint_stream: settings.checkpoint_stream(),
+            state: Mutex::default(),
+            measure_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -307,7 +303,10 @@ impl SpaceTracker {
             .limits
             .iter()
             .filter(|(scope, _)| !matches!(scope, Scope::Checkpoints(_)));
-        max_bytes_required.then(|| StreamBudget {
+        if !max_bytes_required {
+            return None;
+        }
+        Some(StreamBudget {
             capacity: shared_limits
                 .map(|(_, limit)| limit.reported_usage.capacity)
                 .min(),
@@ -343,13 +342,13 @@ impl SpaceTracker {
     /// If `error` is transient and storage is exhausted, returns an error that names the lack of space,
     /// because that is the likely cause. Returns other errors unchanged.
     pub fn explain_error(&self, error: StoreError) -> StoreError {
-        match self.exhaustion_reason().filter(|_| error.is_transient()) {
-            Some(detail) => {
-                let cause = StoreErrorCause::Unreachable(format!("its storage is full: {detail}"));
-                StoreError { cause, ..error }
-            }
-            None => error,
+        if error.is_transient()
+            && let Some(detail) = self.exhaustion_reason()
+        {
+            let cause = StoreErrorCause::Unreachable(format!("its storage is full: {detail}"));
+            return StoreError { cause, ..error };
         }
+        error
     }
 
     /// Returns the reason why storage is exhausted, as text for an error message:
@@ -380,13 +379,14 @@ impl SpaceTracker {
     fn record(&self, scope: Scope, usage: Option<Usage>) {
         let limits = &mut self.state.lock().limits;
         let now = Instant::now();
-        match usage {
-            Some(usage) => limits
-                .entry(scope)
-                .or_insert_with(|| Limit::new(usage, now))
-                .update(usage, now),
-            None => drop(limits.remove(&scope)),
-        }
+        let Some(usage) = usage else {
+            limits.remove(&scope);
+            return;
+        };
+        let limit = limits
+            .entry(scope)
+            .or_insert_with(|| Limit::new(usage, now));
+        limit.update(usage, now);
     }
 }
 

@@ -126,10 +126,8 @@ pub fn clock_skew_ms(
     responded_at: OffsetDateTime,
 ) -> Option<i64> {
     let server_time = OffsetDateTime::parse(server_time, &Rfc3339).ok()?;
-    (server_time.max(requested_at).min(responded_at) - server_time)
-        .whole_milliseconds()
-        .try_into()
-        .ok()
+    let skew = server_time.max(requested_at).min(responded_at) - server_time;
+    skew.whole_milliseconds().try_into().ok()
 }
 
 impl StreamInfo {
@@ -265,9 +263,8 @@ impl Stream {
                 .api_request::<IgnoredAny>(api("UPDATE"), &info["config"])
                 .await
         };
-        self.call(ErrorCode::STREAM_NOT_FOUND, request)
-            .await
-            .map(drop)
+        self.call(ErrorCode::STREAM_NOT_FOUND, request).await?;
+        Ok(())
     }
 
     /// Deletes the stream if it exists. Retries during an election.
@@ -280,8 +277,8 @@ impl Stream {
         };
         self.connection
             .with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request()))
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Asks the leader to hand over to another replica, if there is one, and waits briefly for that. A
@@ -322,8 +319,8 @@ impl Stream {
         };
         self.connection
             .with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request()))
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Returns the first message on `subject` at or after the sequence `from`.

@@ -179,17 +179,18 @@ impl Queue {
                     break;
                 }
                 records.push(Arc::clone(record));
-                *sent_end = Position {
-                    records: sent_end.records + 1,
-                    bytes: sent_end.bytes + size,
-                };
+                sent_end.records += 1;
+                sent_end.bytes += size;
             }
             slices.push(&encoded.as_bytes()[stored_end.bytes..sent_end.bytes]);
             if sent_end.records < append_records.len() {
                 break;
             }
         }
-        (!records.is_empty()).then(|| (records, header.encode(&slices)))
+        if records.is_empty() {
+            return None;
+        }
+        Some((records, header.encode(&slices)))
     }
 
     /// Returns the bytes still to be stored for the appends whose sending has begun. Such appends can no
@@ -284,10 +285,8 @@ impl Batcher {
         if let Some(refusal) = &queue.refusal {
             return Err(refusal.clone());
         }
-        if queue
-            .bytes
-            .checked_sub(QUEUE_BYTES_MAX)
-            .is_some_and(|excess| !append.fits_reserve(excess as u64))
+        if let Some(excess) = queue.bytes.checked_sub(QUEUE_BYTES_MAX)
+            && !append.fits_reserve(excess as u64)
         {
             return Err(definite(StoreErrorCause::Overloaded));
         }
@@ -342,11 +341,9 @@ impl Batcher {
                 }
                 refusal = self.publish(message.clone(), placeholder.clone()) => refusal?,
             };
-            self.queue
-                .lock()
-                .appends
-                .iter_mut()
-                .for_each(|append| append.sent_end = append.stored_end);
+            for append in &mut self.queue.lock().appends {
+                append.sent_end = append.stored_end;
+            }
             if matches!(refusal.cause, StoreErrorCause::TooLarge { .. }) {
                 self.refuse_too_large(&refusal)?;
             }
@@ -416,7 +413,9 @@ impl Batcher {
                 }
                 // Resolve any empty appends.
                 queue.resolve_stored();
-                queue.refusal.clone().map_or(Ok(()), Err)?;
+                if let Some(refusal) = &queue.refusal {
+                    return Err(refusal.clone());
+                }
             }
             tokio::select! {
                 () = self.wakeup.notified() => {}
@@ -480,14 +479,13 @@ impl Batcher {
     ) -> Result<StoreError> {
         let connection = self.connection();
         let source = &self.fetcher.source;
-        let headers = (batch.len() > WITHDRAWABLE_BYTES_MIN).then(|| {
-            let mut headers = HeaderMap::new();
-            headers.insert(
-                header::NATS_MESSAGE_ID,
-                format!("{:032x}", rand::random::<u128>()),
-            );
+        let mut headers = None;
+        if batch.len() > WITHDRAWABLE_BYTES_MIN {
+            let id = format!("{:032x}", rand::random::<u128>());
             headers
-        });
+                .insert(HeaderMap::new())
+                .insert(header::NATS_MESSAGE_ID, id);
+        }
         let mut is_in_doubt = false;
         let mut withdrawal = None;
         let sequence = loop {
@@ -508,7 +506,7 @@ impl Batcher {
                     is_in_doubt = true;
                     let must_withdraw = headers.is_some()
                         && matches!(error.cause, StoreErrorCause::TooLarge { .. });
-                    if let Some(placeholder) = placeholder.take_if(|_| must_withdraw) {
+                    if must_withdraw && let Some(placeholder) = placeholder.take() {
                         batch = placeholder;
                         withdrawal = Some(error);
                         continue;

@@ -224,16 +224,16 @@ impl Fetcher {
     pub async fn wait_for<T>(&self, mut check: impl FnMut(&State) -> Option<T>) -> Result<T> {
         loop {
             let state_changed = self.state_changed.notified();
-            let outcome = {
+            {
                 let state = self.state.lock();
-                check(&state)
-                    .map(Ok)
-                    .or_else(|| state.failure.clone().map(Err))
-            };
-            match outcome {
-                Some(outcome) => return outcome,
-                None => state_changed.await,
+                if let Some(value) = check(&state) {
+                    return Ok(value);
+                }
+                if let Some(failure) = &state.failure {
+                    return Err(failure.clone());
+                }
             }
+            state_changed.await;
         }
     }
 
@@ -272,17 +272,18 @@ impl Fetcher {
     /// * `Ok(Err(_))`: the response indicates a loss, which is not confirmed yet.
     /// * `Err(_)`: the request failed, or the fetcher has already failed with a loss.
     pub async fn query_leader(&self) -> Result<Result<u64>> {
-        self.loss().map_or(Ok(()), Err)?;
+        if let Some(loss) = self.loss() {
+            return Err(loss);
+        }
         let known_sequence = self.state.lock().known_sequence;
         let info = self.source.stream.info().await?;
-        Ok(self
-            .source
-            .check(info.as_ref(), known_sequence)
-            .map(|info| {
-                self.update_known_sequence(info.state.last_seq);
-                self.state.lock().update_from_info(info);
-                info.state.last_seq
-            }))
+        let info = match self.source.check(info.as_ref(), known_sequence) {
+            Ok(info) => info,
+            Err(loss) => return Ok(Err(loss)),
+        };
+        self.update_known_sequence(info.state.last_seq);
+        self.state.lock().update_from_info(info);
+        Ok(Ok(info.state.last_seq))
     }
 
     /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the leader responds

@@ -58,7 +58,10 @@ impl BatchHeader {
     /// Decodes the header at the start of a message. Returns `None` if the message is too short or has an
     /// unknown format version.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        (bytes.len() >= HEADER_BYTES && bytes.get_u8() == FORMAT_VERSION).then(|| Self {
+        if bytes.len() < HEADER_BYTES || bytes.get_u8() != FORMAT_VERSION {
+            return None;
+        }
+        Some(Self {
             batcher_id: bytes.get_u128_le(),
             number: bytes.get_u64_le(),
             previous_sequence: bytes.get_u64_le(),
@@ -75,7 +78,9 @@ impl BatchHeader {
         out.put_u128_le(self.batcher_id);
         out.put_u64_le(self.number);
         out.put_u64_le(self.previous_sequence);
-        slices.iter().for_each(|slice| out.put_slice(slice));
+        for slice in slices {
+            out.put_slice(slice);
+        }
         out.into()
     }
 }

@@ -107,7 +107,9 @@ impl LogSource {
             };
             match info {
                 Some(StreamInfo { cluster, .. }) => {
-                    leaders.extend(cluster.leader.filter(|_| !cluster.replicas.is_empty()));
+                    if !cluster.replicas.is_empty() {
+                        leaders.extend(cluster.leader);
+                    }
                 }
                 None if self
                     .stream
@@ -123,13 +125,12 @@ impl LogSource {
             }
             response_count += 1;
             let needs_second_leader = leaders.len() == 1;
-            if response_count
-                >= if needs_second_leader {
-                    LOSS_RESPONSES_MAX
-                } else {
-                    LOSS_RESPONSES_MIN
-                }
-            {
+            let responses_needed = if needs_second_leader {
+                LOSS_RESPONSES_MAX
+            } else {
+                LOSS_RESPONSES_MIN
+            };
+            if response_count >= responses_needed {
                 return Err(loss);
             }
             if needs_second_leader {
