@@ -296,30 +296,23 @@ pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
 
 fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
-    match tls_ca {
-        Some(path) => {
-            let bad_ca_file = || ClientError::BadCaFile(path.to_owned());
-            for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad_ca_file())? {
-                store
-                    .add(certificate.map_err(|_| bad_ca_file())?)
-                    .map_err(|_| bad_ca_file())?;
-            }
-            if store.is_empty() {
-                Err(bad_ca_file())
-            } else {
-                Ok(store)
-            }
+    let Some(path) = tls_ca else {
+        // System trust stores can contain malformed certificates. Skip those.
+        store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        if store.is_empty() {
+            return Err(ClientError::NoSystemRoots);
         }
-        None => {
-            // System trust stores can contain malformed certificates. Skip those.
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if store.is_empty() {
-                Err(ClientError::NoSystemRoots)
-            } else {
-                Ok(store)
-            }
-        }
+        return Ok(store);
+    };
+    let bad_ca_file = || ClientError::BadCaFile(path.to_owned());
+    for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad_ca_file())? {
+        let certificate = certificate.map_err(|_| bad_ca_file())?;
+        store.add(certificate).map_err(|_| bad_ca_file())?;
     }
+    if store.is_empty() {
+        return Err(bad_ca_file());
+    }
+    Ok(store)
 }
 
 fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientError> {
@@ -338,7 +331,8 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
 fn parse_proxy_url(text: &str) -> Option<Url> {
     let scheme = if text.contains("://") { "" } else { "http://" };
     let url = Url::parse(&format!("{scheme}{text}")).ok()?;
-    (matches!(url.scheme(), "http" | "https") && &url[Position::BeforePath..] == "/").then_some(url)
+    let is_valid = matches!(url.scheme(), "http" | "https") && &url[Position::BeforePath..] == "/";
+    is_valid.then_some(url)
 }
 
 /// Rewrites an entry of `NO_PROXY` into a form that reqwest understands.

@@ -48,7 +48,9 @@ impl ContinuationTokens {
     /// Returns the page start that `token` carries, or `None` if the token was not issued for this hub and
     /// group.
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
-        let token = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
+        if token.len() > TOKEN_CHARS_MAX {
+            return None;
+        }
         let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
         let (mac, page_start) = bytes.split_at_checked(MAC_BYTES)?;
         let page_start = std::str::from_utf8(page_start).ok()?;

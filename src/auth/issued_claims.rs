@@ -126,15 +126,15 @@ impl IssuedClaims {
 
     /// Looks up a claim in the three ways that the module documentation lists.
     fn get(&self, name: &str) -> Option<&Value> {
-        let by_pointer = || {
-            name.starts_with('/')
-                .then(|| self.0.pointer(name))
-                .flatten()
-        };
-        self.0
-            .get(name)
-            .or_else(by_pointer)
-            .or_else(|| find_nested(&self.0, name))
+        if let Some(claim) = self.0.get(name) {
+            return Some(claim);
+        }
+        if name.starts_with('/')
+            && let Some(claim) = self.0.pointer(name)
+        {
+            return Some(claim);
+        }
+        find_nested(&self.0, name)
     }
 }
 

@@ -62,8 +62,10 @@ impl<'a> IssuedToken<'a> {
     /// Fails if it is not a supported public-key algorithm, or the header has a `crit` parameter, which
     /// demands JWT extensions that the gateway does not support.
     pub fn algorithm(&self) -> Result<Algorithm, TokenError> {
-        let algorithm = parse_algorithm(&self.header.alg).filter(|_| self.header.crit.is_none());
-        algorithm.ok_or(TokenError::UnsupportedIssuerAlgorithm)
+        match parse_algorithm(&self.header.alg) {
+            Some(algorithm) if self.header.crit.is_none() => Ok(algorithm),
+            _ => Err(TokenError::UnsupportedIssuerAlgorithm),
+        }
     }
 
     /// Returns true if the `iss` claim equals `issuer`.

@@ -63,10 +63,10 @@ pub(super) fn unverified_claims<T: DeserializeOwned>(token: &str) -> Option<T> {
 /// Decodes one of the token's three dot-separated parts as JSON. `index` is 0 for the header, and 1 for the
 /// claims.
 fn decode_part<T: DeserializeOwned>(token: &str, index: usize) -> Option<T> {
-    let part = token
-        .split('.')
-        .nth(index)
-        .filter(|_| token.split('.').count() == 3)?;
+    if token.split('.').count() != 3 {
+        return None;
+    }
+    let part = token.split('.').nth(index)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 

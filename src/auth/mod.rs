@@ -39,7 +39,11 @@ pub use refusals::TokenRefusalReporter;
 /// than `Bearer`, or has an empty token.
 pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    Some(token.trim()).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
+    let token = token.trim();
+    if !scheme.eq_ignore_ascii_case("bearer") || token.is_empty() {
+        return None;
+    }
+    Some(token)
 }
 
 /// Creates an HMAC-SHA256 with this key. Unlike `Hmac::new_from_slice`, this function returns no `Result`.

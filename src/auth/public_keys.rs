@@ -65,10 +65,11 @@ impl PublicKeys {
     /// keys are not tried in turn, so that a token never costs more than one signature verification.
     pub(super) fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<&PublicKey> {
         let mut candidates = self.0.iter().filter(|key| key.algorithm == algorithm);
-        match id {
-            Some(_) => candidates.find(|key| key.id.as_deref() == id),
-            None => candidates.next().filter(|_| candidates.next().is_none()),
+        if id.is_some() {
+            return candidates.find(|key| key.id.as_deref() == id);
         }
+        let first = candidates.next()?;
+        candidates.next().is_none().then_some(first)
     }
 }
 
@@ -145,8 +146,10 @@ impl Jwk {
     fn rsa_key(&self) -> Option<DecodingKey> {
         let modulus = decode_integer(self.n.as_deref()?)?;
         let exponent = decode_integer(self.e.as_deref()?)?;
-        (modulus.len() >= RSA_BYTES_MIN)
-            .then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
+        if modulus.len() < RSA_BYTES_MIN {
+            return None;
+        }
+        Some(DecodingKey::from_rsa_raw_components(&modulus, &exponent))
     }
 
     /// Returns the elliptic curve key with the coordinates `x` and `y`, each padded with leading zeros to
@@ -155,10 +158,8 @@ impl Jwk {
         let mut point = vec![UNCOMPRESSED_POINT];
         for coordinate in [&self.x, &self.y] {
             let coordinate = decode_integer(coordinate.as_deref()?)?;
-            point.resize(
-                point.len() + coordinate_bytes.checked_sub(coordinate.len())?,
-                0,
-            );
+            let padding = coordinate_bytes.checked_sub(coordinate.len())?;
+            point.resize(point.len() + padding, 0);
             point.extend(coordinate);
         }
         Some(DecodingKey::from_ec_der(&point))

@@ -83,9 +83,8 @@ fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url,
     };
     let mut url = demo.access_keys.client_url(&grant, now_unix_seconds)?;
     let public_urls = &demo.config.public_urls;
-    if let Some(public_url) = public_urls
-        .first()
-        .filter(|_| !public_urls.contains(base_url))
+    if let Some(public_url) = public_urls.first()
+        && !public_urls.contains(base_url)
     {
         let grant = ClientGrant {
             endpoint: public_url,

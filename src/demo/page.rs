@@ -27,7 +27,8 @@ const HASHED_DIR: &str = "assets/";
 
 /// Returns a router that serves the page at `/` and every other file under its name.
 pub(super) fn router() -> Router {
-    Files::iter().fold(Router::new(), |router, name| {
+    let mut router = Router::new();
+    for name in Files::iter() {
         let path = if name == INDEX {
             "/".to_owned()
         } else {
@@ -45,8 +46,9 @@ pub(super) fn router() -> Router {
                 None => StatusCode::NOT_FOUND.into_response(),
             }
         };
-        router.route(&path, get(serve))
-    })
+        router = router.route(&path, get(serve));
+    }
+    router
 }
 
 /// Returns `file` with its caching and security headers, or 304 if the browser's copy is current. `base` is

@@ -181,17 +181,13 @@ pub async fn serve(
             &shared.admission,
             router.clone(),
         );
-        let tasks = shared.tasks.clone();
-        let shutdown_token = shared.shutdown_token.clone();
-        accept_tasks.spawn(
-            Listener {
-                tls,
-                tasks,
-                shutdown_token,
-                ..listener
-            }
-            .run(tcp),
-        );
+        let listener = Listener {
+            tls,
+            tasks: shared.tasks.clone(),
+            shutdown_token: shared.shutdown_token.clone(),
+            ..listener
+        };
+        accept_tasks.spawn(listener.run(tcp));
     }
     shared.spawn_until_shutdown(evacuate(Arc::clone(&shared)));
     shutdown.await;

@@ -31,11 +31,10 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     };
     // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin, which is
     // not the gateway's own, and matches only `*` in `allowed_origins`.
-    let origin = first
-        .to_str()
-        .ok()
-        .filter(|_| origins.next().is_none())
-        .unwrap_or_default();
+    let origin = match origins.next() {
+        None => first.to_str().unwrap_or_default(),
+        Some(_) => "",
+    };
     if !config.allowed_origins.is_empty() {
         return is_listed(origin, config);
     }

@@ -73,29 +73,33 @@ impl<'a> Query<'a> {
             if name.eq_ignore_ascii_case("oncewire_rewind") {
                 parsed.rewind = Some(value);
             } else if let Some(field) = parsed.field_mut(&name) {
-                let value = is_utf8.then_some(value).ok_or(NotUtf8)?;
-                *field = Some(value).filter(|value| !value.is_empty());
+                if !is_utf8 {
+                    return Err(NotUtf8);
+                }
+                *field = if value.is_empty() { None } else { Some(value) };
             }
         }
         Ok(parsed)
     }
 
     fn field_mut(&mut self, name: &str) -> Option<&mut Option<Cow<'a, str>>> {
-        let is_named = |expected: &str| name.eq_ignore_ascii_case(expected);
-        Some(match () {
-            () if is_named("access_token") => &mut self.access_token,
-            () if is_named("hub") => &mut self.hub,
-            () if is_named("awps_connection_id") => &mut self.connection_id,
-            () if is_named("awps_reconnection_token") => &mut self.reconnection_token,
-            () if is_named("webpubsub_mode") => &mut self.mode,
-            () if is_named("group") => &mut self.group,
-            () if is_named("noEcho") => &mut self.no_echo,
-            () if is_named("oncewire_sequence") => &mut self.sequence,
-            () if is_named("oncewire_received") => &mut self.received,
-            () if is_named("oncewire_guard") => &mut self.guard,
-            () if is_named("oncewire_order") => &mut self.order,
-            () => return None,
-        })
+        let fields = [
+            ("access_token", &mut self.access_token),
+            ("hub", &mut self.hub),
+            ("awps_connection_id", &mut self.connection_id),
+            ("awps_reconnection_token", &mut self.reconnection_token),
+            ("webpubsub_mode", &mut self.mode),
+            ("group", &mut self.group),
+            ("noEcho", &mut self.no_echo),
+            ("oncewire_sequence", &mut self.sequence),
+            ("oncewire_received", &mut self.received),
+            ("oncewire_guard", &mut self.guard),
+            ("oncewire_order", &mut self.order),
+        ];
+        let (_, field) = fields
+            .into_iter()
+            .find(|(expected, _)| name.eq_ignore_ascii_case(expected))?;
+        Some(field)
     }
 
     /// Returns the rewind for the groups that a new session starts in, if the client asks for one.

@@ -132,8 +132,9 @@ impl CookieJars {
     pub(super) fn remove(&self, session: &SessionKey) {
         if self.is_used.load(Ordering::Relaxed) {
             let mut cache = self.cache.lock();
-            let removed = cache.by_session.pop(session);
-            cache.bytes -= removed.map_or(0, |jar| jar.bytes);
+            if let Some(jar) = cache.by_session.pop(session) {
+                cache.bytes -= jar.bytes;
+            }
         }
     }
 }

@@ -53,13 +53,15 @@ pub(super) fn parse_user_event_response(
 ) -> Result<HandlerResponse, InvalidResponse> {
     let HttpResponse { headers, body, .. } = response;
     let metadata = parse_metadata(&headers)?;
-    let payload = match body.is_empty() {
-        true if metadata.is_empty() => None,
-        true => Some(Payload {
+    let payload = if !body.is_empty() {
+        Some(parse_payload(&headers, body)?)
+    } else if metadata.is_empty() {
+        None
+    } else {
+        Some(Payload {
             kind: PayloadKind::Text,
             bytes: Bytes::new(),
-        }),
-        false => Some(parse_payload(&headers, body)?),
+        })
     };
     let reply = payload.map(|payload| HandlerReply { payload, metadata });
     Ok(HandlerResponse {

@@ -231,11 +231,12 @@ impl Authenticator {
             .inspect_err(|error| {
                 tracing::debug!(%error, header = %token, "an issuer's token is refused");
             })?;
-        audience::check(settings, &claims)
-            .and_then(|()| claims.user(&settings.user_claim))
-            .inspect_err(|error| {
-                tracing::debug!(%error, header = %token, %claims, "an issuer's token is refused");
-            })?;
+        let user =
+            audience::check(settings, &claims).and_then(|()| claims.user(&settings.user_claim));
+        if let Err(error) = user {
+            tracing::debug!(%error, header = %token, %claims, "an issuer's token is refused");
+            return Err(error);
+        }
         Ok(Some((settings, claims)))
     }
 

@@ -96,7 +96,9 @@ impl RequestAudit {
         let pairs: Vec<_> = pairs
             .map(|(name, value)| format!("{name}={}", value.replace('&', "%26")))
             .collect();
-        if let Some(audit) = self.0.as_mut().filter(|_| !pairs.is_empty()) {
+        if let Some(audit) = &mut self.0
+            && !pairs.is_empty()
+        {
             audit.set_details(pairs.join("&"));
         }
     }

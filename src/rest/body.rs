@@ -200,9 +200,10 @@ impl ChargedBody {
 
 /// Deserializes a JSON object. serde alone would also accept an array of the field values.
 pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> {
-    serde_json::from_slice(json)
-        .ok()
-        .filter(|_| json.trim_ascii_start().starts_with(b"{"))
+    if !json.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    serde_json::from_slice(json).ok()
 }
 
 /// Like [`parse_object`], but returns an error message, which names the property that is unknown, missing or

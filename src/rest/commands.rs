@@ -92,7 +92,10 @@ pub(super) async fn execute(
         //   this case the hub remembers `key`.
         // * Its message has a message id that another request has already published. It is marked as a
         //   duplicate. In this case the hub does not remember `key`, because it ignored the request.
-        if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
+        if is_duplicate
+            && let Some(key) = key
+            && key.is_repeatable()
+        {
             is_duplicate = !hub.remembers_request(key).await?;
         }
     }

@@ -130,13 +130,13 @@ fn single_header<'a>(
         .get_all(name)
         .iter()
         .filter(|value| !is_blank(value));
-    let value = match (values.next(), values.next()) {
-        (None, _) => return Ok(None),
-        (Some(value), None) => value.to_str().ok(),
-        (Some(_), Some(_)) => None,
+    let Some(value) = values.next() else {
+        return Ok(None);
     };
-    let value = value.filter(|value| value.len() <= REQUEST_ID_BYTES_MAX);
-    value.map(Some).ok_or_else(|| malformed(name))
+    if values.next().is_some() || value.len() > REQUEST_ID_BYTES_MAX {
+        return Err(malformed(name));
+    }
+    value.to_str().map(Some).map_err(|_| malformed(name))
 }
 
 fn malformed(name: &'static str) -> RestError {
@@ -212,11 +212,10 @@ pub(super) fn idempotency_key(
         Idempotency::All => true,
         Idempotency::Off => false,
     };
-    let id = head
-        .headers
-        .get(CLIENT_REQUEST_ID_HEADER)
-        .filter(|id| is_deduplicated && !is_blank(id));
-    let Some(id) = id else { return Ok(None) };
+    let id = match head.headers.get(CLIENT_REQUEST_ID_HEADER) {
+        Some(id) if is_deduplicated && !is_blank(id) => id,
+        _ => return Ok(None),
+    };
     let id = id
         .to_str()
         .ok()

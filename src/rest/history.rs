@@ -81,13 +81,13 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         .read_history(&hub, group.clone(), start, messages_max as usize)
         .await?;
     let remaining_top = top.map(|top| top.saturating_sub(page.messages.len() as u32));
-    let next_link = page
-        .next
-        .filter(|_| remaining_top != Some(0))
-        .map(|cursor| {
+    let next_link = match page.next {
+        Some(cursor) if remaining_top != Some(0) => {
             let token = tokens.issue(call.hub.as_str(), group.as_str(), &cursor.to_string());
-            next_link(api, request, page_size, remaining_top, &token)
-        });
+            Some(next_link(api, request, page_size, remaining_top, &token))
+        }
+        _ => None,
+    };
     let page = Page {
         value: page
             .messages

@@ -67,27 +67,24 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     let has_more = members.len() > count;
     members.truncate(count);
     let remaining_top = top.map(|top| top.saturating_sub(count as u32));
-    let last = members
-        .last()
-        .filter(|_| has_more && remaining_top != Some(0));
-    let next_link = last.map(|last| {
-        let token = tokens.issue(
-            call.hub.as_str(),
-            group.as_str(),
-            last.connection_id.as_str(),
-        );
-        next_link(api, request, rows_max, remaining_top, &token)
-    });
-    let to_row = |Member {
-                      connection_id,
-                      user_id,
-                  }: Member| Row {
-        connection_id: connection_id.to_string(),
-        user_id: user_id.map(|user_id| user_id.to_string()),
+    let next_link = match members.last() {
+        Some(last) if has_more && remaining_top != Some(0) => {
+            let token = tokens.issue(
+                call.hub.as_str(),
+                group.as_str(),
+                last.connection_id.as_str(),
+            );
+            Some(next_link(api, request, rows_max, remaining_top, &token)?)
+        }
+        _ => None,
+    };
+    let to_row = |member: Member| Row {
+        connection_id: member.connection_id.to_string(),
+        user_id: member.user_id.map(|user_id| user_id.to_string()),
     };
     let page = Page {
         value: members.into_iter().map(to_row).collect(),
-        next_link: next_link.transpose()?,
+        next_link,
     };
     page_response(api, request, &page)
 }
@@ -96,13 +93,15 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
 /// result is at least 1, even if `members` is empty.
 fn rows_that_fit(members: &[Member]) -> usize {
     let mut bytes = 0;
-    let fits = |member: &&Member| {
+    for (index, member) in members.iter().enumerate() {
         let user_bytes = member
             .user_id
             .as_ref()
             .map_or(0, |user_id| user_id.as_str().len());
         bytes += member.connection_id.as_str().len() + user_bytes;
-        bytes <= PAGE_ID_BYTES_MAX
-    };
-    members.iter().take_while(fits).count().max(1)
+        if bytes > PAGE_ID_BYTES_MAX {
+            return index.max(1);
+        }
+    }
+    members.len().max(1)
 }

@@ -46,9 +46,11 @@ impl RequestMetrics {
             .observe(elapsed.as_secs_f64());
         if let Some(mut span) = self.span {
             span.set_attribute("http.response.status_code", i64::from(status.as_u16()));
-            span.error = status
-                .canonical_reason()
-                .filter(|_| status.is_server_error());
+            span.error = if status.is_server_error() {
+                status.canonical_reason()
+            } else {
+                None
+            };
         }
     }
 }

@@ -136,13 +136,11 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
         ),
         _ => transaction::parse(&json)?,
     };
-    let right_to_settle = (!settlements.is_empty()).then_some(Right::SubscriptionConsume);
-    for right in items
-        .iter()
-        .map(transaction::right_for)
-        .chain(right_to_settle)
-    {
-        caller.authorize(right, call.hub.as_str())?;
+    for item in &items {
+        caller.authorize(transaction::right_for(item), call.hub.as_str())?;
+    }
+    if !settlements.is_empty() {
+        caller.authorize(Right::SubscriptionConsume, call.hub.as_str())?;
     }
     let action = Action::Transact { items, settlements };
     build_response(request, execute(api, request, action, &body.bytes).await?)
@@ -270,10 +268,11 @@ async fn check_permission(
         }
         None => false,
     };
-    let not_found = || RestError::not_found("Info.Connection.NotExisted", "Connection");
-    if is_allowed {
-        Ok(call.operation.success_status.into_response())
-    } else {
-        Err(not_found())
+    if !is_allowed {
+        return Err(RestError::not_found(
+            "Info.Connection.NotExisted",
+            "Connection",
+        ));
     }
+    Ok(call.operation.success_status.into_response())
 }

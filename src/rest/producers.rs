@@ -37,12 +37,13 @@ pub(super) fn presented_epoch(headers: &HeaderMap) -> Result<Option<&str>, RestE
     let Some(value) = values.next() else {
         return Ok(None);
     };
-    let text = value
-        .to_str()
-        .ok()
-        .filter(|text| ProducerEpoch::is_well_formed(text) && values.next().is_none());
+    if let Ok(text) = value.to_str()
+        && ProducerEpoch::is_well_formed(text)
+        && values.next().is_none()
+    {
+        return Ok(Some(text));
+    }
     let message =
         "The producer must be given once, as the text NAME@POSITION that :fence has returned.";
-    text.map(Some)
-        .ok_or_else(|| RestError::bad_request(PRODUCER_HEADER, message))
+    Err(RestError::bad_request(PRODUCER_HEADER, message))
 }

@@ -10,7 +10,7 @@ use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 
 use super::error::RestError;
 use crate::admin::API_SUPPORTED_VERSIONS;
-use crate::query::{Parameter, parameters};
+use crate::query::parameters;
 
 /// The decoded query parameters as pairs of name and value, in the order of the query string.
 #[derive(Debug)]
@@ -19,19 +19,15 @@ pub(super) struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a raw query string. Fails if it does not decode to UTF-8.
     pub(super) fn parse(query: &str) -> Result<Self, RestError> {
-        let pairs = parameters(query).map(
-            |Parameter {
-                 name,
-                 value,
-                 is_utf8,
-             }| {
-                let pair = (name.into_owned(), value.into_owned());
-                let invalid =
-                    || RestError::bad_request("Request", "A part of the query is not UTF-8.");
-                is_utf8.then_some(pair).ok_or_else(invalid)
-            },
-        );
-        Ok(Self(pairs.collect::<Result<_, RestError>>()?))
+        let mut pairs = Vec::new();
+        for parameter in parameters(query) {
+            if !parameter.is_utf8 {
+                let message = "A part of the query is not UTF-8.";
+                return Err(RestError::bad_request("Request", message));
+            }
+            pairs.push((parameter.name.into_owned(), parameter.value.into_owned()));
+        }
+        Ok(Self(pairs))
     }
 
     /// Keeps only the parameters in `names`, which are those that the table in `route.rs` lists for the
@@ -75,19 +71,15 @@ impl Query {
             return Ok(None);
         };
         let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let number = text
-            .parse()
-            .ok()
-            .filter(|number| is_digits && range.contains(number));
-        let min = range.start();
-        let max = range.end();
-        let invalid = || {
-            RestError::bad_request(
-                name,
-                format!("{name} must be an integer from {min} to {max}."),
-            )
-        };
-        number.map(Some).ok_or_else(invalid)
+        if is_digits
+            && let Ok(number) = text.parse()
+            && range.contains(&number)
+        {
+            return Ok(Some(number));
+        }
+        let (min, max) = range.into_inner();
+        let message = format!("{name} must be an integer from {min} to {max}.");
+        Err(RestError::bad_request(name, message))
     }
 
     /// Returns the requested API version, if any. Fails if it is not supported.

@@ -195,11 +195,10 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
     if segments.last() == Some(&"") {
         segments.pop();
     }
-    let ([api, hubs, hub, operation_path @ ..], false) = (&*segments, segments.contains(&""))
-    else {
+    let [api, hubs, hub, operation_path @ ..] = &*segments else {
         return Err(RestError::no_such_operation());
     };
-    if !matches_literal(api, "api") || !matches_literal(hubs, "hubs") {
+    if segments.contains(&"") || !matches_literal(api, "api") || !matches_literal(hubs, "hubs") {
         return Err(RestError::no_such_operation());
     }
     let mut allowed = Vec::new();
@@ -344,10 +343,12 @@ fn parse_producer_name(name: &str) -> Result<ProducerName, RestError> {
 }
 
 fn parse_permission(name: &str) -> Result<Permission, RestError> {
-    match () {
-        () if name.eq_ignore_ascii_case("sendToGroup") => Ok(Permission::SendToGroup),
-        () if name.eq_ignore_ascii_case("joinLeaveGroup") => Ok(Permission::JoinLeaveGroup),
-        () => Err(RestError::bad_request("Request", "Invalid permission.")),
+    if name.eq_ignore_ascii_case("sendToGroup") {
+        Ok(Permission::SendToGroup)
+    } else if name.eq_ignore_ascii_case("joinLeaveGroup") {
+        Ok(Permission::JoinLeaveGroup)
+    } else {
+        Err(RestError::bad_request("Request", "Invalid permission."))
     }
 }
 

@@ -105,12 +105,12 @@ fn parse_each<T>(
     elements: &[&RawValue],
     parse: impl Fn(&[u8]) -> Result<T, String>,
 ) -> Result<Vec<T>, RestError> {
-    let invalid =
-        |index, reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
-    let parse = |(index, json): (usize, &&RawValue)| {
-        parse(json.get().as_bytes()).map_err(|reason| invalid(index, reason))
-    };
-    elements.iter().enumerate().map(parse).collect()
+    let mut parsed = Vec::new();
+    for (index, json) in elements.iter().enumerate() {
+        let invalid = |reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
+        parsed.push(parse(json.get().as_bytes()).map_err(invalid)?);
+    }
+    Ok(parsed)
 }
 
 /// Parses the body of `:settle`, whose path names `subscription`.

@@ -44,8 +44,10 @@ impl RestAudience<'_> {
             return false;
         };
         let split_path = |path: &str| segments(path.trim_start_matches('/'));
-        let (Some(audience_path), Some(request_path)) = (split_path(path), split_path(self.path))
-        else {
+        let Some(audience_path) = split_path(path) else {
+            return false;
+        };
+        let Some(request_path) = split_path(self.path) else {
             return false;
         };
         let is_under_base = |base: &Url| {
@@ -86,18 +88,18 @@ impl RestAudience<'_> {
 
 /// Returns true if the paths are equal, ignoring case except in the segments listed in `name_indexes`.
 fn paths_match(audience_path: &[String], request_path: &[String], name_indexes: &[usize]) -> bool {
-    let segments_match =
-        |(index, (audience_segment, request_segment)): (usize, (&String, &String))| {
-            audience_segment == request_segment
-                || !name_indexes.contains(&index)
-                    && audience_segment.to_lowercase() == request_segment.to_lowercase()
-        };
-    audience_path.len() == request_path.len()
-        && audience_path
-            .iter()
-            .zip(request_path)
-            .enumerate()
-            .all(segments_match)
+    if audience_path.len() != request_path.len() {
+        return false;
+    }
+    for (index, (audience, request)) in audience_path.iter().zip(request_path).enumerate() {
+        if audience == request {
+            continue;
+        }
+        if name_indexes.contains(&index) || audience.to_lowercase() != request.to_lowercase() {
+            return false;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

@@ -9,10 +9,13 @@ pub fn url_from_authority(scheme: &str, authority: &str) -> Option<Url> {
     let is_supported_scheme = ["http", "https", "ws", "wss"]
         .iter()
         .any(|supported| scheme.eq_ignore_ascii_case(supported));
-    let is_valid = is_supported_scheme
-        && !authority.is_empty()
-        && !authority.contains(['/', '?', '#', '@', '\\']);
-    is_valid.then(|| Url::parse(&format!("{scheme}://{authority}/")).ok())?
+    if !is_supported_scheme
+        || authority.is_empty()
+        || authority.contains(['/', '?', '#', '@', '\\'])
+    {
+        return None;
+    }
+    Url::parse(&format!("{scheme}://{authority}/")).ok()
 }
 
 /// Returns a hub's client endpoint, `{base}/client/hubs/{hub}`, or `None` if `base` cannot have a path.

@@ -268,11 +268,18 @@ impl Admission {
         let mut pools = self.pools();
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.evictable_count()));
         let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
-        let evict_socket = || {
-            self.sockets()
-                .is_some_and(|sockets| sockets.evict_above(eviction_threshold))
-        };
-        (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict_socket())
+        for _ in 0..shortfall {
+            if pools.iter().any(|pool| pool.evict_oldest()) {
+                continue;
+            }
+            let Some(sockets) = self.sockets() else {
+                return false;
+            };
+            if !sockets.evict_above(eviction_threshold) {
+                return false;
+            }
+        }
+        true
     }
 
     fn sockets(&self) -> Option<Arc<SocketRegistry>> {
@@ -318,8 +325,10 @@ impl Admission {
         if !is_stale && estimate < max / 2 {
             return estimate;
         }
-        let open_count =
-            reported_descriptor_count().or_else(|| is_stale.then(count_descriptors)?);
+        let mut open_count = reported_descriptor_count();
+        if open_count.is_none() && is_stale {
+            open_count = count_descriptors();
+        }
         let Some(open_count) = open_count else {
             return estimate;
         };
@@ -420,8 +429,8 @@ impl Drop for ConnectionGuard {
 
 impl Drop for AddressGuard {
     fn drop(&mut self) {
-        if let (Some(address_limiter), Some(address)) =
-            (&self.admission.address_limiter, self.address)
+        if let Some(address_limiter) = &self.admission.address_limiter
+            && let Some(address) = self.address
         {
             address_limiter.release(address);
         }

@@ -366,9 +366,8 @@ impl PoolHandle {
     /// * If the connection was evicted, returns `None`.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
-            return self
-                .set_stage(Stage::Upgrading)
-                .then(|| UpgradingGuard(Arc::clone(self)));
+            let has_started = self.set_stage(Stage::Upgrading);
+            return has_started.then(|| UpgradingGuard(Arc::clone(self)));
         }
         self.start_request();
         None
@@ -438,7 +437,8 @@ impl PoolHandle {
         let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else {
             return false;
         };
-        if let Some(class) = to.class().filter(|class| from.class() != Some(*class))
+        if let Some(class) = to.class()
+            && from.class() != Some(class)
             && !self.pool.ensure_capacity(&mut state, class)
         {
             return false;

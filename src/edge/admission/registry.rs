@@ -97,16 +97,14 @@ impl State {
             return;
         };
         self.last_sequence += 1;
-        let principal_key = principal
-            .filter(|_| !entry.is_evicted)
-            .map(|principal| (principal, self.last_sequence));
-        if let Some((principal, sequence)) =
-            std::mem::replace(&mut entry.principal_key, principal_key)
-        {
-            self.by_principal.remove(principal, sequence);
+        if let Some((previous, sequence)) = entry.principal_key.take() {
+            self.by_principal.remove(previous, sequence);
         }
-        if let Some((principal, sequence)) = principal_key {
-            self.by_principal.insert(principal, sequence, key);
+        if let Some(principal) = principal
+            && !entry.is_evicted
+        {
+            entry.principal_key = Some((principal, self.last_sequence));
+            self.by_principal.insert(principal, self.last_sequence, key);
         }
     }
 }
@@ -168,7 +166,10 @@ impl SocketRegistry {
     /// during shutdown.
     pub fn reserve_for_resume(self: &Arc<Self>) -> Option<SocketSlot> {
         let mut state = self.state.lock();
-        let key = (!state.is_closing).then(|| state.slots.insert(Entry::default()))?;
+        if state.is_closing {
+            return None;
+        }
+        let key = state.slots.insert(Entry::default());
         Some(SocketSlot {
             sockets: Arc::clone(self),
             key,
@@ -208,9 +209,9 @@ impl SocketRegistry {
         let mut to_close = Vec::new();
         loop {
             let now = Instant::now();
-            to_close.extend(std::iter::from_fn(|| {
-                scheduled.next_if(|(close_at, _)| *close_at <= now)
-            }));
+            while let Some(due) = scheduled.next_if(|(close_at, _)| *close_at <= now) {
+                to_close.push(due);
+            }
             to_close.retain(|&(close_at, key)| {
                 !self.try_to_close(key, now >= close_at + IN_FLIGHT_TIMEOUT)
             });
@@ -250,19 +251,21 @@ impl SocketRegistry {
     /// sockets. Otherwise it closes only those that were already open at the previous call, so that a client
     /// that has come back to this gateway keeps its socket for a while.
     pub fn evacuate(&self, scope: EvacuationScope) {
-        let outbox_to_close = |socket: &mut OpenSocket| {
-            let should_close = std::mem::replace(&mut socket.saw_evacuation, true)
-                || scope == EvacuationScope::All;
-            should_close.then(|| Arc::clone(&socket.outbox))
-        };
+        let mut outboxes = Vec::new();
         let mut state = self.state.lock();
-        let open_sockets = state
-            .slots
-            .values_mut()
-            .filter_map(|entry| entry.open.as_mut());
-        let outboxes: Vec<_> = open_sockets.filter_map(outbox_to_close).collect();
+        for entry in state.slots.values_mut() {
+            let Some(socket) = &mut entry.open else {
+                continue;
+            };
+            if socket.saw_evacuation || scope == EvacuationScope::All {
+                outboxes.push(Arc::clone(&socket.outbox));
+            }
+            socket.saw_evacuation = true;
+        }
         drop(state);
-        outboxes.iter().for_each(close_going_away);
+        for outbox in &outboxes {
+            close_going_away(outbox);
+        }
     }
 
     /// Returns the number of occupied slots, including those of evicted sockets that have not closed yet.
@@ -291,14 +294,17 @@ impl SocketRegistry {
         };
         state.charge(key, None);
         state.evicting_count += 1;
-        let writer = state.slots.get_mut(key).and_then(|entry| {
+        let mut writer = None;
+        if let Some(entry) = state.slots.get_mut(key) {
             entry.is_evicted = true;
-            entry.writer.take()
-        });
+            writer = entry.writer.take();
+        }
         drop(state);
         // Abort the writer task instead of sending a close frame, because a close handshake would let the
         // client decide when the descriptor is freed.
-        writer.iter().for_each(AbortHandle::abort);
+        if let Some(writer) = writer {
+            writer.abort();
+        }
         self.counters.evictions.inc(Eviction::Socket);
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
             tracing::warn!(
@@ -342,7 +348,12 @@ impl SocketSlot {
         let evictions_needed = excess_descriptors
             .min(slots_to_free + hub_descriptors)
             .max(excess_sockets.min(slots_to_free));
-        (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
+        for _ in 0..evictions_needed {
+            if !self.sockets.evict_above(own_slots + hub_descriptors) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Confirms the reservation for a resume, and charges the slot to `principal`.

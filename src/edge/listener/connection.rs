@@ -219,10 +219,10 @@ impl Connection {
         let forwarded =
             proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
-        let mut response = match self
+        let permit = self
             .check_request(&request)
-            .and_then(|()| self.permit_for(forwarded))
-        {
+            .and_then(|()| self.permit_for(forwarded));
+        let mut response = match permit {
             Err(reason) => {
                 self.listener.admission.report_rejection(reason, client);
                 rejection_response(reason)

@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use socket2::SockRef;
@@ -125,10 +125,8 @@ impl<S> TimeoutStream<S> {
             *timed_visit = stage_visit;
             sleep.as_mut().reset(deadline());
         }
-        sleep
-            .as_mut()
-            .poll(context)
-            .map(|()| timeout_error(&self.pool_handle, reason))
+        ready!(sleep.as_mut().poll(context));
+        Poll::Ready(timeout_error(&self.pool_handle, reason))
     }
 
     /// Tells the pool whether the write is blocked, and starts or cancels the write timeout accordingly.
@@ -147,10 +145,9 @@ impl<S> TimeoutStream<S> {
         let sleep = self
             .write_timer
             .get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + timeout)));
-        sleep
-            .as_mut()
-            .poll(context)
-            .map(|()| Err(timeout_error(&self.pool_handle, Rejection::WriteTimeout)))
+        ready!(sleep.as_mut().poll(context));
+        let error = timeout_error(&self.pool_handle, Rejection::WriteTimeout);
+        Poll::Ready(Err(error))
     }
 }
 

@@ -98,7 +98,8 @@ async fn read_binary(
 async fn read_more(stream: &mut TcpStream, header: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
     let start = header.len();
     header.resize(start + bytes, 0);
-    stream.read_exact(&mut header[start..]).await.map(drop)
+    stream.read_exact(&mut header[start..]).await?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -27,12 +27,12 @@ pub(super) async fn not_found(request: Request) -> Response {
 /// setting).
 fn not_found_text(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
-    match () {
-        () if path.contains("/client/") => "Not found: clients connect to /client/hubs/{hub}.",
-        () if path.contains("/api/") || path.ends_with("/api") => {
-            "Not found: the REST API is at /api/hubs/{hub}."
-        }
-        () => "Not found.",
+    if path.contains("/client/") {
+        "Not found: clients connect to /client/hubs/{hub}."
+    } else if path.contains("/api/") || path.ends_with("/api") {
+        "Not found: the REST API is at /api/hubs/{hub}."
+    } else {
+        "Not found."
     }
 }
 

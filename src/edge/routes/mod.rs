@@ -120,20 +120,22 @@ fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
         .iter()
         .map(|url| url.path().trim_end_matches('/'))
         .collect();
-    prefixes
-        .into_iter()
-        .filter(|prefix| !prefix.is_empty())
-        .fold(routes.clone(), |router, prefix| {
-            // By default, axum panics on a path segment that starts with `:` or `*`, its syntax for parameters up
-            // to version 0.7. Turn that check off, because a public URL may have such a segment.
-            let router = router.without_v07_checks().nest(prefix, routes.clone());
-            // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
-            let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
-                *request.uri_mut() = Uri::from_static("/");
-                request
-            });
-            router.route_service(&format!("{prefix}/"), at_root.service(routes.clone()))
-        })
+    let mut router = routes.clone();
+    for prefix in prefixes {
+        if prefix.is_empty() {
+            continue;
+        }
+        // By default, axum panics on a path segment that starts with `:` or `*`, its syntax for parameters up
+        // to version 0.7. Turn that check off, because a public URL may have such a segment.
+        router = router.without_v07_checks().nest(prefix, routes.clone());
+        // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
+        let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
+            *request.uri_mut() = Uri::from_static("/");
+            request
+        });
+        router = router.route_service(&format!("{prefix}/"), at_root.service(routes.clone()));
+    }
+    router
 }
 
 #[cfg(test)]

@@ -270,11 +270,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             Message::Binary(data) => (FrameKind::Binary, data),
             Message::Ping(content) => return self.link.queue_pong(&content),
             Message::Pong(content) => {
-                batch.pong = self
-                    .socket
-                    .attachment()
-                    .receive_pong(&content)
-                    .or(batch.pong);
+                if let Some(ping) = self.socket.attachment().receive_pong(&content) {
+                    batch.pong = Some(ping);
+                }
                 return;
             }
             Message::Frame(_) => return,

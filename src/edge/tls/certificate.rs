@@ -96,11 +96,8 @@ fn parse_chain(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     if chain.is_empty() {
         return Err(CertificateError::NoCertificate(path.to_owned()));
     }
-    match chain
-        .iter()
-        .all(|certificate| ParsedCertificate::try_from(certificate).is_ok())
-    {
-        true => Ok(chain),
-        false => Err(bad_certificate()),
+    for certificate in &chain {
+        ParsedCertificate::try_from(certificate).map_err(|_| bad_certificate())?;
     }
+    Ok(chain)
 }

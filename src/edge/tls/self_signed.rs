@@ -163,8 +163,10 @@ fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> 
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, path)?;
-        path.parent()
-            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        if let Some(directory) = path.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        Ok(())
     };
     write().map_err(|source| TlsError::Unwritable {
         path: path.to_owned(),

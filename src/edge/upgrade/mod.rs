@@ -295,7 +295,9 @@ impl Handshake {
         };
         let Outcome::Attached(client) = outcome else {
             socket::refuse_resume(stream, &pool_handle).await;
-            if let Some((reason, peer)) = pool_handle.close_reason().zip(peer) {
+            if let Some(reason) = pool_handle.close_reason()
+                && let Some(peer) = peer
+            {
                 shared.admission.report_rejection(reason, peer);
             }
             return;

@@ -89,17 +89,17 @@ impl PendingSession {
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
-        let connection_id = match peer.filter(|_| params.user_id.is_none()) {
+        let connection_id = match peer {
             // Without a user, the session's memory is charged to the client's address, so the connection id
             // carries a tag derived from that address.
-            Some(peer) => {
+            Some(peer) if params.user_id.is_none() => {
                 let tag = shared
                     .edge
                     .reconnection_tokens
                     .address_tag(client_network(peer.ip()));
                 tagged_connection_id(uuid.as_u128(), tag)
             }
-            None => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
+            _ => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
         };
         let shared = Arc::clone(shared);
         Ok(Self {
@@ -172,11 +172,15 @@ impl PendingSession {
             subprotocol,
             state,
         } = response;
-        let chosen = subprotocol
-            .filter(|name| !name.is_empty())
-            .map(|name| select_subprotocol(&name, offer));
-        let is_unoffered = matches!(chosen, Some(None));
-        self.selection = chosen.flatten().unwrap_or(self.selection);
+        let mut is_unoffered = false;
+        if let Some(name) = subprotocol
+            && !name.is_empty()
+        {
+            match select_subprotocol(&name, offer) {
+                Some(selection) => self.selection = selection,
+                None => is_unoffered = true,
+            }
+        }
         // A *producer role* names the producer and the producer epoch that the session publishes as. Keep the
         // one in the access token unless the handler names another. Without that role, the session could
         // still publish after a newer instance of the producer has started.
@@ -337,7 +341,10 @@ impl PendingSession {
                 Refusal::Unavailable
             }
         })?;
-        let raw_target = raw_target.filter(|_| selection.subprotocol == Subprotocol::Raw);
+        let raw_target = match selection.subprotocol {
+            Subprotocol::Raw => raw_target,
+            _ => None,
+        };
         Ok(AttachedClient {
             hub,
             connection_id,

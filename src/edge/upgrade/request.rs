@@ -52,9 +52,10 @@ pub(super) struct SubprotocolSelection {
 impl SubprotocolSelection {
     /// Returns the name of the subprotocol if it is one that the gateway does not implement.
     pub(super) fn custom_name(&self) -> Option<String> {
-        self.offered_name
-            .clone()
-            .filter(|_| self.subprotocol == Subprotocol::Raw)
+        match self.subprotocol {
+            Subprotocol::Raw => self.offered_name.clone(),
+            _ => None,
+        }
     }
 }
 
@@ -182,7 +183,10 @@ fn websocket_key(request: &request::Parts) -> Option<String> {
     let is_valid_key = STANDARD
         .decode(key)
         .is_ok_and(|nonce| nonce.len() == WEBSOCKET_KEY_BYTES);
-    (is_upgrade && !has_body && is_valid_key && keys.next().is_none()).then(|| key.to_owned())
+    if !is_upgrade || has_body || !is_valid_key || keys.next().is_some() {
+        return None;
+    }
+    Some(key.to_owned())
 }
 
 /// Joins all lines of a list-valued header with commas. Skips lines that are not text.
@@ -205,20 +209,19 @@ fn parse_resume(
     query: &Query<'_>,
     subprotocol: Subprotocol,
 ) -> Result<UpgradeKind, Refusal> {
-    let (Ok(hub), Some(connection_id), Some(token), true) = (
-        HubName::new(hub),
-        &query.connection_id,
-        &query.reconnection_token,
-        subprotocol.is_reliable(),
-    ) else {
-        return Ok(UpgradeKind::MalformedResume);
-    };
-    Ok(UpgradeKind::Resume(ResumeParams {
-        hub,
-        connection_id: ConnectionId::new(connection_id),
-        reconnection_token: token.clone().into_owned(),
-        options: query.resume_options()?,
-    }))
+    if subprotocol.is_reliable()
+        && let Ok(hub) = HubName::new(hub)
+        && let Some(connection_id) = &query.connection_id
+        && let Some(token) = &query.reconnection_token
+    {
+        return Ok(UpgradeKind::Resume(ResumeParams {
+            hub,
+            connection_id: ConnectionId::new(connection_id),
+            reconnection_token: token.clone().into_owned(),
+            options: query.resume_options()?,
+        }));
+    }
+    Ok(UpgradeKind::MalformedResume)
 }
 
 /// Authenticates a client that starts a new session, and validates its hub name, its groups, its rewind,
@@ -255,10 +258,10 @@ async fn authenticate(
         }
         None => Default::default(),
     };
-    let ends_with_token = |_: &&str| config.hub(hub.as_str()).end_session_on_token_expiry;
-    let token_expiry = access_token(request, query)
-        .filter(ends_with_token)
-        .and_then(expiry_of);
+    let token_expiry = match access_token(request, query) {
+        Some(token) if config.hub(hub.as_str()).end_session_on_token_expiry => expiry_of(token),
+        _ => None,
+    };
     // Authentication tolerates clock skew, so it accepts a token that has just expired. Refuse such a token
     // if the session is to end with it: the session would end at once, and its client would reconnect in a
     // loop.

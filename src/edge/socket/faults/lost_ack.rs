@@ -38,9 +38,10 @@ impl UnackedRequests {
     /// Removes `ack_id` from the list. Returns true if it was there.
     fn remove(&mut self, ack_id: AckId) -> bool {
         let position = self.ack_ids.iter().position(|pending| *pending == ack_id);
-        position
-            .map(|position| self.ack_ids.swap_remove(position))
-            .is_some()
+        if let Some(position) = position {
+            self.ack_ids.swap_remove(position);
+        }
+        position.is_some()
     }
 }
 
@@ -149,8 +150,9 @@ impl AckScanner {
         bytes: &[u8],
         unacked: Option<&mut UnackedRequests>,
     ) -> Result<usize, AckId> {
-        let Some(unacked) = unacked.filter(|_| self.boundary.is_at_boundary()) else {
-            return Ok(bytes.len());
+        let unacked = match unacked {
+            Some(unacked) if self.boundary.is_at_boundary() => unacked,
+            _ => return Ok(bytes.len()),
         };
         let mut offset = 0;
         while !unacked.ack_ids.is_empty()

@@ -82,12 +82,13 @@ impl FaultInjector {
     /// Injects a fault into every socket that matches `filter` and has not been dropped by an earlier fault.
     /// [`Fault::LoseNextAck`] skips raw clients, which get no acks. Returns false if no socket got the fault.
     pub fn inject_matching(&self, filter: &SocketFilter, fault: Fault) -> bool {
-        let targets = self.targets();
-        targets
-            .iter()
-            .filter(|target| target.matches(filter, fault) && target.inject(fault))
-            .count()
-            > 0
+        let mut is_injected = false;
+        for target in self.targets() {
+            if target.matches(filter, fault) && target.inject(fault) {
+                is_injected = true;
+            }
+        }
+        is_injected
     }
 
     /// Returns true if some socket is not ready for faults yet, although its client may already see it as

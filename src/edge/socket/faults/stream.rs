@@ -183,7 +183,9 @@ impl FaultTarget {
         }
         let wakers = [state.reader_waker.take(), state.writer_waker.take()];
         drop(state);
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
         true
     }
 
@@ -219,6 +221,17 @@ impl FaultTarget {
         let unacknowledged = self.socket.outbox.lock().message_count();
         self.finish_stall(state, "neither read nor written", Some(unacknowledged));
         Poll::Ready(Ok(()))
+    }
+
+    /// Like `poll_ready`, and has the writer woken when a fault is injected.
+    fn poll_writable(
+        &self,
+        state: &mut State,
+        stall_timer: &mut StallTimer,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        register_waker(&mut state.writer_waker, context);
+        self.poll_ready(state, stall_timer, context)
     }
 
     /// Logs a fault and its effect. `unacknowledged` is the number of messages in the session's outbox, or
@@ -316,8 +329,7 @@ impl AsyncWrite for FaultWriteHalf {
             ..
         } = self.get_mut();
         let state = &mut *target.state.lock();
-        register_waker(&mut state.writer_waker, context);
-        ready!(target.poll_ready(state, stall_timer, context))?;
+        ready!(target.poll_writable(state, stall_timer, context))?;
         let writable_bytes = match ack_scanner.bytes_before_lost_ack(bytes, state.unacked.as_mut())
         {
             Ok(writable_bytes) => writable_bytes,
@@ -340,29 +352,23 @@ impl AsyncWrite for FaultWriteHalf {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self {
-            io,
-            target,
-            stall_timer,
-            ..
-        } = self.get_mut();
-        let state = &mut *target.state.lock();
-        register_waker(&mut state.writer_waker, context);
-        ready!(target.poll_ready(state, stall_timer, context))?;
-        Pin::new(io).poll_flush(context)
+        let this = self.get_mut();
+        let state = &mut *this.target.state.lock();
+        ready!(
+            this.target
+                .poll_writable(state, &mut this.stall_timer, context)
+        )?;
+        Pin::new(&mut this.io).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self {
-            io,
-            target,
-            stall_timer,
-            ..
-        } = self.get_mut();
-        let state = &mut *target.state.lock();
-        register_waker(&mut state.writer_waker, context);
-        ready!(target.poll_ready(state, stall_timer, context))?;
-        Pin::new(io).poll_shutdown(context)
+        let this = self.get_mut();
+        let state = &mut *this.target.state.lock();
+        ready!(
+            this.target
+                .poll_writable(state, &mut this.stall_timer, context)
+        )?;
+        Pin::new(&mut this.io).poll_shutdown(context)
     }
 }
 
