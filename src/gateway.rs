@@ -152,9 +152,9 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     })
 }
 
-/// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and for
-/// changes to a hub's *rules*, the settings that are stored in its log. On failure, logs a warning and
-/// returns `None`: the gateway then runs without the socket.
+/// Opens the control socket, a Unix socket through which the command-line tool asks for backups and for
+/// changes to a hub's rules. On failure, logs a warning and returns `None`: the gateway then runs without
+/// the socket.
 fn bind_control_socket(
     config: &Config,
     store: &Arc<EmbeddedStore>,

@@ -1,6 +1,6 @@
 //! Continuation tokens, with which a REST caller asks for the next page of a group's connections or history.
 //!
-//! A token carries a *page start*: a text that says where the list continues. The REST handler for the list
+//! A token carries a page start: a text that says where the list continues. The REST handler for the list
 //! chooses its format, and this module does not interpret it. For a list of connections, it is the id of the
 //! last connection on the previous page.
 

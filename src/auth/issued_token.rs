@@ -1,7 +1,7 @@
 //! Tokens issued by an identity provider, and signed with one of its private keys.
 //!
 //! The token's `iss` claim and its `alg` and `kid` headers are read before it is verified, but only to choose
-//! one of the configured providers (*issuers*) and one of its keys. Keys and URLs in the token's header
+//! one of the configured providers (issuers) and one of its keys. Keys and URLs in the token's header
 //! (`jwk`, `jku`, `x5u`, `x5c`) are never used.
 
 use std::fmt;

@@ -1,5 +1,5 @@
 //! The access keys: secrets that the gateway shares with the application. They sign access tokens, and the
-//! *events* that the gateway sends to the application's event handlers. There is one primary key, and a
+//! events that the gateway sends to the application's event handlers. There is one primary key, and a
 //! secondary one while keys are being rotated.
 
 use std::fmt;

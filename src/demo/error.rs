@@ -35,7 +35,7 @@ pub(super) enum DemoError {
     /// the demo's hubs.
     #[error("the session has no socket on this gateway")]
     NoSocket,
-    /// The duration of a *stall*, a simulated pause of a socket, is zero or too long.
+    /// The duration of a stall, a simulated pause of a socket, is zero or too long.
     #[error("a stall must last 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
     /// The request asks the gateway to kill itself, but no supervisor process would restart it.

@@ -1,5 +1,5 @@
 //! Handlers for the `/demo/` endpoints. The demo page calls them to get access tokens, to read the gateway's
-//! status, and to inject *faults*: simulated failures of a socket or of the process.
+//! status, and to inject faults: simulated failures of a socket or of the process.
 
 use std::sync::Arc;
 use std::time::Duration;

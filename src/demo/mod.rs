@@ -1,5 +1,5 @@
 //! The demo page and the HTTP endpoints that it calls. The page shows that delivery stays reliable under
-//! injected *faults*: simulated failures, such as a dropped socket or a killed process.
+//! injected faults: simulated failures, such as a dropped socket or a killed process.
 //!
 //! The demo is for development only. It is off by default, because anyone who can reach the page gets access
 //! tokens for [`HUBS`] (but no other hub). Pages of other sites can't call its endpoints.

@@ -1,7 +1,7 @@
 //! Protects the demo against cross-site requests and DNS rebinding.
 //!
 //! A page of another site can make a browser send requests to the gateway, but can't forge their `Origin` or
-//! `Host`. In such a request, `Origin` names the attacker's site. In *DNS rebinding*, the attacker points
+//! `Host`. In such a request, `Origin` names the attacker's site. In DNS rebinding, the attacker points
 //! their own domain at the gateway's address, so that the browser takes the attacker's page and the gateway
 //! for the same site. Then `Host` contains the attacker's domain. So every request must name one of this
 //! gateway's hosts, and a request that changes state must also have the demo page's own `Origin`.
@@ -19,7 +19,7 @@ use super::error::DemoError;
 use crate::auth;
 use crate::config::Scheme;
 
-/// The URLs under which the demo is served: loopback addresses, and the *public URLs*, which the
+/// The URLs under which the demo is served: loopback addresses, and the public URLs, which the
 /// `public_urls` setting lists as those at which clients reach the gateway.
 pub(super) struct Site {
     public_urls: Vec<Url>,

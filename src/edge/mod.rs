@@ -22,10 +22,10 @@
 //!
 //! # Terms
 //!
-//! A *connection* is a TCP connection, and a *socket* is a connection that has been upgraded to WebSocket.
-//! The *engine* is the module that runs the hubs and their sessions. *Admission control* limits the
+//! A connection is a TCP connection, and a socket is a connection that has been upgraded to WebSocket.
+//! The engine is the module that runs the hubs and their sessions. Admission control limits the
 //! connections per client address, and keeps the process from running out of file descriptors. Admission
-//! control and the listeners *reject* connections before authentication. The client endpoint *refuses*
+//! control and the listeners reject connections before authentication. The client endpoint refuses
 //! upgrades.
 
 mod admission;

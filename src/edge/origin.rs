@@ -6,11 +6,11 @@
 //! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
 //! network. So by default, a request without a token must come from the gateway's own origin.
 //!
-//! It is not enough that `Origin` matches the `Host` header. In *DNS rebinding*, an attacker points their own
+//! It is not enough that `Origin` matches the `Host` header. In DNS rebinding, an attacker points their own
 //! host name at the gateway, so that both headers have that name. So only these count as the gateway's own
 //! origin:
 //!
-//! * The origin of a *public URL*, an entry of `public_urls`.
+//! * The origin of a public URL, an entry of `public_urls`.
 //! * An origin that matches `Host`, if its host is an IP address or `localhost`.
 
 use axum::http::HeaderMap;

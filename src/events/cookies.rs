@@ -1,7 +1,7 @@
 //! Per-session cookies set by handlers, so that a load balancer can route a session's events to the same
 //! handler instance.
 //!
-//! A *jar* holds the cookies of one session. Jars are kept only in memory, so after a restart of the gateway,
+//! A jar holds the cookies of one session. Jars are kept only in memory, so after a restart of the gateway,
 //! a session's events may go to another handler instance.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Delivers events to one event handler, with concurrency limits, retries and a timeout. A *notification* is
-//! an event that no client waits for: `connected`, `disconnected`, `joined` or `left`.
+//! Delivers events to one event handler, with concurrency limits, retries and a timeout. The notifications
+//! are `connected`, `disconnected`, `joined` or `left`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Parses an event handler's response to a *user event* (one that a client has sent), and the connection
+//! Parses an event handler's response to a user event (one that a client has sent), and the connection
 //! state that a response sets.
 
 use axum::http::HeaderMap;

@@ -59,7 +59,7 @@ pub(super) struct ValidationRequest {
     pub uri: Uri,
     /// The delay before each retry of the request.
     pub retry_delays: Vec<Duration>,
-    /// Provides this gateway's *origin* (its public host name), and the memory budget for the response.
+    /// Provides this gateway's origin (its public host name), and the memory budget for the response.
     pub context: Arc<SenderContext>,
 }
 

@@ -1,4 +1,4 @@
-//! Checks that a token from an *issuer*, a trusted OpenID Connect provider, is meant for this gateway.
+//! Checks that a token from an issuer, a trusted OpenID Connect provider, is meant for this gateway.
 
 use crate::auth::{ExpectedAudience, IssuedClaims, TokenError};
 use crate::config::Oidc;

@@ -1,4 +1,4 @@
-//! REST API callers and their rights. A caller's token is signed either with an access key or by an *issuer*,
+//! REST API callers and their rights. A caller's token is signed either with an access key or by an issuer,
 //! a trusted OpenID Connect provider.
 
 use std::fmt;
@@ -9,7 +9,7 @@ use crate::config::Oidc;
 /// The prefix of Azure's names for rights. It is optional in tokens.
 const AZURE_PREFIX: &str = "Microsoft.SignalRService/WebPubSub/";
 
-/// The right that a REST operation requires. Most correspond to the permissions (*data actions*) in Azure's
+/// The right that a REST operation requires. Most correspond to the permissions (data actions) in Azure's
 /// roles for Web PubSub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {

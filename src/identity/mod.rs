@@ -1,9 +1,9 @@
-//! Authenticates clients and REST callers. A token is signed with an access key, or by an *issuer*: a trusted
+//! Authenticates clients and REST callers. A token is signed with an access key, or by an issuer: a trusted
 //! OpenID Connect provider. If the setting `local_auth` is off, access keys are not accepted, and the gateway
 //! signs the client tokens that it creates with a key of its own.
 //!
 //! This module selects the issuer, fetches and caches its keys, and maps claims to users, roles and rights.
-//! *Roles* are a client's permissions, and *rights* are a REST caller's. Signatures are verified by `auth`,
+//! Roles are a client's permissions, and rights are a REST caller's. Signatures are verified by `auth`,
 //! and `rest` defines the right that each operation requires.
 
 mod audience;

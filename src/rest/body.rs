@@ -1,7 +1,7 @@
 //! Reads and validates request bodies, content types and metadata headers.
 //!
-//! A body is *charged* to the gateway's memory budget: its size counts against the budget while it is held.
-//! It counts as a *partial message*, like a WebSocket message that has only partly arrived.
+//! A body is charged to the gateway's memory budget: its size counts against the budget while it is held.
+//! It counts as a partial message, like a WebSocket message that has only partly arrived.
 
 use std::error::Error;
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Deduplication of retried REST requests.
 //!
-//! A hub remembers requests by their ids for a time, its deduplication *window*. An application can
+//! A hub remembers requests by their ids for a time, its deduplication window. An application can
 //! identify a request in two ways. The SDKs send `x-ms-client-request-id` with every request, and whether
 //! that header deduplicates the request depends on the hub's `idempotency` setting. The headers of OASIS
 //! Repeatable Requests 1.0 behave the same in every hub:
@@ -15,7 +15,7 @@
 //! | the request failed because of a problem in the hub or the gateway | 5xx | rejected |
 //! | any other first attempt or retry | the operation's own status | accepted |
 //!
-//! A *repeatable* request is one with the OASIS headers. How its retry is answered depends on the request:
+//! A repeatable request is one with the OASIS headers. How its retry is answered depends on the request:
 //!
 //! * A request that changed state, or was refused because of the hub's state, is recorded in the log with its
 //!   outcome. A retry gets the original response, even after a crash if the store is durable.

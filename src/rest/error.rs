@@ -31,7 +31,7 @@ const FILTER_TARGET: &str = "filter";
 const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 
 /// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. An error about a `filter`
-/// expression has a *problem details* body (RFC 9457) instead. The error code is repeated in the
+/// expression has a problem details body (RFC 9457) instead. The error code is repeated in the
 /// `x-ms-error-code` header, because a response to `HEAD` has no body.
 #[derive(Debug)]
 pub(super) struct RestError {

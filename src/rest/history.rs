@@ -19,7 +19,7 @@ use crate::engine::{CommandTarget, ReadHistoryError};
 
 /// The maximum and default number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
-/// The key that signs the *continuation tokens*, which say where the next page starts. It need not be secret,
+/// The key that signs the continuation tokens, which say where the next page starts. It need not be secret,
 /// because a caller can read the same messages with the parameter `from`. The signature only catches
 /// mistakes.
 ///

@@ -8,7 +8,7 @@
 //! route -> API version and path -> token -> authorization -> repeatability -> parameters -> body -> engine
 //! ```
 //!
-//! The *repeatability* step checks the headers that let an application retry a request safely (see
+//! The repeatability step checks the headers that let an application retry a request safely (see
 //! `dedup.rs`).
 //!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
@@ -94,7 +94,7 @@ pub struct RestApi {
     pub config: Arc<Config>,
     /// Verifies and signs access tokens.
     pub identity: Authenticator,
-    /// Issues and verifies the *continuation tokens* for listing a group's connections, which say where the
+    /// Issues and verifies the continuation tokens for listing a group's connections, which say where the
     /// next page starts. The listing of a group's messages, in `history.rs`, has its own.
     pub continuation_tokens: ContinuationTokens,
     /// The engine that executes the operations.

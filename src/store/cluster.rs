@@ -8,8 +8,7 @@ use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};
 
-/// Heartbeats, liveness probes and status reports for the gateways that share a store. A *probe* is a request
-/// that a gateway answers to show that it is still connected.
+/// Heartbeats, liveness probes and status reports for the gateways that share a store.
 pub trait Cluster: Send + Sync + 'static {
     /// Returns the log of the gateways' heartbeats, which belongs to no hub. Start reading at the offset that
     /// [`Log::fetch_end`] returns, because old records expire automatically.

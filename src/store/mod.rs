@@ -1,7 +1,7 @@
 //! Storage for each hub's log and checkpoints.
 //!
-//! A store orders and keeps records, but does not apply them. A *checkpoint* here is one keyed entry, such as
-//! a chunk of sessions; the entries together form a *checkpoint set*, the stored state of the hub. A store
+//! A store orders and keeps records, but does not apply them. A checkpoint here is one keyed entry, such as
+//! a chunk of sessions; the entries together form a checkpoint set, the stored state of the hub. A store
 //! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short, and
 //! to tell whether a checkpoint set is complete. The doc comments of [`Log`] are the contract, and one
 //! conformance suite (`conformance.rs`) tests all implementations against it.

@@ -18,7 +18,7 @@ use crate::store::Store;
 use crate::watermark::Watermark;
 
 impl Client {
-    /// Starts to configure a client for a *client URL*: the `ws` or `wss` URL of a hub, with an access token.
+    /// Starts to configure a client for a client URL: the `ws` or `wss` URL of a hub, with an access token.
     /// A resume does not need that token. But if the session is lost, the client needs the token to open a
     /// new one, and it may have expired by then. So a long-lived client should get fresh URLs through
     /// [`Client::builder_with`].
@@ -96,7 +96,7 @@ impl Builder {
         self
     }
 
-    /// Sets how many requests may be *outstanding*, that is, accepted by the client but not yet answered. The
+    /// Sets how many requests may be outstanding, that is, accepted by the client but not yet answered. The
     /// range is 1 to [`OUTSTANDING_MAX`]. The default is 100. The total size of these requests is limited to
     /// [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Requests that settle a subscription's job
     /// count towards neither limit.

@@ -28,7 +28,7 @@ const PRESENCE_SUFFIX: &str = "!presence";
 ///
 /// Clones share the session. Calls wait while there is no socket, without a time limit. Dropping a call's
 /// future does not cancel a request that the client has accepted. Where the documentation says that a call
-/// *fails with the name* `X`, the call returns [`Error::Refused`], and [`Error::name`] is `X`.
+/// fails with the name `X`, the call returns [`Error::Refused`], and [`Error::name`] is `X`.
 ///
 /// When all clones have been dropped, and so have all messages, jobs, streams, subscriptions and `Presence`
 /// values, the client stops in the background, as if `suspend` had been called. To wait for the client to
@@ -261,7 +261,7 @@ impl Client {
     }
 
     /// Makes this client a worker of a durable subscription. The gateway leases the worker up to `credit`
-    /// messages, called *jobs*, at a time. If `credit` exceeds half of the number of messages that the
+    /// messages, called jobs, at a time. If `credit` exceeds half of the number of messages that the
     /// session's outbox may hold, the gateway lowers it.
     ///
     /// # Errors

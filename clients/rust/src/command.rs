@@ -100,7 +100,7 @@ pub(crate) enum AckIdSource {
     Counter,
     /// The application has chosen the id.
     Given(AckId),
-    /// The request is a transaction that marks this message, its *input*, as processed. The ack id is derived
+    /// The request is a transaction that marks this message, its input, as processed. The ack id is derived
     /// from the message's sequence id, so a second transaction for the same input is a duplicate.
     Input(Watermark),
 }

@@ -1,5 +1,5 @@
 //! The application's connection to the driver: checks requests, waits until they fit within the limits on
-//! outstanding requests and bytes (*capacity*), and sends commands.
+//! outstanding requests and bytes (capacity), and sends commands.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -40,7 +40,7 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Makes `message` the transaction's *input*, which the commit marks as processed. The messages added
+    /// Makes `message` the transaction's input, which the commit marks as processed. The messages added
     /// with `publish` are then published once for this input, even across crashes. This needs
     /// [`Acknowledge::Processed`](crate::Acknowledge::Processed). A transaction can have only one input.
     ///

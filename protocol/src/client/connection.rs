@@ -13,7 +13,7 @@
 //! An attempt resumes the current session if there is one, and opens a new session otherwise. When a socket
 //! is lost, the client sometimes pauses before the next attempt, to avoid a tight reconnect loop:
 //!
-//! * If the socket was *useful*, the client resumes at once. A socket is useful if a frame arrived on it, or
+//! * If the socket was useful, the client resumes at once. A socket is useful if a frame arrived on it, or
 //!   if it stayed open for at least `connect_retry_ms`.
 //! * After any other socket, the client pauses and then resumes.
 //! * If the session can't be resumed, the client opens a new one. It does so at once if the old session

@@ -1,6 +1,6 @@
 //! The client side of the protocol: session resume, sequence acks and request retries.
 //!
-//! This is a state machine without I/O, clock or randomness. Its *driver*, the code that does the I/O, calls
+//! This is a state machine without I/O, clock or randomness. Its driver, the code that does the I/O, calls
 //! [`Client::handle`] with an input or [`Client::request`] with a request, drains [`Client::poll_output`],
 //! and sets a timer for [`Client::poll_timeout`]. URLs and access tokens are left to the driver.
 //!
@@ -37,7 +37,7 @@ use crate::wire::{
 /// The first ack id of a range that is reserved for transactions which acknowledge a received message.
 ///
 /// The ack id of such a transaction is this number plus the sequence id of the received message (the
-/// transaction's *input*). A second transaction for the same message thus has the same ack id, and the
+/// transaction's input). A second transaction for the same message thus has the same ack id, and the
 /// gateway recognises it as a duplicate. [`Client::allocate_ack_id`] stays below this range.
 pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
 

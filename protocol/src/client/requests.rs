@@ -18,7 +18,7 @@ pub(super) enum RequestKind {
     Leave(GroupName),
     /// An event. Its ack, and those of later requests, wait for the event handler.
     Event,
-    /// A request that *settles* a message from a subscription, that is, reports the outcome of processing it.
+    /// A request that settles a message from a subscription, that is, reports the outcome of processing it.
     ///
     /// Unlike other new requests, it is sent even while failed requests wait for their retry, for two
     /// reasons:
@@ -336,7 +336,7 @@ impl Client {
         }
     }
 
-    /// Sends the queued requests in a new session. With the `auto_rejoin` setting, first sends a *rejoin*: a
+    /// Sends the queued requests in a new session. With the `auto_rejoin` setting, first sends a rejoin: a
     /// new join request for each group that the client was in.
     pub(super) fn rejoin(&mut self, now: ClientTime) {
         if self.settings.auto_rejoin && !self.groups.is_empty() {

@@ -3,7 +3,7 @@
 //! The other gateways may have declared this one gone, which starts the retention period of its sessions. The
 //! clients must resume on another gateway before that period ends, so this gateway closes their sockets. Some
 //! clients may reconnect to this same gateway, so it repeats the closing every few seconds. Each repetition
-//! is a *round*. The rounds stop when the retention period ends, because the sessions can then no longer be
+//! is a round. The rounds stop when the retention period ends, because the sessions can then no longer be
 //! resumed elsewhere.
 
 use crate::log::Time;

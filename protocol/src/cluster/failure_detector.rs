@@ -2,8 +2,8 @@
 //!
 //! There are two reasons to do so:
 //!
-//! * A gateway is *suspected* if `Liveness` reports that its heartbeats have stopped.
-//! * A gateway is *stuck* if it owns a session whose client has resumed on this gateway, and takes too long
+//! * A gateway is suspected if `Liveness` reports that its heartbeats have stopped.
+//! * A gateway is stuck if it owns a session whose client has resumed on this gateway, and takes too long
 //!   to hand the session over with a `Released` record (R7).
 //!
 //! Time is measured by counting this gateway's own heartbeats as it reads them back.
@@ -14,7 +14,7 @@ use super::liveness::{Liveness, Suspicion};
 use crate::log::{BootId, Offset};
 
 /// The delay between suspecting a gateway and declaring it gone, in heartbeats per rank. This gateway's
-/// *rank* is the number of unsuspected gateways that joined the hub's log before it. Each gateway thus waits
+/// rank is the number of unsuspected gateways that joined the hub's log before it. Each gateway thus waits
 /// a different time, so that usually only one of them appends the `NodeGone` record.
 const HEARTBEATS_PER_RANK: u64 = 2;
 /// The number of heartbeats after which an owner that has not released a moved session counts as stuck.

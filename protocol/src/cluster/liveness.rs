@@ -1,6 +1,6 @@
-//! Failure detection from heartbeats and probes. A *probe* asks the store (the NATS servers that hold the
-//! logs) whether a boot is still connected to it. A boot without such a connection is *absent*. A *peer* is
-//! another gateway's boot, and a boot is *live* in a hub until that hub's log declares it gone.
+//! Failure detection from heartbeats and probes. A probe asks the store (the NATS servers that hold the
+//! logs) whether a boot is still connected to it. A boot without such a connection is absent. A peer is
+//! another gateway's boot, and a boot is live in a hub until that hub's log declares it gone.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Failure detection between the gateways of a cluster.
 //!
 //! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a
-//! second, and reads all heartbeats. That log is separate from the hubs' logs. A gateway *suspects* a *peer*
+//! second, and reads all heartbeats. That log is separate from the hubs' logs. A gateway suspects a peer
 //! (another gateway) of having failed if the peer stays silent for too long. It measures the silence not in
 //! seconds, but by counting its own heartbeats that it has read back. A stall of the store delays all
 //! heartbeats equally, so it causes no suspicion. A suspected peer is declared gone by a `NodeGone` record in
@@ -12,7 +12,7 @@
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.
 //! * [`Evacuation`] decides when an isolated gateway disconnects its clients.
 //!
-//! A *probe* asks the store whether a peer is still connected to it. The caller transports heartbeats and
+//! A probe asks the store whether a peer is still connected to it. The caller transports heartbeats and
 //! probes. All times come from a monotonic clock.
 
 mod evacuation;

@@ -1,6 +1,6 @@
-//! Compiles a filter's expression into a *program*: a graph of string, integer and boolean *nodes*, each of
+//! Compiles a filter's expression into a program: a graph of string, integer and boolean nodes, each of
 //! which is one operation. Constant expressions are evaluated, equal subexpressions are merged, and all
-//! comparisons of one string with literals become a single search in a *literal set*.
+//! comparisons of one string with literals become a single search in a literal set.
 
 use std::collections::{BTreeMap, BTreeSet};
 

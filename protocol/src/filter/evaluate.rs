@@ -1,5 +1,5 @@
-//! Evaluates a *program*, the compiled form of a filter, for up to 64 connections (sessions) at once. A
-//! program is a graph of string, integer and boolean *nodes*, each of which is one operation.
+//! Evaluates a program, the compiled form of a filter, for up to 64 connections (sessions) at once. A
+//! program is a graph of string, integer and boolean nodes, each of which is one operation.
 //!
 //! A boolean node's results form a `u64` with one bit per connection, so `and`, `or` and `not` cost the same
 //! for 64 connections as for one. Every node is evaluated at most once per connection, and `and` and `or`
@@ -18,7 +18,7 @@ use super::text::{
 };
 use super::{SUBJECTS_MAX, Subject};
 
-/// Processing this many bytes of a string counts as one *step*, the unit in which the work of an evaluation
+/// Processing this many bytes of a string counts as one step, the unit in which the work of an evaluation
 /// is measured.
 const BYTES_PER_STEP: usize = 16;
 
@@ -92,7 +92,7 @@ struct Evaluator<'p, S> {
     /// For each boolean node, the connections for which it evaluated to true.
     true_masks: Vec<u64>,
     /// For each entry of `Program::literal_sets`, the connections whose string has been looked up in that
-    /// set. A *literal set* holds all literals that one string, such as the user id, is compared with.
+    /// set. A literal set holds all literals that one string, such as the user id, is compared with.
     searched_masks: Vec<u64>,
     /// For each literal of each set, the connections whose string equals it.
     match_masks: Vec<Vec<u64>>,

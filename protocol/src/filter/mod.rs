@@ -51,7 +51,7 @@ use program::{BoolNode, Program, TextNode};
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// The maximum cost of a filter per connection. One unit takes about 10 to 60 ns for a user id of 256 bytes.
 ///
-/// The *width* of a string is its estimated length in units of 256 bytes. `connectionId`, `userId` and
+/// The width of a string is its estimated length in units of 256 bytes. `connectionId`, `userId` and
 /// `protocol` each have width 1. Each of these operations costs at least one:
 ///
 /// * `concat` costs the width of its result, and `length` that of its input.
@@ -70,7 +70,7 @@ pub const SUBJECTS_MAX: usize = 64;
 /// The maximum nesting depth. Each parenthesis, call, list, `not` and comparison adds a level.
 pub const FILTER_DEPTH_MAX: usize = 64;
 
-/// The properties that a filter can test. The filter language, like Azure, calls a session a *connection*.
+/// The properties that a filter can test. The filter language, like Azure, calls a session a connection.
 pub trait Subject {
     /// Returns the connection id.
     fn connection_id(&self) -> &str;

@@ -1,7 +1,7 @@
 //! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
 //!
 //! A session's ack floor is the sequence id up to which it needs no redelivery. Writing it to the log is an
-//! *ack floor update*. An outbox *frees* a message when the client acknowledges it or its time-to-live
+//! ack floor update. An outbox frees a message when the client acknowledges it or its time-to-live
 //! expires. That happens in the socket's reader or writer, without the shard noticing. So each outbox counts
 //! the messages freed since its last update, and adds its session once to a queue that the shard drains.
 

@@ -1,8 +1,8 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
 //!
-//! The handler of a *user event*, an event that the client sends, is called only while the session's batch
-//! has no records in flight (R7). A successful response is recorded in the log with the event's ack id, if it
-//! has one. A resent event is then recognised as a duplicate, while a failed event can be retried.
+//! The handler of a user event is called only while the session's batch has no records in flight (R7). A
+//! successful response is recorded in the log with the event's ack id, if it has one. A resent event is then
+//! recognised as a duplicate, while a failed event can be retried.
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ pub struct RequestLimits {
     pub requests_max: usize,
     /// The maximum total size of those requests, in bytes.
     pub request_bytes_max: usize,
-    /// The maximum memory of *replies*, such as acks and pongs, that wait to be written to the socket, in
+    /// The maximum memory of replies, such as acks and pongs, that wait to be written to the socket, in
     /// bytes.
     pub reply_bytes_max: usize,
 }

@@ -4,7 +4,7 @@
 //! message again, forever. After a few such resumes, the client has to wait before each further one. A client
 //! that loses its network is not delayed: it did not close the socket, and may need to resume quickly.
 //!
-//! A resume makes *no progress* if the client soon closes the socket again, without having acknowledged the
+//! A resume makes no progress if the client soon closes the socket again, without having acknowledged the
 //! first queued message.
 
 use crate::log::Time;

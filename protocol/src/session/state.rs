@@ -32,8 +32,7 @@ pub struct Session {
     /// The session's holder (the gateway that it last connected to) and owner (the gateway that appends its
     /// requests).
     pub ownership: Ownership,
-    /// The session's *chunk*: one of a fixed number of sets into which connection ids are hashed. A
-    /// checkpoint stores the sessions of a chunk together.
+    /// The session's chunk. A checkpoint stores the sessions of a chunk together.
     pub chunk: u16,
     /// The session's permissions for groups and subscriptions.
     pub permissions: Permissions,
@@ -88,7 +87,7 @@ pub struct Session {
     /// difference between the session's number and the sum of its groups' counts. That difference may be
     /// negative, so it wraps around.
     pub owed: u64,
-    /// Detects a *reconnect loop*: a client that keeps resuming without acknowledging any message.
+    /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message.
     pub reconnect_loop: ReconnectLoopDetector,
     /// Counts the session against the limit on sessions per user, if there is such a limit.
     pub user_permit: Option<UserPermit>,
@@ -101,7 +100,7 @@ pub struct Session {
     /// lost. `ownership.attach_offset` is the offset of the record that attached the newest socket. So if the
     /// two are equal, the session has no socket on any gateway. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
-    /// The *expected retries*: the failed publishes that the client is expected to send again, in their
+    /// The expected retries: the failed publishes that the client is expected to send again, in their
     /// original order. Later publishes are refused until it has done so or a timeout passes, so that they
     /// can't overtake the failed ones. `None` if no retry is expected.
     retry_order: Option<Box<RetryOrder>>,
@@ -751,7 +750,7 @@ impl Session {
                     // The exception is `TooManyRequests`, which reports the limit on the backlog's number of
                     // messages. That limit blocks only the subscription's groups, and many clients don't
                     // retry after this error. So the order is then kept only in two cases: the client has
-                    // asked for *strict order*, by which it promises to retry, or the session is already
+                    // asked for strict order, by which it promises to retry, or the session is already
                     // waiting for the retry of another publish.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()

@@ -1,5 +1,5 @@
-//! Encoding and decoding functions that dispatch to the codec of an `Encoding`. *Upstream* is from a client
-//! to the gateway, and *downstream* is the reverse.
+//! Encoding and decoding functions that dispatch to the codec of an `Encoding`. Upstream is from a client
+//! to the gateway, and downstream is the reverse.
 
 use bytes::{Bytes, BytesMut};
 

@@ -315,7 +315,7 @@ impl PositionFields {
     }
 }
 
-/// The result of a join's *rewind*: the delivery of the group's earlier messages.
+/// The result of a join's rewind: the delivery of the group's earlier messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RewindOutcome {
     /// The number of earlier messages that were delivered.

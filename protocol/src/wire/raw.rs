@@ -1,4 +1,4 @@
-//! The codec for *raw* clients, which use no subprotocol. Their frames are bare payloads.
+//! The codec for raw clients, which use no subprotocol. Their frames are bare payloads.
 //!
 //! A raw client chooses when it connects whether all its frames go to the application's event handler as
 //! events named `message`, or are published to one fixed group.

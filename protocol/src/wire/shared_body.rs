@@ -1,7 +1,7 @@
 //! Encoded message bodies that receivers share, and the framing that is added for each receiver.
 //!
-//! A receiver gets a frame header, a *prefix*, the shared body and a *suffix*. The prefix or the suffix
-//! carries that receiver's sequence id. In protobuf, the body holds the fields of a *data message*, the
+//! A receiver gets a frame header, a prefix, the shared body and a suffix. The prefix or the suffix
+//! carries that receiver's sequence id. In protobuf, the body holds the fields of a data message, the
 //! schema's type for a published message, and the prefix wraps it in a `DownstreamMessage`.
 
 use std::collections::VecDeque;

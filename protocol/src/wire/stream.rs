@@ -1,5 +1,5 @@
-//! The types of *streams*. A stream is a series of numbered *parts* that one session publishes to one group,
-//! followed by one *terminal message*.
+//! The types of streams. A stream is a series of numbered parts that one session publishes to one group,
+//! followed by one terminal message.
 
 use super::limits::STREAM_IDLE_MS_DEFAULT;
 use super::{AckError, ErrorName, GroupName, Metadata, Payload, StreamId};

@@ -1,6 +1,6 @@
-//! The types with which a *worker* takes messages from a durable subscription. An Oncewire extension.
+//! The types with which a worker takes messages from a durable subscription. An Oncewire extension.
 //!
-//! A worker gets a *lease* on each message that is delivered to it, and *settles* the delivery by reporting
+//! A worker gets a lease on each message that is delivered to it, and settles the delivery by reporting
 //! an outcome.
 //!
 //! Subscription names and delivery ids are unchecked strings in these types, because a request that fails to

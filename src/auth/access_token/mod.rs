@@ -1,10 +1,10 @@
 //! Access tokens for clients and applications: JWTs signed with an access key using HMAC-SHA256 (`HS256`).
 //!
-//! A *client token* allows a client to connect to a hub. A *REST token* allows the application to call the
+//! A client token allows a client to connect to a hub. A REST token allows the application to call the
 //! REST API.
 //!
-//! An *access key* is a secret that the gateway shares with the application. There is a primary key and,
-//! while keys are being rotated, a secondary one. The errors here also cover tokens from an *issuer*, an
+//! An access key is a secret that the gateway shares with the application. There is a primary key and,
+//! while keys are being rotated, a secondary one. The errors here also cover tokens from an issuer, an
 //! external identity provider that signs with its own keys.
 
 mod all_claims;

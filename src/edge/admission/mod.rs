@@ -5,7 +5,7 @@
 //! [`SocketRegistry`] once it is a WebSocket.
 //!
 //! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
-//! A pool closes only *evictable* connections: those that are waiting for their client, such as idle ones.
+//! A pool closes only evictable connections: those that are waiting for their client, such as idle ones.
 //! The pool picks the address that has the most of them. The registry picks the principal that has the most
 //! sockets.
 //!
@@ -18,7 +18,7 @@
 //!
 //! WebSockets and the files of open hubs share a budget of descriptors that is lower than 95 % of the limit
 //! ([`SocketBudget`]). The descriptors between that budget and 95 % are for HTTP requests, the process
-//! itself, and *handshakes*: new connections that have yet to send a request or complete their upgrade. So
+//! itself, and handshakes: new connections that have yet to send a request or complete their upgrade. So
 //! even if one principal's sockets fill the budget, health checks are answered, and a new client can
 //! authenticate and then replace one of those sockets.
 

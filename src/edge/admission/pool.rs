@@ -21,13 +21,13 @@
 //! its client closes too. `Handling` becomes `ReadingBody` while it waits for the request's body, and
 //! `Stalled` while the client does not read.
 //!
-//! `AwaitingRequest`, `Upgrading` and `Closing` share the *handshake limit* (`handshakes_pending_max`). All
-//! other stages except `Exempt` share the *HTTP connection limit* (`http_connections_max`). A connection that
-//! counts against a limit occupies one of its *slots*.
+//! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit (`handshakes_pending_max`). All
+//! other stages except `Exempt` share the HTTP connection limit (`http_connections_max`). A connection that
+//! counts against a limit occupies one of its slots.
 //!
-//! A connection is *evictable* while it waits for its client, but never while it waits for the gateway. At a
+//! A connection is evictable while it waits for its client, but never while it waits for the gateway. At a
 //! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most evictable
-//! ones. The *oldest* is the one that has been in its current stage the longest. If none is evictable, a new
+//! ones. The oldest is the one that has been in its current stage the longest. If none is evictable, a new
 //! connection waits at the handshake limit, and a request gets 503 at the HTTP connection limit.
 
 use std::net::IpAddr;
@@ -123,7 +123,7 @@ struct State {
     entries: SlotMap<DefaultKey, Entry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
-    /// The latest *sequence number*. A connection takes the next one whenever it enters a stage, so a lower
+    /// The latest sequence number. A connection takes the next one whenever it enters a stage, so a lower
     /// number means that it has been in its stage for longer. Unrelated to the sequence ids of messages.
     last_sequence: u64,
 }

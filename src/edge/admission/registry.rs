@@ -1,7 +1,7 @@
 //! The registry of all WebSockets of the process. It enforces the socket limit, and drains the sockets at
 //! shutdown: it closes them gradually.
 //!
-//! Each socket occupies a *slot*, which is *charged* to (counted against) a principal: a user or an address.
+//! Each socket occupies a slot, which is charged to (counted against) a principal: a user or an address.
 //! A single principal may use all slots. At the limit, a new socket evicts the oldest socket of the principal
 //! that has the most. That principal must have more sockets than the new socket's principal would have, or
 //! else the new socket is refused. So a principal's only socket is never evicted.

@@ -1,5 +1,5 @@
 //! Serves one accepted connection until it is upgraded or closed: the PROXY header, TLS, and then HTTP. The
-//! *PROXY header* is a prefix with which a proxy reports the real client's address (the PROXY protocol).
+//! PROXY header is a prefix with which a proxy reports the real client's address (the PROXY protocol).
 
 use std::convert::Infallible;
 use std::io;
@@ -47,8 +47,8 @@ pub(super) struct Connection {
     pub peer: SocketAddr,
     /// Counts the connection against the limits on file descriptors and on connections per address.
     pub permit: Permit,
-    /// The connection's entry in its listener's *pool*, the set of connections that are not WebSockets yet.
-    /// The pool tracks each one's *stage*, such as idle or handling a request. To make room, it may *evict*
+    /// The connection's entry in its listener's pool, the set of connections that are not WebSockets yet.
+    /// The pool tracks each one's stage, such as idle or handling a request. To make room, it may evict
     /// (close) those that wait for their client.
     pub pool_handle: Arc<PoolHandle>,
     /// Whether enough file descriptors were free when the connection was accepted. Unless this is

@@ -1,4 +1,4 @@
-//! Accepts TCP connections, and serves HTTP on each of them. *Admission control* limits the connections per
+//! Accepts TCP connections, and serves HTTP on each of them. Admission control limits the connections per
 //! client address, and keeps the process from running out of file descriptors.
 
 mod connection;
@@ -32,7 +32,7 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of connections to accept before yielding to the runtime, so that their requests get read. Until
-/// its request has been read, a connection looks idle, and may be closed (*evicted*) to make room for a new
+/// its request has been read, a connection looks idle, and may be closed (evicted) to make room for a new
 /// one. Without yielding, a burst of connections would evict those whose requests have already arrived.
 const ACCEPT_BATCH: usize = 8;
 

@@ -1,7 +1,7 @@
 //! Header, idle and write timeouts for a connection before its WebSocket upgrade.
 //!
-//! The timeout that applies depends on the connection's *stage*, such as reading a request head or being
-//! idle. The stage is kept in the listener's *pool*, which tracks all connections that are not WebSockets
+//! The timeout that applies depends on the connection's stage, such as reading a request head or being
+//! idle. The stage is kept in the listener's pool, which tracks all connections that are not WebSockets
 //! yet.
 
 use std::io::{self, IoSlice};

@@ -46,7 +46,7 @@ pub struct HttpRoutes {
 }
 
 /// Builds the router for the client endpoint and `http_routes`. Every route is served both at the root and
-/// under the path of each *public URL* (an entry of the `public_urls` setting), because a proxy may or may
+/// under the path of each public URL (an entry of the `public_urls` setting), because a proxy may or may
 /// not strip that prefix.
 pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;

@@ -1,4 +1,4 @@
-//! Buffers bytes between the async connection and the *frame reader*: a synchronous tungstenite `WebSocket`
+//! Buffers bytes between the async connection and the frame reader: a synchronous tungstenite `WebSocket`
 //! that is used only to parse frames.
 
 use std::cell::Cell;

@@ -205,7 +205,7 @@ async fn refuse_resume_on(
 }
 
 /// Awaits `future`, or returns `None` as soon as the writer task ends or the socket is aborted. A socket is
-/// *aborted* when memory is short and its partly received message must be dropped.
+/// aborted when memory is short and its partly received message must be dropped.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
 fn unless_aborted<T>(

@@ -1,5 +1,4 @@
-//! Charges *partial messages*, which have only partly arrived from a client, to the memory budget, the
-//! process-wide limit on memory held for clients.
+//! Charges partial messages to the memory budget, the process-wide limit on memory held for clients.
 //!
 //! When memory is short, the budget aborts the partial messages of the principal or hub that uses the most
 //! memory for them. The socket of an aborted message is closed with code 1013 (try again later), and a

@@ -1,10 +1,10 @@
 //! The reader task of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
 //! submits them to the engine.
 //!
-//! A *partial message* is one that has only partly arrived. Its memory is charged to the process-wide memory
-//! budget. When memory is short, the budget may *abort* the message, which closes the socket.
+//! A partial message is one that has only partly arrived. Its memory is charged to the process-wide memory
+//! budget. When memory is short, the budget may abort the message, which closes the socket.
 //!
-//! In this file, a *batch* is a `ReadBatch`: the requests that are decoded and submitted together.
+//! In this file, a batch is a `ReadBatch`: the requests that are decoded and submitted together.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;

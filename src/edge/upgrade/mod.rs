@@ -146,7 +146,7 @@ struct Handshake {
     request_info: RequestInfo,
     /// The time at which the handshake times out.
     deadline: Instant,
-    /// The TCP connection's slot in the listener's limited pool of *pending handshakes*, the connections that
+    /// The TCP connection's slot in the listener's limited pool of pending handshakes, the connections that
     /// have yet to complete their upgrade. `None` in two cases:
     ///
     /// - `without_limits` has given the slot up for a long wait: for the `connect` handler, or before a

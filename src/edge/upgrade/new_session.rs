@@ -181,7 +181,7 @@ impl PendingSession {
                 None => is_unoffered = true,
             }
         }
-        // A *producer role* names the producer and the producer epoch that the session publishes as. Keep the
+        // A producer role names the producer and the producer epoch that the session publishes as. Keep the
         // one in the access token unless the handler names another. Without that role, the session could
         // still publish after a newer instance of the producer has started.
         let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);

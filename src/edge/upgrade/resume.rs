@@ -1,4 +1,4 @@
-//! Resumes a session on a new socket. The Web PubSub specification and the metrics call this *recovery*.
+//! Resumes a session on a new socket. The Web PubSub specification and the metrics call this recovery.
 //!
 //! A resume that can never succeed is upgraded and then closed with 1008, so that the client gives up. One
 //! that can't be decided now gets 503, so that the client tries again (R10).
@@ -17,7 +17,7 @@ use crate::auth::ReconnectionError;
 use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
-/// Resumes a session and counts the result. A client in a *reconnect loop*, which keeps resuming without
+/// Resumes a session and counts the result. A client in a reconnect loop, which keeps resuming without
 /// acknowledging any message, is made to wait here before its session is resumed.
 pub(super) async fn resume(
     handshake: &mut Handshake,

@@ -1,6 +1,6 @@
 //! Caches and refreshes the public keys of one issuer, an OpenID Connect provider.
 //!
-//! A *request* is a client's or REST caller's request whose token must be verified. A single background loop
+//! A request is a client's or REST caller's request whose token must be verified. A single background loop
 //! does all fetching, so dropping a request never cancels a fetch. A request is handled according to whether
 //! the key that signed its token is in the cache:
 //!
@@ -12,8 +12,8 @@
 //! | unknown | the last fetch succeeded, and no cooldown is running | triggers a fetch and waits for it |
 //! | unknown | the last fetch succeeded, and a cooldown is running | fails at once: the token is refused |
 //!
-//! A *cooldown* starts whenever a request triggers a fetch, and lasts `keys_cooldown_seconds`. A key counts
-//! as unknown if it was last fetched more than `KEYS_AGE_MAX` ago. *Unavailable*
+//! A cooldown starts whenever a request triggers a fetch, and lasts `keys_cooldown_seconds`. A key counts
+//! as unknown if it was last fetched more than `KEYS_AGE_MAX` ago. Unavailable
 //! (`TokenError::IssuerUnavailable`) means that the token can't be checked now, and may be valid. A request
 //! for an unknown key also fails in that way if too many requests are already waiting.
 

@@ -5,7 +5,7 @@
 //!
 //! A gateway that starts from a backup must not continue the sessions in it. They may have received further
 //! messages after the backup was made, and the gateway would assign those sequence ids again (R1). So in each
-//! hub's copy of `meta.redb`, the file with its checkpoints and epoch, a *backup flag* is set. It makes the
+//! hub's copy of `meta.redb`, the file with its checkpoints and epoch, a backup flag is set. It makes the
 //! first start begin a new epoch and end the sessions. The secret that signs reconnection tokens is not
 //! copied.
 //!
@@ -45,8 +45,8 @@ use super::segments::{record_batch, segment};
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// The size at which one read from a segment stops, in bytes. A read returns whole *record batches*, the runs
-/// of records that a segment stores as one value, so it may exceed this size by part of a batch.
+/// The size at which one read from a segment stops, in bytes. A read returns whole record batches, so it may
+/// exceed this size by part of a batch.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The result of backing up one hub.
@@ -222,7 +222,7 @@ impl Backup<'_> {
     /// Copies the log's records before `end` to `directory`, the hub's directory in the backup. Then syncs
     /// the copy and its `meta.redb`. Returns the number of records.
     ///
-    /// `bases` has the *base* of each source segment: the offset of its first record. The copy is divided
+    /// `bases` has the base of each source segment: the offset of its first record. The copy is divided
     /// into segments at the same offsets.
     ///
     /// `read_batches(base, from, until)` reads from the source segment at `base`. Of the record batches that

@@ -1,5 +1,4 @@
-//! The data directory: its lock, format version, hubs and *reconnection secret*, the key that signs
-//! reconnection tokens.
+//! The data directory: its lock, format version, hubs and reconnection secret.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -35,7 +34,7 @@ const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
-/// and for changes to a hub's *rules*, the settings that are stored in its log.
+/// and for changes to a hub's rules.
 pub const CONTROL_SOCKET: &str = "control";
 /// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
 /// this file counts as removed.

@@ -2,9 +2,9 @@
 //! be trimmed.
 //!
 //! Freeing space takes writes: a log can be trimmed only after a checkpoint, and a message can be dropped
-//! only after its sequence ack or the end of its session is recorded. So every write *claims* (reserves) its
-//! space first, and must leave an amount free that depends on its [`Priority`]. *Essential* writes, which
-//! free space or keep a hub running, may use all free space. The *reserve* is a quarter of the space that the
+//! only after its sequence ack or the end of its session is recorded. So every write claims (reserves) its
+//! space first, and must leave an amount free that depends on its [`Priority`]. Essential writes, which
+//! free space or keep a hub running, may use all free space. The reserve is a quarter of the space that the
 //! store can use (the free space plus the size of its own files), but between 1 and 256 MiB:
 //!
 //! | Free space below | Effect |
@@ -15,7 +15,7 @@
 //! | 1/4 reserve | Checkpoints can no longer copy messages from the log. |
 //! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
 //!
-//! Another process may take all free space. For that case a *ballast* file occupies some space in advance,
+//! Another process may take all free space. For that case a ballast file occupies some space in advance,
 //! and is deleted when a checkpoint or an essential record needs it. Publishes, workers and message copies
 //! never get that space.
 

@@ -1,6 +1,5 @@
 //! The [`Cluster`] implementation of the NATS store: the heartbeat log, liveness probes and the status
-//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive. A *probe* is a
-//! request that a gateway answers to show that it is still connected to NATS.
+//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,8 +40,7 @@ pub struct NatsCluster {
 
 impl NatsCluster {
     /// Starts to answer the probes addressed to any gateway or to `boot`, this gateway's own id, until the
-    /// heartbeat log is closed. They are answered on the main connection to NATS and on the *standbys*, the
-    /// idle connections to each configured server.
+    /// heartbeat log is closed. They are answered on the main connection to NATS and on the standbys.
     pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
         self.answer_probes_on(&self.connection.client, boot).await?;
         for standby in &self.connection.standbys {

@@ -7,7 +7,7 @@ use crate::store::{StoreError, StoreErrorCause};
 const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
                            discards the hub's sessions and messages. The gateways may keep running";
 
-/// Returns a transient error, for which a retry may succeed. Like all errors here it is *definite*: it states
+/// Returns a transient error, for which a retry may succeed. Like all errors here it is definite: it states
 /// that the operation has stored nothing. If the operation may have stored something, pass the error to
 /// `store::error::in_doubt`.
 pub fn transient(detail: impl ToString) -> StoreError {

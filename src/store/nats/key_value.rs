@@ -1,9 +1,8 @@
 //! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the entries
-//! that mark hubs as lost (see `losses.rs`). The *reconnection secret* is the key that signs reconnection
-//! tokens. In this file, a *leader* is the NATS server that leads a stream.
+//! that mark hubs as lost (see `losses.rs`).
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
-//! It holds the log's epoch as u128 and the number (*sequence*) of a message in its stream as u64, both
+//! It holds the log's epoch as u128 and the number (sequence) of a message in its stream as u64, both
 //! little-endian. A restore of all streams together goes undetected, because it also restores the marks.
 
 use std::sync::Arc;
@@ -164,8 +163,7 @@ impl KeyValueStore {
         Ok(Some((LogEpoch(epoch), sequence)))
     }
 
-    /// Sets a log's high-water mark to the last sequence that `fetcher` has read. A *fetcher* is the task
-    /// that reads a log's stream. Does not retry.
+    /// Sets a log's high-water mark to the last sequence that `fetcher` has read. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
         let mark = [

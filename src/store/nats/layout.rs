@@ -24,7 +24,7 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
 const UNLIMITED: i64 = -1;
 const MIB: u64 = 1 << 20;
-/// The size of a log's reserve: the number of bytes by which *essential* records, such as those that move or
+/// The size of a log's reserve: the number of bytes by which essential records, such as those that move or
 /// end sessions, may exceed the log's size limit. Other records may use a part of the reserve (see
 /// `LogLimit::admits`). `LogLimit::new` gives a smaller reserve to a log whose stream has a small `max_bytes`.
 ///
@@ -198,9 +198,8 @@ impl StreamKind {
         self.ensure_with_generation(connection, 0).await
     }
 
-    /// Like [`StreamKind::ensure`], but stores `generation` in the metadata of a new stream. The *generation*
-    /// is a cluster-wide number that is raised when the heartbeat log is found to be rolled back. Hub streams
-    /// from a lower generation count as lost (see `losses.rs`).
+    /// Like [`StreamKind::ensure`], but stores `generation` in the metadata of a new stream. Hub streams from
+    /// a lower generation count as lost (see `losses.rs`).
     pub async fn ensure_with_generation(
         &self,
         connection: &Arc<Connection>,
@@ -263,7 +262,7 @@ impl StreamKind {
         }
     }
 
-    /// Checks that a stream's *fixed settings*, those that operators must not change, have their expected
+    /// Checks that a stream's fixed settings, those that operators must not change, have their expected
     /// values. Also checks that it has at least the configured number of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
@@ -350,7 +349,7 @@ fn fixed_settings(config: &Config) -> Value {
     })
 }
 
-/// Returns the subject on which NATS *republishes* a log's messages: it sends a copy of each to subscribers
+/// Returns the subject on which NATS republishes a log's messages: it sends a copy of each to subscribers
 /// after storing it.
 pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))

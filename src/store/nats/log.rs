@@ -1,6 +1,5 @@
-//! A [`Log`] on a JetStream stream. A *batcher* writes the stream, a *fetcher* reads it, and one task runs
-//! both. A *batch* is the records in one NATS message, and a *sequence* is the number of a message in the
-//! stream. The stream's *leader* is the NATS server that accepts its writes.
+//! A [`Log`] on a JetStream stream. A batcher writes the stream, a fetcher reads it, and one task runs
+//! both.
 
 use std::sync::Arc;
 use std::time::Instant;

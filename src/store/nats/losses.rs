@@ -1,9 +1,8 @@
 //! Keeps a record in NATS of the hubs that have lost history, so that such a hub stays out of service on all
-//! gateways until an operator removes it. A *loss* is the disappearance or change of records that a log had
-//! stored. A *fetcher* is the task that reads a log's stream; stopping it makes the log fail. The
-//! *generation* is a cluster-wide number that each hub's stream records when it is created. Raising it marks
-//! all existing hubs as lost. The entries below are kept in the key-value stream, where `ow` stands for the
-//! configured `nats_prefix`.
+//! gateways until an operator removes it. A loss is the disappearance or change of records that a log had
+//! stored. Stopping a fetcher makes the log fail. The generation is a cluster-wide number that each hub's
+//! stream records when it is created. Raising it marks all existing hubs as lost. The entries below are kept
+//! in the key-value stream, where `ow` stands for the configured `nats_prefix`.
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|

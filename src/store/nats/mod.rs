@@ -1,8 +1,8 @@
 //! Logs on NATS JetStream, shared by several gateways.
 //!
 //! This module maps logs to streams and subjects. `client` talks to NATS, `records` writes and reads logs,
-//! and `checkpoints` stores their checkpoints. In these modules, *leader* means the NATS server that leads a
-//! stream, not the gateway that leads a hub, and a *sequence* is the number of a message in a stream.
+//! and `checkpoints` stores their checkpoints. In these modules, leader means the NATS server that leads a
+//! stream, not the gateway that leads a hub.
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
@@ -11,10 +11,8 @@
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
 //! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
-//! `OW` and `ow` stand for the configured `nats_prefix`. A *record batch* is the records in one NATS message,
-//! and the *reconnection secret* is the key that signs reconnection tokens. After storing a message of a log,
-//! NATS sends a copy to the subscribers of `ow.live.<epoch>`. A *probe*, a request that asks a gateway if it
-//! is still running, goes to `ow.node.<boot>`.
+//! `OW` and `ow` stand for the configured `nats_prefix`. After storing a message of a log, NATS sends a copy
+//! to the subscribers of `ow.live.<epoch>`. A probe goes to `ow.node.<boot>`.
 
 mod checkpoints;
 mod client;
@@ -263,8 +261,7 @@ impl NatsStore {
     }
 
     /// Creates a hub's stream, unless the cluster has reached `hubs_max`. The stream's metadata records the
-    /// current *generation*, a cluster-wide number that is raised after a rollback of the heartbeat log. Hubs
-    /// whose streams have a lower generation count as lost.
+    /// current generation. Hubs whose streams have a lower generation count as lost.
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         placement::check_new_hub(&self.connection, hub).await?;
         let _guard = self.create_lock.lock().await;

@@ -1,4 +1,4 @@
-//! Ensures that each hub is served by only one *set* of gateways. This matters if several sets share a NATS
+//! Ensures that each hub is served by only one set of gateways. This matters if several sets share a NATS
 //! cluster, each with its own `nats_prefix`.
 //!
 //! Two copies of a hub would each acknowledge messages that the other's sessions never get. So a hub belongs

@@ -19,7 +19,7 @@ const PUNCTUATION: [(char, char); 5] = [('.', '-'), ('`', '~'), (',', '+'), ('['
 pub struct NatsSettings {
     /// The URLs of the servers. Other servers that they advertise are ignored.
     pub urls: Vec<String>,
-    /// A NATS credentials file, with a user's JWT and private key (*seed*).
+    /// A NATS credentials file, with a user's JWT and private key (seed).
     pub credentials: Option<PathBuf>,
     /// A user name and password.
     pub user_and_password: Option<(String, Secret)>,

@@ -23,7 +23,7 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     Ok(())
 }
 
-/// Checks the servers at startup. Some settings are visible only at a server's HTTP *monitoring URL*.
+/// Checks the servers at startup. Some settings are visible only at a server's HTTP monitoring URL.
 ///
 /// Fails if a server is misconfigured, or if monitoring URLs are configured and none responds. Otherwise logs
 /// a warning for each monitoring URL that does not respond, or one warning if none is configured.

@@ -1,11 +1,11 @@
 //! The groups that the application has joined, and how far it has read each. After a session is lost, the
-//! next session joins them again (a *rejoin*), and gets the missed messages from their history.
+//! next session joins them again (a rejoin), and gets the missed messages from their history.
 //!
 //! A session can also start as a member of some groups, for example those in its access token. These are its
-//! *initial groups*. The client's URL can ask for a rewind of them, which each new session then gets.
+//! initial groups. The client's URL can ask for a rewind of them, which each new session then gets.
 //! Messages that such a rewind repeats are dropped here.
 //!
-//! The client can save its state in a *store*, from which a later process continues the session. But how far
+//! The client can save its state in a store, from which a later process continues the session. But how far
 //! a group was read is kept only in memory. If it were saved, then after a crash it could lag behind the
 //! messages that the application has already processed, and a rewind from there would repeat them. So a
 //! process rewinds only from a message or a join that it has seen itself.
@@ -312,7 +312,7 @@ impl Groups {
     }
 
     /// Marks each joined group for a rejoin, and notes the messages that the rejoin will repeat. The rejoin
-    /// continues after the last message *received*, not the last one processed, because messages that were
+    /// continues after the last message received, not the last one processed, because messages that were
     /// received but not processed stay in memory, and still reach the application.
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();

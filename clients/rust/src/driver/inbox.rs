@@ -40,7 +40,7 @@ pub(super) struct Inbox {
     /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes` falls below a quarter of
     /// `bytes_max`.
     has_warned: bool,
-    /// The unprocessed messages of the last lost session, called *leftovers* here. The gateway won't send
+    /// The unprocessed messages of the last lost session, called leftovers here. The gateway won't send
     /// them again, so they exist only in this process. They are tracked so that the client's store can tell
     /// the next process that messages may be missing.
     leftovers: HashSet<Watermark>,

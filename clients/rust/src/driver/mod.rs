@@ -4,7 +4,7 @@
 //! it, and passes its outputs to one module per feature.
 //!
 //! One principle makes restarts safe: **an effect waits until the state that led to it is in the store.** The
-//! *store* here is always the client's own `Store`, not the gateway's. So a request is saved before it is
+//! store here is always the client's own `Store`, not the gateway's. So a request is saved before it is
 //! sent, a message is saved as processed before it is acknowledged, and a session is saved before the
 //! application sees its messages. All changes made during one write are saved together by the next.
 //! Connecting, reading, pings and `Event`s never wait, so the session outlasts a store that fails for a

@@ -1,4 +1,4 @@
-//! Routes presence messages to *rosters*, the lists of the members of watched groups.
+//! Routes presence messages to rosters, the lists of the members of watched groups.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The accounts that memory is charged to: one for each principal in each hub.
 //!
-//! A generated connection id ends in an *address tag*: a 32-bit number that stands for the client's network
+//! A generated connection id ends in an address tag: a 32-bit number that stands for the client's network
 //! address.
 
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,12 +1,11 @@
-//! Memory usage by hub and by principal, and the selection of the account that has to give memory back. An
-//! *account* is one principal in one hub.
+//! Memory usage by hub and by principal, and the selection of the account that has to give memory back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
 use super::account::{Account, HubId, Principal};
 
-/// A principal is *dominant* if its bytes in all hubs, times this factor, exceed the bytes of the hub that
+/// A principal is dominant if its bytes in all hubs, times this factor, exceed the bytes of the hub that
 /// uses the most memory. A dominant principal must give memory back first; see `Ledger::largest`.
 const DOMINANCE_FACTOR: usize = 2;
 
@@ -91,7 +90,7 @@ impl Ledger {
     }
 }
 
-/// Independent rankings, one for each *scope*, which is a value of `G`. Each ranking holds a sum of bytes per
+/// Independent rankings, one for each scope, which is a value of `G`. Each ranking holds a sum of bytes per
 /// key, and orders the keys by their sums. A key is the number inside a `HubId` or a `Principal`. Sums of
 /// zero are not stored.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
-//! Tracks partially received messages and request bodies by *account*: one principal in one hub. When memory
-//! is short, the messages of an account that holds many bytes are *aborted*: dropped before they are
+//! Tracks partially received messages and request bodies by account: one principal in one hub. When memory
+//! is short, the messages of an account that holds many bytes are aborted: dropped before they are
 //! complete.
 
 use std::cmp::Reverse;

@@ -1,4 +1,4 @@
-//! Charges memory to a *share*: a separate allowance, in addition to the memory budget, for hub-wide state,
+//! Charges memory to a share: a separate allowance, in addition to the memory budget, for hub-wide state,
 //! history or pending notifications (R9).
 
 use std::sync::Arc;

@@ -1,16 +1,16 @@
 //! A session's outgoing queue: unacknowledged messages, replies, and a pending close.
 //!
-//! A *delivery* adds a message to the outbox, as an *entry*. The entry's *position* is the number of
-//! deliveries before it, and is unrelated to a position in the log. A *reply* is a control message, such as
-//! an ack. The *cursor* marks the next entry to send.
+//! A delivery adds a message to the outbox, as an entry. The entry's position is the number of
+//! deliveries before it, and is unrelated to a position in the log. A reply is a control message, such as
+//! an ack. The cursor marks the next entry to send.
 //!
 //! The shard pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
 //! the session's only outgoing queue, so a slow socket fills nothing else. The socket's reader uses it too,
 //! to pass on sequence acks and to count the requests that are pending. When a socket is lost, the cursor
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
 //!
-//! After a restart, or a move to another gateway, the *resume check* looks for a rollback of the log (R12).
-//! It *rejects* a sequence ack whose id the client can't have received from this log, and the session then
+//! After a restart, or a move to another gateway, the resume check looks for a rollback of the log (R12).
+//! It rejects a sequence ack whose id the client can't have received from this log, and the session then
 //! ends. The first sequence ack that it accepts ends the check.
 //!
 //! ```text
@@ -213,10 +213,10 @@ pub struct Outbox {
     charge: MemoryCharge,
     /// The observers of the deliveries that are being traced, if any.
     observers: Option<Box<observer::Observers>>,
-    /// The *resume check*, which detects a rollback from the client's first sequence ack after a restart or a
+    /// The resume check, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
-    /// The *early ack*: the attached socket's latest sequence ack of an id that this outbox had not assigned
+    /// The early ack: the attached socket's latest sequence ack of an id that this outbox had not assigned
     /// when the ack arrived. The client may have received that id from a gateway that is further ahead in the
     /// log. See `apply_early_ack`.
     early_ack: Option<SequenceId>,
@@ -673,7 +673,7 @@ impl Outbox {
         }
     }
 
-    /// Like `acknowledge`, for a transaction that acknowledges its *input*: the received messages up to `id`.
+    /// Like `acknowledge`, for a transaction that acknowledges its input: the received messages up to `id`.
     /// If expired messages have been freed and the log does not have their number yet, it also requests an
     /// ack floor update, because only an `Acked` record can log that number.
     pub fn acknowledge_input(&mut self, id: SequenceId) {
@@ -683,7 +683,7 @@ impl Outbox {
         }
     }
 
-    /// Handles the *early ack*, if any: a sequence ack of an id that this outbox had not assigned when the
+    /// Handles the early ack, if any: a sequence ack of an id that this outbox had not assigned when the
     /// ack arrived. A client that has moved here can send one if its previous gateway was further ahead in
     /// the log.
     ///

@@ -16,7 +16,7 @@ pub trait DeliveryObserver: Debug + Send {
     fn on_acknowledged(&mut self);
 }
 
-/// The observers of one outbox, each with the *position* of its delivery: the number of deliveries to the
+/// The observers of one outbox, each with the position of its delivery: the number of deliveries to the
 /// outbox before it.
 #[derive(Debug, Default)]
 pub(super) struct Observers(Vec<(u64, Box<dyn DeliveryObserver>)>);

@@ -1,6 +1,6 @@
 //! Assigns sequence ids as a pure function of the delivered messages (R2).
 //!
-//! The ids normally rise by one. At intervals they *jump* by `JUMP_SIZE`, to prompt the client to acknowledge
+//! The ids normally rise by one. At intervals they jump by `JUMP_SIZE`, to prompt the client to acknowledge
 //! immediately.
 
 use crate::log::SequenceIdsCheckpoint;

@@ -6,7 +6,7 @@ use crate::log::{CurrentTime, HistoryMessage, MessageCheckpoint, MessageRef, Tim
 use crate::session::MemoryBudget;
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
-/// A message and its expiry time. The message is encoded lazily, at most once per *encoding*: the wire format
+/// A message and its expiry time. The message is encoded lazily, at most once per encoding: the wire format
 /// of a receiver, which is JSON, protobuf or raw.
 #[derive(Debug)]
 pub struct SharedMessage {
@@ -15,7 +15,7 @@ pub struct SharedMessage {
     expires_at: Option<Time>,
     /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
-    /// The cached JSON *body*: the part of the frame that is the same for all receivers. `protobuf` and `raw`
+    /// The cached JSON body: the part of the frame that is the same for all receivers. `protobuf` and `raw`
     /// cache the other encodings in the same way.
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,

@@ -1,9 +1,9 @@
 //! The side of an outbox that the socket's writer uses: encodes queued items into frames, and requeues those
-//! left unwritten. An *item* is a message, or a *reply* such as an ack, which has no sequence id. A
-//! *transmission* is the output of one call to `Outbox::transmit`.
+//! left unwritten. An item is a message, or a reply such as an ack, which has no sequence id. A
+//! transmission is the output of one call to `Outbox::transmit`.
 //!
-//! Each message has an *entry* in the outbox. Its *position* here is not a log position: it is the number of
-//! messages that were delivered to the session before it. The *cursor* is the index of the next entry to
+//! Each message has an entry in the outbox. Its position here is not a log position: it is the number of
+//! messages that were delivered to the session before it. The cursor is the index of the next entry to
 //! transmit.
 
 use std::collections::VecDeque;
@@ -56,7 +56,7 @@ impl Outbox {
     /// The previous transmission counts as written, except for the items passed to `rewind`. So its items
     /// that need no sequence ack are freed. Reliable sessions skip expired messages.
     ///
-    /// After a restart or a move to another gateway, new messages may be *withheld* until the client's first
+    /// After a restart or a move to another gateway, new messages may be withheld until the client's first
     /// sequence ack. If that ack names an id that the log has not assigned, the log has lost records (R12).
     /// Sending new messages first could make that id look valid, and hide the loss.
     pub fn transmit(

@@ -1,10 +1,10 @@
 //! A session's permissions to join, leave and send to groups, and to work for subscriptions.
 //!
-//! A *role* is a string in the access token that gives a permission: for all groups
+//! A role is a string in the access token that gives a permission: for all groups
 //! (`webpubsub.sendToGroup`), for one group (`webpubsub.sendToGroup.lobby`), or for a wildcard pattern
 //! (`webpubsub.sendToGroups.room-*`).
 //!
-//! A *permission entry*, or *literal*, allows or denies one named group. It comes from a role, or from the
+//! A permission entry, or literal, allows or denies one named group. It comes from a role, or from the
 //! application's grant or revocation at run time. Entries take precedence. If a group has no entry, a
 //! request needs a role for all groups or a matching wildcard pattern.
 

@@ -137,8 +137,8 @@ impl GroupPattern {
 
     /// Returns true if the pattern matches the whole name.
     ///
-    /// An *asterisk*, a `*` or `**` token, can consume different numbers of characters. Instead of
-    /// backtracking, this tracks all these *alternatives* at once, in the bit set `alternatives`. Bit `n` is
+    /// An asterisk, a `*` or `**` token, can consume different numbers of characters. Instead of
+    /// backtracking, this tracks all these alternatives at once, in the bit set `alternatives`. Bit `n` is
     /// set if the tokens so far can match the start of the name while their asterisks consume `n` characters
     /// in total.
     ///

@@ -5,9 +5,9 @@
 //! it. For the same reason, a client with too many waiting requests has all of them refused, and its session
 //! ends.
 //!
-//! A request is *charged* by taking tokens for it from the token buckets of its session and user. A
-//! *duplicate* repeats an ack id that was already executed. The *ack window* is the session's list of such
-//! ids. Here, the *backlog* is the queue of delayed requests, not a subscription's backlog.
+//! A request is charged by taking tokens for it from the token buckets of its session and user. A
+//! duplicate repeats an ack id that was already executed. The ack window is the session's list of such
+//! ids. Here, the backlog is the queue of delayed requests, not a subscription's backlog.
 
 mod token_bucket;
 

@@ -4,9 +4,9 @@
 //! Buckets are not stored in the log or in checkpoints, so the fold never depends on them (R5).
 //!
 //! A client that was offline sends its queued requests at once when it resumes. To allow that, a full bucket
-//! keeps collecting tokens in a separate reserve, its *savings* or *saved allowance*. Only requests shortly
+//! keeps collecting tokens in a separate reserve, its savings or saved allowance. Only requests shortly
 //! after a resume may spend them. These tokens went unused earlier, so spending them does not raise the
-//! long-term rate. The time for which the client was offline is its *outage*.
+//! long-term rate. The time for which the client was offline is its outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 

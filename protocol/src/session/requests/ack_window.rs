@@ -1,5 +1,5 @@
-//! Remembers the ack ids that a session has executed, to detect duplicate requests. The *window* holds a
-//! fixed number of the most recent ids. Each has a *fingerprint*, a hash of its request, which tells a retry
+//! Remembers the ack ids that a session has executed, to detect duplicate requests. The window holds a
+//! fixed number of the most recent ids. Each has a fingerprint, a hash of its request, which tells a retry
 //! from a different request with the same id.
 //!
 //! Clients increment their ack ids, so nearly all ids arrive in ascending order. These go into a sorted ring

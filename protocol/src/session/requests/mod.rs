@@ -1,7 +1,7 @@
 //! Queues a session's requests and batches them for appending to the log.
 //!
-//! At most one batch per session is in flight (R7). A batch has one *slot* per request, which holds that
-//! request's state. A slot is *resolved* when its outcome is known and it is removed. Slots are resolved from
+//! At most one batch per session is in flight (R7). A batch has one slot per request, which holds that
+//! request's state. A slot is resolved when its outcome is known and it is removed. Slots are resolved from
 //! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
 //!
 //! ```text
@@ -13,7 +13,7 @@
 //! is a user event                      Call, then Append or Response once the event handler has responded
 //! ```
 //!
-//! A *user event* is a request that is passed to the application's event handler. It forms a batch of its
+//! A user event is a request that is passed to the application's event handler. It forms a batch of its
 //! own: earlier requests are executed before its handler is called, and later requests wait for the handler's
 //! response. Invocations are not ordered relative to other requests, so they wait in a queue of their own and
 //! never enter a batch.
@@ -43,11 +43,11 @@ use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstre
 /// An append fails as a whole, so retries that were combined without a limit might never fit a small log.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
 
-/// A request whose validation takes more than this many steps is *costly*, and its steps count towards
+/// A request whose validation takes more than this many steps is costly, and its steps count towards
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
-/// are served (R15). During a *pause*, the session starts no batch until a timer of its shard fires.
+/// are served (R15). During a pause, the session starts no batch until a timer of its shard fires.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Without that, many sessions
 /// that send them without waiting for acks would put seconds of work ahead of every other request in the

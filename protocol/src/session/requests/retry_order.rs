@@ -9,8 +9,8 @@
 //! A transaction that settles a delivery is exempt from this order, because the refused publishes may be
 //! waiting for it to shrink a subscription's full backlog.
 //!
-//! A publish *fails* if its append fails. A refusal because of a subscription's full backlog counts as a
-//! failure too, but only if retries are already expected, or if the client has asked for *strict order*, with
+//! A publish fails if its append fails. A refusal because of a subscription's full backlog counts as a
+//! failure too, but only if retries are already expected, or if the client has asked for strict order, with
 //! `oncewire_order=strict` in its URL.
 //!
 //! This state is kept in memory only, because it may arise while the log can't be written.
@@ -32,7 +32,7 @@ pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
 pub const RETRIES_MAX: usize = 4_096;
-/// The number of *early* retries allowed for each publish that awaits its retry. An early retry has a new ack
+/// The number of early retries allowed for each publish that awaits its retry. An early retry has a new ack
 /// id, and arrives before its turn. The official clients stay within this limit.
 ///
 /// A retry under a new ack id can't be told from a new message with equal content. A client that exceeds the

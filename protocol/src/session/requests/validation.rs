@@ -35,8 +35,8 @@ pub enum Rejection {
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
-    /// A client publishes to a *companion group*, which carries the presence messages of another group. The
-    /// client's message could pass for one of those. This is checked only before the append.
+    /// A client publishes to a companion group. The client's message could pass for one of those. This is
+    /// checked only before the append.
     CompanionGroup,
     /// The request concerns a subscription, and fails for this reason. For example, the subscription does not
     /// exist, or the lease to settle is no longer current.
@@ -105,7 +105,7 @@ impl Rejection {
     }
 }
 
-/// The result of checking a join's rewind. The *rewind plan* is stored in the join's record, and says where
+/// The result of checking a join's rewind. The rewind plan is stored in the join's record, and says where
 /// the rewind starts and how much it may deliver. It is `None` if the join asks for no rewind and its group
 /// keeps no history.
 type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;

@@ -1,7 +1,7 @@
-//! Finds the ack to drop for the `lose-next-ack` *fault*, a simulated network failure. That fault lets the
+//! Finds the ack to drop for the `lose-next-ack` fault, a simulated network failure. That fault lets the
 //! client's next request execute, and then breaks the connection instead of sending the ack.
 //!
-//! The fault is *pending* from its injection until an ack is dropped. During that time, the bytes from the
+//! The fault is pending from its injection until an ack is dropped. During that time, the bytes from the
 //! client are scanned for new requests, and the bytes to the client for the acks of those requests. Scanning
 //! must begin at the start of a WebSocket message, and a fault can be injected at any time. So message
 //! boundaries are tracked for the socket's whole life, but payloads are decoded only while the fault is

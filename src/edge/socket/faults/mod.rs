@@ -1,7 +1,7 @@
-//! Injects *faults*, which are simulated network failures, into the sockets of selected hubs. The demo page
+//! Injects faults, which are simulated network failures, into the sockets of selected hubs. The demo page
 //! and tests use them to show how clients recover.
 //!
-//! Each socket of those hubs *registers* with the gateway's [`FaultInjector`], so that the injector can find
+//! Each socket of those hubs registers with the gateway's [`FaultInjector`], so that the injector can find
 //! it. A gateway without an injector can't inject faults.
 
 mod lost_ack;

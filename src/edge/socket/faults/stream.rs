@@ -1,4 +1,4 @@
-//! Wrappers for the read half and the write half of a connection that inject *faults*: simulated network
+//! Wrappers for the read half and the write half of a connection that inject faults: simulated network
 //! failures.
 //!
 //! The tasks that read and write the socket know nothing about faults, and just see a broken or blocked

@@ -189,7 +189,7 @@ fn check_layout(path: &Path, database: &Database) -> Result<()> {
 /// Converts a redb error on a writable file. If `failure` holds an I/O failure of the file, that is reported
 /// instead of `error`.
 ///
-/// The result is always marked as *definite*, which claims that nothing was stored. But a commit that fails
+/// The result is always marked as definite, which claims that nothing was stored. But a commit that fails
 /// may have taken effect anyway. So after a failed commit, the caller must check that claim before it passes
 /// the error on.
 pub fn write_error(

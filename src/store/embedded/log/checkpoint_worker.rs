@@ -28,7 +28,7 @@ pub enum Command {
     Trim(Offset, Reply),
     /// Starts a new epoch.
     StartEpoch(Reply),
-    /// Repeats `Trim` with the log's *trim offset*, the offset before which records are no longer needed.
+    /// Repeats `Trim` with the log's trim offset, the offset before which records are no longer needed.
     /// This removes the segments that an earlier trim had to keep, because they were still active or a backup
     /// was running.
     RetryTrim,

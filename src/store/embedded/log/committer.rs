@@ -1,5 +1,4 @@
-//! The *committer*: the single writer of a hub's log on disk. A *record batch* is a run of consecutive
-//! records that is stored as one value.
+//! The committer: the single writer of a hub's log on disk.
 //!
 //! ```text
 //! append() -> queue -> encode into record batches -> commit and sync -> advance the high-water mark
@@ -8,8 +7,7 @@
 //!
 //! The committer takes all queued appends at once, and writes them in as few commits as a size limit allows.
 //! The appends of a commit share one sync, if syncing is enabled. Commits go to the newest segment file, the
-//! *active* one. To *roll* is to seal that segment, so that it is no longer written, and start a new one. A
-//! *tail* is a reader that follows the log.
+//! active one. To roll is to seal that segment, so that it is no longer written, and start a new one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -240,13 +238,13 @@ impl QueueState {
     }
 
     /// Returns true if the active segment should be sealed. An empty segment never is. Below, a record is
-    /// *trimmed* if it is before `trim_offset`. The segment is sealed in any of these cases:
+    /// trimmed if it is before `trim_offset`. The segment is sealed in any of these cases:
     ///
     /// * It has reached `bytes_max`.
     /// * It has reached `trimmed_bytes_min`, and at least half of its records are trimmed.
     /// * It has reached an eighth of `trimmed_bytes_min`, and all of its records are trimmed.
     /// * Disk space is low, and the segment has reached `LOW_SPACE_SEGMENT_BYTES_MIN`. In addition, either
-    ///   one of its records is trimmed, or its size has reached a quarter of the *reserve*, the free space
+    ///   one of its records is trimmed, or its size has reached a quarter of the reserve, the free space
     ///   that publishes may not use.
     ///
     /// The last case keeps segments small, because each can be deleted only as a whole. With log retention, a
@@ -322,11 +320,11 @@ impl Committer {
     }
 
     /// Reserves disk space for `self.appends`, and fails and removes those that do not fit. Returns the
-    /// reservations (*claims*), which must be kept until the appends are committed.
+    /// reservations (claims), which must be kept until the appends are committed.
     ///
     /// It first tries one claim for all appends, at the lowest `Priority`. If that is refused, it claims
     /// space for each append separately, at the lowest priority that any of the append's records has. An
-    /// append of only *essential* records, which free space or keep the hub running, is never refused here.
+    /// append of only essential records is never refused here.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {

@@ -1,7 +1,7 @@
 //! One hub's log on disk: its files, its tails and two worker threads.
 //!
-//! The *committer* writes the records. The *checkpoint worker* writes checkpoints, starts epochs and removes
-//! trimmed segments. The *tails* are the readers that follow the log.
+//! The committer writes the records. The checkpoint worker writes checkpoints, starts epochs and removes
+//! trimmed segments. The tails are the readers that follow the log.
 
 pub mod checkpoint_worker;
 pub mod committer;

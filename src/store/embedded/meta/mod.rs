@@ -3,7 +3,7 @@
 //!
 //! The file is a database of redb, an embedded key-value store. It is always synced, whatever the hub's
 //! durability. The space of deleted entries is reused. When the file grows much larger than its content, it
-//! is *rewritten*: replaced by a compact copy. The threshold for that is lower while the hub is idle.
+//! is rewritten: replaced by a compact copy. The threshold for that is lower while the hub is idle.
 
 pub mod checkpoint_format;
 
@@ -70,7 +70,7 @@ const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
 const BACKUP_KEY: &str = "copy";
 /// Present, with an empty value, once the log has had a segment.
 const HAS_SEGMENTS_KEY: &str = "segments";
-/// The time since which the hub has been *empty* (without sessions) and unused, in ms, and the log's end at
+/// The time since which the hub has been empty (without sessions) and unused, in ms, and the log's end at
 /// that time; both u64 LE.
 const EMPTY_SINCE_KEY: &str = "empty";
 /// The commit counter, u64 LE. Every commit increments it, so reading it back shows whether a commit that

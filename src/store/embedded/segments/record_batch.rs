@@ -1,4 +1,4 @@
-//! The format of record batches. A *record batch* is a run of consecutive records, stored as one value in a
+//! The format of record batches. A record batch is a run of consecutive records, stored as one value in a
 //! segment. Each segment is a file of redb, an embedded database.
 //!
 //! ```text

@@ -1,5 +1,5 @@
-//! The format of a *checkpoint set*, the keyed entries (*parts*) that together hold a hub's state. A set is
-//! stored as numbered *writes* on one NATS subject. Each write is a list of changes, split into *pieces* that
+//! The format of a checkpoint set, the keyed entries (parts) that together hold a hub's state. A set is
+//! stored as numbered writes on one NATS subject. Each write is a list of changes, split into pieces that
 //! fit in one NATS message. This module does no I/O. All integers are little-endian.
 //!
 //! A piece has this layout:
@@ -12,7 +12,7 @@
 //! bytes 24..    the piece's share of the write's bytes
 //! ```
 //!
-//! A write starts with the byte 1 if it is a *base*, which holds the whole set, and with 0 otherwise. Its
+//! A write starts with the byte 1 if it is a base, which holds the whole set, and with 0 otherwise. Its
 //! changes follow, each in one of these forms:
 //!
 //! ```text
@@ -20,7 +20,7 @@
 //! save    key length (u32), key, the byte 1, covered offset (u64), content length (u32), content
 //! ```
 //!
-//! The *covered offset* is the offset of the last log record whose effect the saved entry includes.
+//! The covered offset is the offset of the last log record whose effect the saved entry includes.
 //!
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
 //! atomic across a crash. Their numbers let a reader detect both a missing write, and a duplicate piece that

@@ -1,10 +1,10 @@
 //! Reads and writes the checkpoint sets of one log. Each term's set has its own subject and a single writing
-//! process. A set holds one hub's state as keyed entries, called *parts*. It is stored as a series of writes,
-//! each split into *pieces* of one NATS message (see `format.rs`).
+//! process. A set holds one hub's state as keyed entries, called parts. It is stored as a series of writes,
+//! each split into pieces of one NATS message (see `format.rs`).
 //!
-//! A set's *live size* is the size of the parts that are not replaced or deleted. When the stored size
-//! exceeds twice the live size plus some slack, the writer *compacts* the set: it stores all parts in one
-//! write, called a *base*, and purges the earlier messages. A compaction briefly needs twice the set's size
+//! A set's live size is the size of the parts that are not replaced or deleted. When the stored size
+//! exceeds twice the live size plus some slack, the writer compacts the set: it stores all parts in one
+//! write, called a base, and purges the earlier messages. A compaction briefly needs twice the set's size
 //! in memory, as does loading the set at startup.
 
 pub mod format;
@@ -26,7 +26,7 @@ use format::{
     CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces, split_again,
 };
 
-/// The upper limit of the *compaction slack*, the number of bytes by which a set's stored size may exceed
+/// The upper limit of the compaction slack, the number of bytes by which a set's stored size may exceed
 /// twice its live size before a compaction is due.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// The compaction slack is also at most the storage capacity of NATS divided by this number, so that the

@@ -1,8 +1,7 @@
-//! The main connection to NATS. It sends requests and classifies their failures as *definite* (nothing was
-//! stored) or *indefinite* (the request may have taken effect). It is not tied to any stream. In this file, a
-//! *leader* is the NATS server that leads a stream. The *failover task* (`failover.rs`) moves the main
-//! connection to another server if the current one can't reach a leader. It finds a better server through the
-//! *standbys*, idle connections to each configured URL.
+//! The main connection to NATS. It sends requests and classifies their failures as definite (nothing was
+//! stored) or indefinite (the request may have taken effect). It is not tied to any stream. The failover task
+//! (`failover.rs`) moves the main connection to another server if the current one can't reach a leader. It
+//! finds a better server through the standbys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

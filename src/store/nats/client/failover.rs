@@ -1,12 +1,11 @@
-//! Moves the gateway's *main connection*, which carries all reads and writes, away from a NATS server that
+//! Moves the gateway's main connection, which carries all reads and writes, away from a NATS server that
 //! accepts clients but is cut off from the other servers.
 //!
-//! Through a single connection, such a server looks the same as a stream that is electing its *leader*, the
-//! server that accepts its writes. So a process keeps an idle *standby* connection to each URL. When a
+//! Through a single connection, such a server looks the same as a stream that is electing its leader, the
+//! server that accepts its writes. So a process keeps an idle standby connection to each URL. When a
 //! stream's leader can't be reached, the process queries the stream through every standby, and moves only to
-//! a server that does reach the leader. Other gateways send *probes*, requests that check if this gateway is
-//! still running. This gateway answers them on its standbys too, so that it is not declared gone while its
-//! main connection is cut off.
+//! a server that does reach the leader. Other gateways send probes. This gateway answers them on its
+//! standbys too, so that it is not declared gone while its main connection is cut off.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use super::api::query;
 use super::connection::{Connection, NextServer, RETRY_PAUSE, Standby};
 use super::stream::StreamInfo;
 
-/// The timeout of each query in a *comparison*, which counts the stream leaders that each connection reaches.
+/// The timeout of each query in a comparison, which counts the stream leaders that each connection reaches.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons.
 const COMPARE_PAUSE: Duration = Duration::from_millis(250);

@@ -161,7 +161,7 @@ impl Credentials {
         }
     }
 
-    /// Reads a NATS credentials file. It holds the user's JWT and then the user's *seed* (private key), each
+    /// Reads a NATS credentials file. It holds the user's JWT and then the user's seed (private key), each
     /// on the line after a `-----BEGIN` line. The seed has a checksum, so a truncated file is detected.
     fn read_file(path: &Path) -> io::Result<Self> {
         let text = std::fs::read_to_string(path)?;

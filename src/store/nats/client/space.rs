@@ -8,7 +8,7 @@
 //!
 //! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
 //! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too. Each query of
-//! these sources is a *measurement*. Between two measurements, this gateway estimates the usage by adding the
+//! these sources is a measurement. Between two measurements, this gateway estimates the usage by adding the
 //! writes that it sees. All sizes are in bytes of one replica.
 
 use std::collections::BTreeMap;
@@ -511,7 +511,7 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
 /// NATS reports the usage summed over all replicas, so it is divided by `replicas`. The limit is one of two
 /// kinds:
 ///
-/// * The limit of the *tier*, that is, of the account's streams with this number of replicas. It already
+/// * The limit of the tier, that is, of the account's streams with this number of replicas. It already
 ///   applies to one replica.
 /// * If there is no such tier, the account-wide limit. It applies to the sum over all replicas, so it is
 ///   divided too.

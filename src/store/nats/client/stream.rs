@@ -1,8 +1,7 @@
 //! Operations on one JetStream stream, through the JetStream API. Message contents are opaque here.
 //!
-//! Any replica may answer a *direct read* (JetStream's direct get), even one that lags. Other requests go to
-//! the stream's *leader*, the NATS server that accepts its writes, unless noted. A *sequence* is the number
-//! of a message in the stream.
+//! Any replica may answer a direct read (JetStream's direct get), even one that lags. Other requests go to
+//! the stream's leader, unless noted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +37,7 @@ const READ_ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::from_millis(200),
     Duration::from_millis(600),
 ];
-/// The *leader's lease*: a stream's leader is trusted only if it has heard from a majority of the stream's
+/// The leader's lease: a stream's leader is trusted only if it has heard from a majority of the stream's
 /// replicas within this time. No other leader can exist yet, because an election starts only after 4 s of
 /// silence.
 const LEADER_LEASE: Duration = Duration::from_secs(3);

@@ -1,6 +1,5 @@
-//! The batcher: a gateway's only writer to a log's stream. It packs records into *record batches*, one per
-//! NATS message, and keeps one in flight at a time, so batches are stored in order. The *fetcher* is the
-//! stream's reader in the same gateway.
+//! The batcher: a gateway's only writer to a log's stream. It packs records into record batches, one per
+//! NATS message, and keeps one in flight at a time, so batches are stored in order.
 //!
 //! Publishing a batch has one of three outcomes:
 //!
@@ -9,8 +8,8 @@
 //! * The outcome is unknown. The batcher resends the same bytes, without a time limit.
 //!
 //! If the message size limit of NATS (`max_payload`) is lowered, a batch with an unknown outcome may be too
-//! large to resend. To learn the outcome, the batcher then *withdraws* the batch: it publishes a small
-//! *placeholder* with the same `Nats-Msg-Id` header. NATS deduplicates by that header, so it stores either
+//! large to resend. To learn the outcome, the batcher then withdraws the batch: it publishes a small
+//! placeholder with the same `Nats-Msg-Id` header. NATS deduplicates by that header, so it stores either
 //! the batch or the placeholder, and the fetcher sees which. If it is the placeholder, the batch counts as
 //! refused. The placeholder is a copy of an earlier, stored batch, so the fold ignores its records as
 //! duplicates (R8).
@@ -69,7 +68,7 @@ fn copy_overhead(body: &Body) -> usize {
 }
 
 /// Returns true if an append queue that is `excess` bytes over its size limit still accepts this
-/// record. The *reserve* is the `RESERVE_BYTES` beyond that limit, and the record's class decides how much of
+/// record. The reserve is the `RESERVE_BYTES` beyond that limit, and the record's class decides how much of
 /// it the record may use.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {

@@ -1,15 +1,13 @@
 //! The fetcher: follows the end of a log's stream and decodes each record batch (the records of one NATS
-//! message) once for all tails. The *batcher* is the stream's writer in the same gateway, and a *loss* is a
-//! rollback of the stream. A *sequence* is the number of a message in the stream, and the *leader* is the
-//! NATS server that leads the stream. The fetcher *accepts* a message by adding its records to the buffer
-//! from which tails read.
+//! message) once for all tails. A loss is a rollback of the stream. The fetcher accepts a message by adding
+//! its records to the buffer from which tails read.
 //!
-//! NATS *republishes* each stored message: it sends a copy to subscribers, without a delivery guarantee. So
+//! NATS republishes each stored message: it sends a copy to subscribers, without a delivery guarantee. So
 //! the fetcher accepts only the next sequence number, and reads from the stream after a gap or a silence. It
 //! never waits for a tail: a tail that lags beyond the fetcher's buffer reads from the stream itself.
 //!
 //! A stream that was rolled back may have grown again, so its length does not show that it is intact. So
-//! after each reconnect, and after any sign of a rollback, the stream is *unverified*: the fetcher accepts no
+//! after each reconnect, and after any sign of a rollback, the stream is unverified: the fetcher accepts no
 //! messages until it has checked that the leader has the same message as the last one that it accepted.
 
 use std::collections::VecDeque;
@@ -243,7 +241,7 @@ impl Fetcher {
         error
     }
 
-    /// Registers a tail's *cursor*: the sequence that it needs next. Record batches from the cursor on stay
+    /// Registers a tail's cursor: the sequence that it needs next. Record batches from the cursor on stay
     /// buffered, up to the memory limit.
     pub fn register_cursor(&self, cursor: &Arc<AtomicU64>) {
         self.state.lock().cursors.push(Arc::downgrade(cursor));

@@ -1,6 +1,6 @@
 //! Writes a log's records to its NATS stream, and reads them back in order.
 //!
-//! The *batcher* packs appended records into NATS messages and publishes them. The *fetcher* reads each new
+//! The batcher packs appended records into NATS messages and publishes them. The fetcher reads each new
 //! message, decodes it once for all tails, and keeps the newest records in a buffer. A tail that needs older
 //! records reads them directly from the stream.
 //!

@@ -1,6 +1,5 @@
-//! The format of a record batch: the records in one message of a log's stream. A *batcher* is the task that
-//! publishes one gateway's batches to a stream. A *sequence* is the number that NATS gives a message in its
-//! stream. All integers are little-endian.
+//! The format of a record batch: the records in one message of a log's stream. All integers are
+//! little-endian.
 //!
 //! ```text
 //! byte 0    format version, 1

@@ -1,6 +1,5 @@
-//! Reads one epoch of a log's stream without gaps, and detects a *loss*: the stream no longer has messages
-//! that it once stored. Nothing is cached. In this file, a *leader* is the NATS server that leads the stream,
-//! and a *sequence* is the number of a message in the stream.
+//! Reads one epoch of a log's stream without gaps, and detects a loss: the stream no longer has messages that
+//! it once stored. Nothing is cached.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
