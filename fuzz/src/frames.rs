@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{
-    AckId, Downstream, Encoding, ErrorName, FrameKind, SequenceId, ServerMessage, decode_downstream,
+    Downstream, Encoding, FrameKind, SequenceId, ServerMessage, decode_downstream,
 };
 
 /// The maximum payload of one frame to a client, in bytes.
@@ -13,24 +13,6 @@ const FRAME_PAYLOAD_BYTES_MAX: usize = 65_536;
 pub struct Frame {
     pub kind: FrameKind,
     pub payload: Bytes,
-}
-
-/// Removes the pings from the bytes that were sent to a client. Returns the other frames, and the payload of
-/// the last ping.
-pub fn split_off_pings(mut sent: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
-    const PING: u8 = 0x89;
-    let mut others = Vec::new();
-    let mut last_ping = None;
-    while !sent.is_empty() {
-        let (header_bytes, payload_bytes) = frame_lengths(sent);
-        let (frame, rest) = sent.split_at(header_bytes + payload_bytes);
-        match frame[0] {
-            PING => last_ping = Some(frame[header_bytes..].to_vec()),
-            _ => others.extend(frame),
-        }
-        sent = rest;
-    }
-    (others, last_ping)
 }
 
 /// Returns the header and payload lengths of the first frame.
@@ -83,46 +65,28 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// A frame as decoded by a client.
-#[derive(Debug, PartialEq, Eq)]
-pub enum ClientFrame {
-    Message {
-        id: Option<SequenceId>,
-        text: String,
-    },
-    Ack {
-        ack_id: AckId,
-        error: Option<ErrorName>,
-    },
-    Other,
-}
-
-/// Decodes the bytes that were sent to a client.
-pub fn decode_frames(encoding: Encoding, sent: &[u8]) -> Vec<ClientFrame> {
-    let heard = frames(sent).into_iter().map(|frame| {
-        match decode_downstream(encoding, frame.kind, &frame.payload) {
+/// Decodes the bytes that were sent to a reliable client that has made no request. Returns the sequence id and
+/// the text of each message.
+pub fn decode_messages(encoding: Encoding, sent: &[u8]) -> Vec<(SequenceId, String)> {
+    let mut messages = Vec::new();
+    for frame in frames(sent) {
+        let decoded = decode_downstream(encoding, frame.kind, &frame.payload);
+        let is_expected = match &decoded {
             Ok(ServerMessage::Message {
                 message,
-                sequence_id: id,
-            }) => ClientFrame::Message {
-                id,
-                text: String::from_utf8_lossy(&message.payload.bytes).into_owned(),
-            },
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => ClientFrame::Ack {
-                ack_id,
-                error: error.map(|error| error.name),
-            },
-            Ok(ServerMessage::Control(_)) => ClientFrame::Other,
-            other => {
-                assert!(
-                    other.is_ok_and(|received| received != ServerMessage::Unknown),
-                    "no message of the subprotocol"
-                );
-                ClientFrame::Other
+                sequence_id: Some(id),
+            }) => {
+                let text = String::from_utf8_lossy(&message.payload.bytes);
+                messages.push((*id, text.into_owned()));
+                true
             }
-        }
-    });
-    heard.collect()
+            Ok(ServerMessage::Message { .. } | ServerMessage::Unknown) | Err(_) => false,
+            Ok(ServerMessage::Control(Downstream::Ack { .. })) => false,
+            Ok(_) => true,
+        };
+        assert!(is_expected, "{decoded:?}");
+    }
+    messages
 }
 
 fn number(bytes: &[u8]) -> usize {

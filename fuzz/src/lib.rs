@@ -16,11 +16,13 @@
 mod codecs;
 mod frames;
 mod hub;
+mod log;
 mod records;
 
 pub use codecs::{json_downstream, json_upstream, protobuf_downstream, protobuf_upstream, raw};
 pub use hub::hub;
-pub use records::{checkpoint, filter, log, record};
+pub use log::log;
+pub use records::{checkpoint, filter, record};
 
 /// A fuzz target and its name, which is also the name of its directory in `corpus/`.
 pub type Target = (&'static str, fn(&[u8]));

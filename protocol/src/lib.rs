@@ -72,7 +72,7 @@
 //! * It presents a producer epoch that is not the current one.
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
-//! * In a shared log, the gateway that wrote it is gone, or is too old for the hub's feature level.
+//! * In a shared log, the gateway that wrote it is gone.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, or the lease
 //!   that a worker settles.
 //!
@@ -121,8 +121,7 @@
 //! The leader's duties, such as assigning a subscription's messages, are derived from the fold. So a new
 //! leader needs no handover.
 //!
-//! A record is written only if the hub's *feature level* allows its version. The level is in the log, and
-//! rises only when every gateway can read that version.
+//! A gateway never skips a record whose version it does not know. It refuses to serve the hub.
 //!
 //! ## R9: Memory is bounded
 //!

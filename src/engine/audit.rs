@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{Hub, LEVEL_EXACTLY_ONCE, SubscriptionStatus};
+use oncewire_protocol::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::log::{DeliveryCounts, Offset};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
@@ -38,10 +38,9 @@ pub struct DeliveryAudit {
 }
 
 impl DeliveryAudit {
-    /// Audits the shards of a hub that is not being served, without pausing. Returns `None` if the hub's
-    /// feature level is too low for an audit, that is, below `LEVEL_EXACTLY_ONCE`.
-    pub fn of_shards(shards: &[Hub]) -> Option<Self> {
-        let mut audit = Self::sum(shards.iter().map(Self::of_hub_state))?;
+    /// Audits the shards of a hub that is not being served, without pausing.
+    pub fn of_shards(shards: &[Hub]) -> Self {
+        let mut audit = Self::sum(shards.iter().map(Self::of_hub_state));
         audit.subscription_imbalance = shards.first().map_or(0, subscription_imbalance);
         for shard in shards {
             let mut next_cursor = Some(0);
@@ -51,26 +50,23 @@ impl DeliveryAudit {
                 audit.sessions += counts;
             }
         }
-        Some(audit)
+        audit
     }
 
-    /// Returns the amounts that a shard adds to the hub's `published` and `suppressed` counts, or `None` if
-    /// the feature level is too low.
-    fn of_hub_state(shard: &Hub) -> Option<(u64, u64)> {
-        let counts = shard.audit_hub();
-        (shard.rules_status().level >= LEVEL_EXACTLY_ONCE)
-            .then_some((counts.published, counts.suppressed))
+    /// Returns the amounts that a shard adds to the hub's `published` and `suppressed` counts.
+    fn of_hub_state(hub: &Hub) -> (u64, u64) {
+        let counts = hub.audit_hub();
+        (counts.published, counts.suppressed)
     }
 
-    /// Adds up the shards' results of `of_hub_state`. Returns `None` if any of them is `None`.
-    fn sum(shard_counts: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
-        let (published, suppressed): (Vec<_>, Vec<_>) =
-            shard_counts.into_iter().collect::<Option<_>>()?;
-        Some(Self {
-            published: published.iter().sum(),
-            suppressed: suppressed.iter().sum(),
-            ..Self::default()
-        })
+    /// Adds up the shards' results of `of_hub_state`.
+    fn sum(shard_counts: impl IntoIterator<Item = (u64, u64)>) -> Self {
+        let mut audit = Self::default();
+        for (published, suppressed) in shard_counts {
+            audit.published += published;
+            audit.suppressed += suppressed;
+        }
+        audit
     }
 
     /// Returns the number of messages by which the counts of the audited sessions and subscriptions do not
@@ -124,7 +120,7 @@ impl HubHandle {
     /// either case. The result includes every request that any gateway had acknowledged before the call.
     ///
     /// # Errors
-    /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
+    /// Fails if the hub is unavailable, or if the session does not exist.
     pub async fn audit(
         &self,
         session: Option<ConnectionId>,
@@ -159,7 +155,7 @@ impl HubHandle {
     /// statistics. It does not first catch up with a shared log, so it also works on an isolated gateway.
     ///
     /// # Errors
-    /// Fails if the hub is unavailable or its feature level is too low.
+    /// Fails if the hub is unavailable.
     pub async fn audit_local_fold(&self) -> Result<DeliveryAudit, CommandError> {
         let mut audit = self.audit_hub_state().await?;
         audit.subscription_imbalance = self
@@ -188,7 +184,7 @@ impl HubHandle {
     /// Returns an audit with only the hub-wide counts, `published` and `suppressed`.
     async fn audit_hub_state(&self) -> Result<DeliveryAudit, CommandError> {
         let shard_counts = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
-        DeliveryAudit::sum(shard_counts).ok_or(CommandError::BelowLevel)
+        Ok(DeliveryAudit::sum(shard_counts))
     }
 }
 

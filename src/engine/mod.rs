@@ -11,7 +11,7 @@
 //! * `task/` is the task of one shard.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
-//! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
+//! * `rules.rs` keeps each hub's rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
 //! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
 //! * `scanner.rs` reads old records for history pages and for subscriptions.
@@ -116,7 +116,7 @@ pub(crate) struct EngineState {
     checkpoint_config: CheckpointConfig,
     hub_retention: HubRetention,
     hubs: Mutex<HubRegistry>,
-    /// Set if some hub's feature level or rules could not be brought up to date. `run_rules_task` then checks
+    /// Set if some hub's rules could not be brought up to date. `run_rules_task` then checks
     /// all hubs again.
     rules_need_retry: AtomicBool,
     /// The lowest capacity that the store has reported, in bytes. The size that each hub's rules allow for

@@ -1,4 +1,4 @@
-//! Brings each hub's feature level and rules in line with the configuration, and reports why they differ.
+//! Brings each hub's rules in line with the configuration, and reports why they differ.
 //!
 //! [`RulesStatus::next_action`] decides which change may be made. This module issues the command for that
 //! change. It checks a hub when the hub starts and after a configuration reload. In a cluster it also checks
@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::hub::{Hub, LEVEL_EXACTLY_ONCE, RulesStatus, WantedRules};
+use oncewire_protocol::hub::{Hub, RulesStatus, WantedRules};
 use oncewire_protocol::log::Rules;
 use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +19,7 @@ use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_cha
 
 /// The interval between checks of the hubs in a cluster, and between retries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a starting hub checks whether it has its feature level and rules yet.
+/// The interval at which a starting hub checks whether it has its rules yet.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a starting hub waits for its rules while storage is full, before it is served without them. In a
 /// cluster the hub's leader appends the rules. That may be another gateway, whose failed appends this one
@@ -30,18 +30,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of hubs that are checked at the same time.
 const CONCURRENT_HUBS_MAX: usize = 64;
 
-/// A hub's feature level and rules, as this gateway last saw them.
+/// A hub's rules, as this gateway last saw them.
 #[derive(Debug, Clone)]
 pub struct ObservedRules {
-    /// The feature level.
-    pub level: u8,
     /// The rules in force.
     pub rules: Rules,
     /// The difference between `rules` and this gateway's configuration. `None` if there is none, if the hub
     /// is about to get the configured rules, or if this gateway has not heard from all other gateways yet.
     pub difference: Option<RulesDifference>,
-    /// True if the level is above this gateway's `feature_level_max`.
-    pub exceeds_level_max: bool,
     /// The size limit of the hub's log, in bytes, on which the wanted rules depend.
     log_bytes_max: u64,
 }
@@ -56,25 +52,16 @@ pub struct RulesDifference {
 }
 
 impl RulesDifference {
-    /// Compares a hub's `rules` with the `wanted` ones. `level` is the hub's current feature level. Returns
-    /// `None` if the rules are equal, or if nothing prevents the change.
-    fn find(level: u8, rules: &Rules, wanted: &WantedRules) -> Option<Self> {
-        let level = level.max(wanted.level);
-        let possible = wanted.rules.at_level(level);
-        let obstacle = if *rules == wanted.rules {
+    /// Compares a hub's `rules` with the `wanted` ones. Returns `None` if they are equal, or if nothing
+    /// prevents the change.
+    fn find(rules: &Rules, wanted: &WantedRules) -> Option<Self> {
+        if *rules == wanted.rules {
             return None;
-        } else if level >= LEVEL_EXACTLY_ONCE
-            && rules.loses_data_to(&possible)
-            && !wanted.may_delete
-        {
-            let data = deleted_data(rules, &possible);
+        }
+        let obstacle = if rules.loses_data_to(&wanted.rules) && !wanted.may_delete {
+            let data = deleted_data(rules, &wanted.rules);
             format!(
                 "the change deletes {data}: correct the configuration, or confirm it with `oncewire rules apply`"
-            )
-        } else if level < wanted.rules.version() {
-            let needed = wanted.rules.version();
-            format!(
-                "rules need feature level {needed}: upgrade all gateways, and raise or remove feature_level_max"
             )
         } else if !wanted.is_agreed {
             "the gateways have different rules: configure them alike, or run `oncewire rules apply` on the one that is right".to_owned()
@@ -106,7 +93,7 @@ pub struct RulesChange {
 }
 
 impl Engine {
-    /// Keeps the level and rules of all running hubs up to date. Never returns.
+    /// Keeps the rules of all running hubs up to date. Never returns.
     pub async fn run_rules_task(self) {
         let _guard = self.0.fatal_errors.panic_guard();
         let mut config = self.0.current_config.subscribe();
@@ -119,7 +106,7 @@ impl Engine {
         }
     }
 
-    /// Updates the level and rules of the running hubs. A closed hub is not updated until it opens, but if
+    /// Updates the rules of the running hubs. A closed hub is not updated until it opens, but if
     /// its change would need an operator, that is logged now. Sets `rules_need_retry` if a hub is
     /// unavailable, or its update fails or times out.
     pub(super) async fn check_all_rules(&self) {
@@ -134,14 +121,13 @@ impl Engine {
                 }
                 Ok(None) => {
                     if let Some(ObservedRules {
-                        level,
                         rules,
                         log_bytes_max,
                         ..
                     }) = self.last_rules(&name)
                     {
                         let wanted = self.wanted_rules(&config, &name, log_bytes_max);
-                        self.report_rules(&name, level, &rules, log_bytes_max, wanted.as_ref());
+                        self.report_rules(&name, &rules, log_bytes_max, wanted.as_ref());
                     }
                     true
                 }
@@ -156,10 +142,9 @@ impl Engine {
             .await;
     }
 
-    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns the hub's
-    /// feature level as last seen, or `None` if it could never be read.
+    /// Waits until all shards of a starting hub have the rules that it must be served with.
     ///
-    /// The hub's leader appends the level and rules. If the leader fails meanwhile, the next one does. The
+    /// The hub's leader appends the rules. If the leader fails meanwhile, the next one does. The
     /// wait ends early in these cases:
     ///
     /// * The gateway is shutting down, or the hub's shard 0 has stopped.
@@ -169,7 +154,7 @@ impl Engine {
     /// After an early end, the hub's `awaits_rules` flag is set, and `run_rules_task` keeps trying. Until the
     /// hub has its rules, it appends only records that free space or keep it running, so publishes are
     /// refused.
-    pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
+    pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
             let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
@@ -183,11 +168,9 @@ impl Engine {
             }
             sleep(START_POLL_INTERVAL).await;
         }
-        self.last_rules(name).map(|rules| rules.level)
     }
 
-    /// Raises a hub's level and changes its rules, as far as this gateway may, and passes them to
-    /// `report_rules`.
+    /// Changes a hub's rules, if this gateway may, and passes them to `report_rules`.
     ///
     /// Returns true if the hub is ready to be served, and then clears its `awaits_rules` flag. The hub may
     /// then still have other rules than the configured ones, for example if the change needs an operator.
@@ -202,13 +185,7 @@ impl Engine {
             let config = self.0.current_config.get();
             let log_bytes_max = hub.0.log.bytes_max();
             let known = self.wanted_rules(&config, name, log_bytes_max);
-            self.report_rules(
-                name,
-                status.level,
-                &status.rules,
-                log_bytes_max,
-                known.as_ref(),
-            );
+            self.report_rules(name, &status.rules, log_bytes_max, known.as_ref());
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
             let wanted = known
@@ -216,15 +193,13 @@ impl Engine {
                 .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
             match status.next_action(&wanted) {
                 None => {
-                    let is_ready = !awaits_first_rules(&status, wanted.level);
+                    let is_ready = !status.awaits_first_rules();
                     hub.0.awaits_rules.fetch_and(!is_ready, Ordering::Release);
                     return Ok(is_ready);
                 }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
-                    if matches!(action, Action::Configure { .. })
-                        && status.rules.loses_data_to(&wanted.rules)
-                    {
+                    if status.rules.loses_data_to(&wanted.rules) {
                         let data = deleted_data(&status.rules, &wanted.rules);
                         tracing::warn!(hub = %name, "the new rules delete {data}; only `oncewire dev` does that unasked");
                     }
@@ -234,7 +209,7 @@ impl Engine {
         }
     }
 
-    /// Returns the level and rules that a hub should have, or `None` if this gateway has not been in its
+    /// Returns the rules that a hub should have, or `None` if this gateway has not been in its
     /// cluster long enough to have heard from all other gateways.
     fn wanted_rules(
         &self,
@@ -246,24 +221,18 @@ impl Engine {
         let Some(node) = &self.0.node else {
             return Some(own);
         };
-        let (level, common_hash) = node.common_level_and_rules()?;
-        let is_agreed = common_hash == Some(self.0.current_config.rules_hash(config));
-        Some(WantedRules {
-            level: own.level.min(level),
-            is_agreed,
-            ..own
-        })
+        let hash = self.0.current_config.rules_hash(config);
+        let is_agreed = node.all_have_rules(hash)?;
+        Some(WantedRules { is_agreed, ..own })
     }
 
-    /// Returns the level and rules that a hub would get if this were its only gateway.
+    /// Returns the rules that a hub would get if this were its only gateway.
     fn own_rules(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> WantedRules {
-        let level = config.feature_level();
         let mut rules = config.rules(name.as_str());
         if let Some(retention) = &mut rules.log_retention {
             retention.bytes_max = self.retained_bytes_max(config, name, log_bytes_max);
         }
         WantedRules {
-            level,
             rules,
             is_agreed: true,
             may_delete: config.confirms_rule_changes,
@@ -294,39 +263,25 @@ impl Engine {
             .saturating_mul(2)
     }
 
-    /// Stores a hub's level and rules as its `ObservedRules`, and logs the changes since the last call. Warns
+    /// Stores a hub's rules as its `ObservedRules`, and logs the changes since the last call. Warns
     /// if something new prevents the hub from getting the `wanted` rules. `wanted` is `None` while they are
     /// unknown.
     fn report_rules(
         &self,
         name: &HubName,
-        level: u8,
         rules: &Rules,
         log_bytes_max: u64,
         wanted: Option<&WantedRules>,
     ) {
-        let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
-        let exceeds_level_max = level > self.0.current_config.get().feature_level();
+        let difference = wanted.and_then(|wanted| RulesDifference::find(rules, wanted));
         let last = self.set_last_rules(
             name,
             ObservedRules {
-                level,
                 rules: rules.clone(),
                 difference: difference.clone(),
-                exceeds_level_max,
                 log_bytes_max,
             },
         );
-        if exceeds_level_max && !last.as_ref().is_some_and(|last| last.exceeds_level_max) {
-            tracing::warn!(
-                hub = %name,
-                feature_level = level,
-                "a hub is above feature_level_max: its level never falls, so an older release can't read it"
-            );
-        }
-        if last.as_ref().is_some_and(|last| last.level < level) {
-            tracing::info!(hub = %name, feature_level = level, "feature level raised");
-        }
         if let Some(last) = last.as_ref().filter(|last| last.rules != *rules) {
             tracing::info!(hub = %name, changes = describe_rule_changes(&last.rules, rules), "rules changed");
         }
@@ -369,15 +324,6 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        // Leave out the rules that need a higher feature level than the hub has, unless nothing else would
-        // change. In that case keep them, so that the command fails with an error that tells the operator
-        // that the level is too low.
-        let possible = rules.at_level(status.level);
-        let rules = if possible == status.rules {
-            rules
-        } else {
-            possible
-        };
         let count = |shard: &Hub| (shard.message_id_count(), shard.history_size().messages);
         let (ids, messages) = hub.query_shard(&hub.0.shards[0], count).await?;
         let deletes = describe_deletions(&status.rules, &rules, ids, messages);
@@ -394,7 +340,7 @@ impl Engine {
     /// configured differently.
     ///
     /// # Errors
-    /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
+    /// Fails if the hub is unavailable, or its rules have changed since the plan.
     pub async fn apply_rules_change(
         &self,
         name: &HubName,
@@ -450,11 +396,11 @@ impl Engine {
 }
 
 impl HubHandle {
-    /// Returns the level and rules of the shard that is furthest behind.
+    /// Returns the rules of the shard that is furthest behind.
     async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
         let statuses = self.query_all_shards(Hub::rules_status).await?.into_iter();
         statuses
-            .min_by_key(|status| (status.level, status.configured_offset))
+            .min_by_key(|status| status.configured_offset)
             .ok_or(CommandError::Unavailable)
     }
 }
@@ -493,14 +439,4 @@ fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> 
     ];
     Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and "))
         .filter(|text| !text.is_empty())
-}
-
-/// Returns true if a shared log has no rules yet, but has or will get a feature level that supports rules
-/// (`LEVEL_EXACTLY_ONCE` or higher). The hub's leader is then about to append them. `wanted_level` is the
-/// highest level that the gateways' configurations allow.
-fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
-    let next_level = status
-        .readable_max
-        .map(|readable| status.level.max(wanted_level.min(readable)));
-    status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)
 }

@@ -525,14 +525,6 @@ impl From<CommandError> for RestError {
             ),
             CommandError::Rewind(error) => error.into(),
             CommandError::Subscription(error) => error.into(),
-            CommandError::BelowLevel => {
-                let message = "The hub's feature level is too low for this request. It rises when all gateways are \
-                               upgraded, unless feature_level_max holds it back.";
-                Self {
-                    message: message.into(),
-                    ..Self::unavailable()
-                }
-            }
             CommandError::Unavailable | CommandError::Outdated => Self::unavailable(),
         }
     }

@@ -19,4 +19,3 @@ mod rules;
 mod startup;
 mod status;
 mod telemetry;
-mod upgrade;

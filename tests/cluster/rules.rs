@@ -1,4 +1,4 @@
-//! Feature levels and hub rules, on one gateway and on three.
+//! Hub rules, on one gateway and on three.
 
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -171,31 +171,6 @@ async fn an_operator_confirms_the_file_as_it_is_now_and_not_as_it_was_last_loade
 }
 
 #[tokio::test]
-async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level() {
-    let directory = TempDir::new().unwrap();
-    let file = ConfigFile::on_disk(&directory);
-    let held_back = format!("{IDS}feature_level_max = 2");
-    let node = file.start(&held_back).await;
-    assert!(!deduplicates(&node).await);
-    wait_for_log(&node, "rules need feature level 3").await;
-    expect_output(
-        &mut file.rules_apply(&[]),
-        1,
-        &["hub chat: failed", "feature level"],
-    )
-    .await;
-    node.wait_for_gauge("hub_feature_level", 2).await;
-
-    file.reload(&node, IDS);
-    wait_for_log(&node, "rules changed").await;
-    assert!(deduplicates(&node).await);
-    node.stop().await;
-    let node = file.start(&held_back).await;
-    node.wait_for_gauge("hub_feature_level", 5).await;
-    assert!(deduplicates(&node).await);
-}
-
-#[tokio::test]
 #[ignore = "needs nats-server"]
 async fn new_rules_start_at_the_end_of_a_rolling_restart_and_not_with_a_new_leader() {
     let cluster = Cluster::start();
@@ -283,24 +258,6 @@ async fn leaders_with_stale_files_keep_the_ids_until_an_operator_confirms() {
     .await;
     b.wait_for_gauge("hub_rules_differ", 0).await;
     assert!(!deduplicates(&b).await);
-}
-
-#[tokio::test]
-#[ignore = "needs nats-server"]
-async fn a_gateway_that_has_not_joined_a_new_hub_holds_back_its_level() {
-    let cluster = Cluster::start();
-    let [file_a, file_b, file_c] =
-        ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
-    let c = file_c.start(&format!("{IDS}feature_level_max = 2")).await;
-    let (a, b) = tokio::join!(file_a.start(IDS), file_b.start(IDS));
-    assert!(!deduplicates(&a).await && !deduplicates(&b).await);
-    a.wait_for_gauge("hub_feature_level", 2).await;
-
-    file_c.reload(&c, IDS);
-    for node in [&a, &b, &c] {
-        node.wait_for_gauge("hub_feature_level", 5).await;
-        wait_until(async || deduplicates(node).await).await;
-    }
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     ann.request_refused(publish("g", 1, "other"), "PayloadMismatch")
         .await;
     // Wait for the report of the duplicate, so that no two appends are in flight at once.
-    expect(address, "append_duration_seconds_count 7").await;
+    expect(address, "append_duration_seconds_count 4").await;
     bob.read().await;
     let identity = bob.identity();
     bob.cut();
@@ -51,7 +51,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     HttpRequest::new(address, "GET", "/api/made/up")
         .send()
         .await;
-    // The appends are three levels, two sessions, two messages, and that report.
+    // The appends are two sessions, two messages, and that report.
     let while_away = r#"outbox_messages 2
         outbox_bytes 8
         outbox_max_fill_ratio 0.02
@@ -63,8 +63,8 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
         acks_total{result="duplicate"} 1
         acks_total{result="payload_mismatch"} 1
         acks_total{result="forbidden"} 1
-        append_duration_seconds_count 8
-        append_queue_records_sum 8.0
+        append_duration_seconds_count 5
+        append_queue_records_sum 5.0
         rest_requests_total{operation="send",status="202"} 1
         rest_requests_total{operation="send",status="401"} 1
         rest_requests_total{operation="unknown",status="404"} 1

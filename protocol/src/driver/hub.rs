@@ -157,9 +157,6 @@ pub enum HubOutput {
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     DeclaredGone,
-    /// The hub's feature level, given here, is above the highest record version that this gateway can read.
-    /// The process must exit.
-    TooOld(u8),
 }
 
 impl HubDriver {
@@ -292,7 +289,6 @@ impl HubDriver {
                 Output::Ended(ended) => HubOutput::Ended(ended),
                 Output::StartRecordStale => HubOutput::StartRecordStale,
                 Output::DeclaredGone => HubOutput::DeclaredGone,
-                Output::TooOld(level) => HubOutput::TooOld(level),
             });
         }
         if let Some(MergedAppend { ids, records, .. }) = self.merged_appends.pop_front() {

@@ -75,9 +75,6 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
     let producer = producer.filter(|_| body.published().is_some());
-    if producer.is_some() && !ctx.state.rules().has_exactly_once_features() {
-        return respond(ctx, command, Rejection::BelowLevel.into());
-    }
     if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
         ctx.stats.record_rejection(rejection);
         return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
@@ -173,18 +170,14 @@ fn starts_epoch(producer: &Producer) -> bool {
 /// retry gets the original's epoch and not the current one, which may belong to a newer instance of the
 /// producer.
 ///
-/// The outcome is a plain `Duplicate` if the offset is not known. Below feature level 3, the hub remembers no
-/// offsets of requests and stores 0, so 0 counts as not known.
+/// The outcome is a plain `Duplicate` if the offset is not known.
 fn duplicate_outcome(
     ctx: &LiveContext,
     body: &Body,
     request: Option<&IdempotencyKey>,
 ) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
-    match offset
-        .or_else(|| ctx.state.offset_of_message_id(body))
-        .filter(|offset| offset.0 > 0)
-    {
+    match offset.or_else(|| ctx.state.offset_of_message_id(body)) {
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
             CommandOutcome::NewEpoch {
                 offset,
@@ -370,7 +363,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
         Action::DeleteHistory(_) => Ok(()),
         // These actions depend on hub-wide state, which the fold checks when it reads their records.
         Action::PutSubscription { .. } | Action::DeleteSubscription(_) => Ok(()),
-        Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => Ok(()),
+        Action::ChangeProducer(_) | Action::Configure { .. } => Ok(()),
     }
 }
 
@@ -475,7 +468,6 @@ fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnecte
             start: SubscriptionStart::New,
         })),
         Action::ChangeProducer(producer) => Body::Producer(producer),
-        Action::RaiseLevel(level) => Body::Level(level),
         Action::Configure { rules, previous } => Body::Configured { rules, previous },
         Action::Add {
             selection, groups, ..

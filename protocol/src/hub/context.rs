@@ -92,7 +92,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Returns the hub's feature level and rules.
+    /// Returns the hub's rules.
     pub fn rules(&self) -> &HubRules {
         self.state.rules()
     }
@@ -405,12 +405,6 @@ impl<'a> LiveContext<'a> {
     /// Asks the driver to append `records`, unless there are none. The driver reports a failure under the id
     /// `append`.
     pub fn append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
-        debug_assert!(
-            records
-                .iter()
-                .all(|record| self.state.may_write(record.version(), &record.body)),
-            "a record is above the hub's feature level"
-        );
         if !records.is_empty() {
             self.outputs.push_back(Output::Append { append, records });
         }

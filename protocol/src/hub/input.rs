@@ -289,8 +289,6 @@ pub enum Action {
     DeleteSubscription(SubscriptionName),
     /// Start a new epoch of a producer, or remove the producer.
     ChangeProducer(Producer),
-    /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).
-    RaiseLevel(u8),
     /// Replace the hub's rules, unless the current ones are no longer those that `previous` identifies (R14).
     Configure {
         /// The new rules.

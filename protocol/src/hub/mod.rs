@@ -56,9 +56,7 @@ pub use features::retention::page::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
-pub use features::rules::{
-    LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, RulesStatus, WantedRules,
-};
+pub use features::rules::{RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
 pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
 pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, SCANS_MAX};

@@ -57,8 +57,6 @@ pub enum Output {
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     DeclaredGone,
-    /// The hub's feature level, given here, is above this gateway's record version. The process must exit.
-    TooOld(u8),
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
     /// The result of a pull: an HTTP request for a subscription's next messages.
@@ -267,13 +265,8 @@ pub enum CommandError {
     /// A condition on a subscription does not hold.
     #[error(transparent)]
     Subscription(#[from] SubscriptionError),
-    /// The hub's feature level is too low for the command. The command may be retried once the level has
-    /// risen.
-    #[error("the hub has not reached the feature level that this request needs")]
-    BelowLevel,
-    /// The command's record was ignored, because the hub's feature level, rules or set of gateways had
-    /// changed since the command was checked.
-    #[error("the hub's feature level or rules have changed in the meantime")]
+    /// The command's record was ignored, because the hub's rules had changed since the command was made.
+    #[error("the hub's rules have changed in the meantime")]
     Outdated,
     /// A subscription's backlog is at a limit. The command may be retried.
     #[error("a subscription's backlog is full")]
@@ -306,7 +299,6 @@ impl From<Rejection> for CommandResult {
                 Err(CommandError::Unavailable)
             }
             Rejection::Subscription(error) => Err(error.into()),
-            Rejection::BelowLevel => Err(CommandError::BelowLevel),
         }
     }
 }

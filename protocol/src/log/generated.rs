@@ -71,8 +71,6 @@ pub mod record {
         Heartbeat(super::Heartbeat),
         #[prost(message, tag = "31")]
         Refused(super::Refused),
-        #[prost(message, tag = "32")]
-        Level(super::Level),
         #[prost(message, tag = "33")]
         Report(super::Report),
         #[prost(message, tag = "40")]
@@ -496,13 +494,6 @@ pub struct NodeStatus {
     /// Descriptions of some of the hubs whose rules differ from the gateway's configuration.
     #[prost(string, repeated, tag = "16")]
     pub rules_differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Raises the hub's feature level. This record keeps version 3 in all later releases.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Level {
-    /// 1 to 255.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
 }
 /// Replaces the hub's rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1212,9 +1203,6 @@ pub struct HistoryItem {
 /// A hub's feature level and rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RulesCheckpoint {
-    /// The highest record version that may be written.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
     /// The rules in force.
     #[prost(message, optional, tag = "2")]
     pub rules: ::core::option::Option<Rules>,

@@ -38,8 +38,8 @@ pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body, BodyInfo,
     DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject,
-    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN,
-    NodeGone, NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream,
+    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, NodeGone,
+    NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream,
     OpenStreamsById, Opened, Permission, PresenceKind, PresenceMessage, PresenceNotification,
     ProducerName, Published, QueuedMessage, RECORD_VERSION, Record, RecordError, Refusal, Release,
     RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Selection, Sent,

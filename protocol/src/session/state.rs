@@ -245,8 +245,8 @@ impl Session {
 
     /// Returns the state that results from the session's records, for a checkpoint. An unreliable session's
     /// messages and invocations are omitted, because that session ends with the boot that holds it. `owed` is
-    /// the total of messages addressed to the session, or `None` to leave out the audit's counts.
-    pub fn to_checkpoint(&self, owed: Option<u64>) -> SessionCheckpoint {
+    /// the total of messages addressed to the session.
+    pub fn to_checkpoint(&self, owed: u64) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
         let mut unacknowledged = Vec::new();
@@ -264,22 +264,19 @@ impl Session {
             .receipts
             .as_ref()
             .map(|receipts| receipts.to_checkpoint(&self.ack_window));
-        let counts = owed.map(|owed| {
-            let mut counts = DeliveryCounts {
-                owed,
-                ..outbox.counts()
-            };
-            let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
-            // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
-            // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
-            // omits all, and they count as acknowledged.
-            if is_reliable {
-                counts.expired += omitted;
-            } else {
-                counts.acknowledged += omitted;
-            }
-            counts
-        });
+        let mut counts = DeliveryCounts {
+            owed,
+            ..outbox.counts()
+        };
+        let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
+        // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
+        // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
+        // omits all, and they count as acknowledged.
+        if is_reliable {
+            counts.expired += omitted;
+        } else {
+            counts.acknowledged += omitted;
+        }
         let (invocations, responses) = match &self.invocations {
             Some(invocations) if is_reliable => invocations.to_checkpoint(),
             _ => Default::default(),
@@ -308,7 +305,7 @@ impl Session {
             boot_count: self.events.boot_count,
             opened_offset: self.opened_offset,
             ownership: self.ownership,
-            counts,
+            counts: Some(counts),
             producer: self.producer,
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
@@ -349,12 +346,9 @@ impl Session {
                 .iter()
                 .filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
-        // A checkpoint below feature level 3 has no delivery counts. The delivery audit then starts with the
-        // messages in the outbox.
-        let owed = stored
-            .counts
-            .map_or(outbox.message_count() as u64, |counts| counts.owed);
-        outbox.restore_counts(&stored.counts.unwrap_or_default());
+        let counts = stored.counts.unwrap_or_default();
+        let owed = counts.owed;
+        outbox.restore_counts(&counts);
         outbox.charge_to(budget);
         let responses = stored
             .responses

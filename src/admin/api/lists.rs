@@ -21,7 +21,7 @@ use super::error::AdminError;
 use super::responses::{Connection, EndedSession, Group, HubAudit, List, Subscription};
 use super::subscription::subscription_row;
 use crate::admin::backlog_fill_ratio;
-use crate::engine::{CommandError, Engine, HubHandle, ScanThrottle, wall_clock};
+use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
 use crate::telemetry::{LabelValue as _, SessionEnd};
 
@@ -131,7 +131,6 @@ pub(super) async fn subscriptions(
 }
 
 /// Handles `GET /admin/api/audits`. Runs the delivery audit of each running hub, and returns a row per hub.
-/// Hubs whose feature level is too low for the audit are left out.
 ///
 /// Rows are sorted by *imbalance*, the number of messages that the audit can't account for, and then by the
 /// number of messages delivered. The largest comes first.
@@ -153,10 +152,7 @@ pub(super) async fn audits(
             let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else {
                 continue;
             };
-            let audit = match hub.audit_local_fold().await {
-                Err(CommandError::BelowLevel) => continue,
-                audit => audit.ok()?,
-            };
+            let audit = hub.audit_local_fold().await.ok()?;
             top_rows.offer(
                 Reverse((audit.imbalance(), audit.sessions.delivered)),
                 &name,

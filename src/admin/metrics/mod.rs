@@ -56,7 +56,7 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 /// * `hub_damaged` has only the damaged hubs.
 /// * `log_retained_bytes` has only the hubs with a retained log.
 /// * `audit_imbalance` prefers hubs whose last delivery audit did not balance.
-/// * `hub_feature_level` and `hub_rules_differ` prefer hubs whose stored rules differ from the configuration.
+/// * `hub_rules_differ` prefers hubs whose stored rules differ from the configuration.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].
@@ -253,18 +253,11 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
     }
 }
 
-/// Registers each hub's feature level, and a flag for stored rules that differ from the configuration. If
-/// there are more than `LABELLED_HUBS_MAX` hubs, those with differing rules are preferred, and then those
-/// with the lowest level.
+/// Registers each hub's flag for stored rules that differ from the configuration. If there are more than
+/// `LABELLED_HUBS_MAX` hubs, those with differing rules are preferred.
 fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules)>) {
-    hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
+    hubs.sort_by_key(|(_, rules)| rules.difference.is_none());
     hubs.truncate(LABELLED_HUBS_MAX);
-    let levels = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.level.into())));
-    registry.register(
-        "hub_feature_level",
-        "Highest record version that the hub's log may contain",
-        levels,
-    );
     let differences = gauge_per_hub(
         hubs.iter()
             .map(|(hub, rules)| (hub, rules.difference.is_some().into())),

@@ -489,15 +489,6 @@ config_tables! {
         #[serde(skip)]
         history_and_presence_hubs: Vec<String> = Vec::new();
 
-        /// The highest feature level that hubs may rise to. Set it to the previous release's level during an
-        /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It
-        /// does not lower the level of a hub. Unlimited if unset.
-        ///
-        /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the
-        /// delivery audit are off. Below level 4, so are history, log retention, streams and presence.
-        /// Subscriptions need level 5.
-        feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
-
         /// The metadata key whose value is a message's id. The key is case-insensitive. A hub publishes a
         /// message only once under its id, and refuses other content under that id. Off if unset or empty.
         /// This is a hub rule: removing or changing it needs `oncewire rules apply`.

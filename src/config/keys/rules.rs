@@ -2,9 +2,7 @@
 //! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{
-    HistoryRule, MessageIdRules, PresenceEventRule, PresenceRule, RECORD_VERSION, Rules,
-};
+use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceEventRule, PresenceRule, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -141,12 +139,6 @@ impl Config {
             .iter()
             .take(8)
             .fold(0, |hash, byte| hash << 8 | u64::from(*byte))
-    }
-
-    /// Returns the highest feature level that this gateway allows.
-    pub fn feature_level(&self) -> u8 {
-        self.feature_level_max
-            .map_or(RECORD_VERSION, |level| level.min(RECORD_VERSION))
     }
 }
 

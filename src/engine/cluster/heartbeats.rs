@@ -111,7 +111,7 @@ impl ClusterTask<'_> {
                 };
                 let heartbeat = Heartbeat {
                     node: name.clone(),
-                    record_version: config.feature_level(),
+                    record_version: oncewire_protocol::log::RECORD_VERSION,
                     number,
                     status,
                 };

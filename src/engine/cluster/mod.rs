@@ -126,15 +126,13 @@ impl Node {
         !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
     }
 
-    /// Returns the highest feature level that all running gateways allow, and the hash of the hub rules in
-    /// their configurations if all report the same hash. Returns `None` until this gateway has read
-    /// heartbeats for long enough to know all running gateways.
-    pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
-        let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
-        self.roster
-            .lock()
-            .common_level_and_rules()
-            .filter(|_| knows_all_peers)
+    /// Returns true if `hash` is the hash of the hub rules in the configuration of every running gateway.
+    /// Returns `None` until this gateway has read heartbeats for long enough to know all running gateways.
+    pub(super) fn all_have_rules(&self, hash: u64) -> Option<bool> {
+        if self.liveness.lock().heartbeats() < DISCOVERY_HEARTBEATS {
+            return None;
+        }
+        self.roster.lock().all_have_rules(hash)
     }
 
     /// Makes the store check whether the cluster log has been rolled back, that is, has lost its newest

@@ -13,9 +13,9 @@ const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// A gateway counts in `Roster::has_secret_mismatch` for this many milliseconds after its last heartbeat, as
 /// measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
-/// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
-/// after its last heartbeat, as measured by `Roster::listened_ms`. A gateway that sends no heartbeat for that
-/// long is also declared gone.
+/// A gateway's rules count in `Roster::all_have_rules` for this many milliseconds after its last heartbeat,
+/// as measured by `Roster::listened_ms`. A gateway that sends no heartbeat for that long is also declared
+/// gone.
 const REPORT_VALID_MS: u64 = SILENT_HEARTBEATS * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.
@@ -51,8 +51,6 @@ struct RosterEntry {
     received_at: Time,
     /// The value of `Roster::listened_ms` at `received_at`.
     listened_ms: u64,
-    /// The highest feature level that the gateway allows.
-    level: u8,
     status: NodeStatus,
     /// Computes `throughput` from the message totals in successive heartbeats.
     meter: ThroughputMeter,
@@ -78,7 +76,7 @@ impl Roster {
             .retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
         let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
         (entry.received_at, entry.listened_ms) = (now, self.listened_ms);
-        (entry.level, entry.status) = (heartbeat.record_version, heartbeat.status.clone());
+        entry.status = heartbeat.status.clone();
         entry.throughput =
             entry
                 .meter
@@ -98,17 +96,16 @@ impl Roster {
             .is_some_and(|first| fingerprints.any(|other| other != first))
     }
 
-    /// Returns the highest feature level that all running gateways allow, and the hash of the hub rules in
-    /// their configurations if all report the same hash. Returns `None` if no gateway has sent a heartbeat
-    /// within `REPORT_VALID_MS`.
-    pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
-        let running = self
+    /// Returns true if `hash` is the hash of the hub rules in the configuration of every running gateway.
+    /// Returns `None` if no gateway has sent a heartbeat within `REPORT_VALID_MS`.
+    pub(super) fn all_have_rules(&self, hash: u64) -> Option<bool> {
+        let mut running = self
             .nodes
             .values()
-            .filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS);
-        running
-            .map(|entry| (entry.level, entry.status.rules_hash))
-            .reduce(|a, b| (a.0.min(b.0), a.1.filter(|_| a.1 == b.1)))
+            .filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS)
+            .peekable();
+        running.peek()?;
+        Some(running.all(|entry| entry.status.rules_hash == Some(hash)))
     }
 
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
@@ -178,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_holds_back_level_and_rules_through_an_outage_until_others_have_outlasted_it() {
+    fn a_gateway_holds_back_the_rules_through_an_outage_until_others_have_outlasted_it() {
         let mut roster = Roster::default();
-        let mut hear = |name, record_version, rules_hash, now| {
+        let mut hear = |name, rules_hash, now| {
             let node = NodeName::new(name).unwrap();
             let status = NodeStatus {
                 rules_hash,
@@ -191,22 +188,19 @@ mod tests {
                 Time(now),
                 &Heartbeat {
                     node,
-                    record_version,
+                    record_version: 1,
                     number: 1,
                     status,
                 },
             );
-            roster.common_level_and_rules().unwrap()
+            roster.all_have_rules(1).unwrap()
         };
-        assert_eq!(hear("a", 3, Some(1), 0), (3, Some(1)));
-        assert_eq!(hear("b", 3, Some(2), 0), (3, None));
-        assert_eq!(hear("b", 2, None, 0), (2, None));
+        assert!(hear("a", Some(1), 0));
+        assert!(!hear("b", Some(2), 0));
+        assert!(!hear("b", None, 0));
         for beat in 1..=10 {
-            let expected = if beat < 10 { (2, None) } else { (3, Some(1)) };
-            assert_eq!(
-                hear("a", 3, Some(1), 60_000 + beat * HEARTBEAT_INTERVAL_MS),
-                expected
-            );
+            let now = 60_000 + beat * HEARTBEAT_INTERVAL_MS;
+            assert_eq!(hear("a", Some(1), now), beat == 10);
         }
     }
 

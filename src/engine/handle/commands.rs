@@ -92,10 +92,9 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
         | Action::Close { .. } => Ok(CommandOutcome::Executed),
         Action::DeleteHistory(_) | Action::DeleteSubscription(_) => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
-        Action::ChangeProducer(_)
-        | Action::PutSubscription { .. }
-        | Action::RaiseLevel(_)
-        | Action::Configure { .. } => Err(CommandError::Unavailable),
+        Action::ChangeProducer(_) | Action::PutSubscription { .. } | Action::Configure { .. } => {
+            Err(CommandError::Unavailable)
+        }
     }
 }
 
@@ -360,7 +359,7 @@ impl HubHandle {
             }
             Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
             Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,
-            Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => None,
+            Action::Configure { .. } | Action::DeleteHistory(_) => None,
         };
         if let Some(connection_id) = connection_id {
             return self.shard_of(connection_id);
@@ -397,7 +396,7 @@ fn is_costly(action: &Action) -> bool {
         | Action::ChangeProducer(_) => {
             return false;
         }
-        Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => {
+        Action::Configure { .. } | Action::DeleteHistory(_) => {
             return false;
         }
     };

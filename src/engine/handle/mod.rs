@@ -61,7 +61,7 @@ pub(super) struct HandleState {
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
-    /// True while the hub runs without its feature level and rules, because they could not be appended at its
+    /// True while the hub runs without its rules, because they could not be appended at its
     /// start, for example because storage was full. Meanwhile its shards append only records that free space
     /// or keep the hub running.
     pub awaits_rules: Arc<AtomicBool>,

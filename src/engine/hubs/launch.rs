@@ -32,7 +32,7 @@ type ShardReplies<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
 struct StartingHub {
     inboxes: Vec<Inbox>,
     counts: Arc<LiveCounts>,
-    /// Set if the hub starts before its feature level and rules could be appended.
+    /// Set if the hub starts before its rules could be appended.
     awaits_rules: Arc<AtomicBool>,
     /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
@@ -44,7 +44,7 @@ struct StartingHub {
 
 impl Engine {
     /// Launches a hub. Returns its handle, and the time since which it has had no sessions, if known. `boot`
-    /// identifies this start in the hub's log. Waits until the hub has its feature level and rules, unless
+    /// identifies this start in the hub's log. Waits until the hub has its rules, unless
     /// storage is too full to append them or the gateway is shutting down.
     ///
     /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
@@ -153,10 +153,10 @@ impl Engine {
             tokio::spawn(self.clone().forward_isolation(handle.clone()));
             self.wait_for_absent_peers(&handle).await;
         }
-        let feature_level = self.wait_for_rules(name, &handle).await;
+        self.wait_for_rules(name, &handle).await;
         let shards = handle.0.shards.len();
         let elapsed_ms = started_at.elapsed().as_millis() as u64;
-        tracing::info!(hub = %name, shards, sessions, feature_level, elapsed_ms, "hub started");
+        tracing::info!(hub = %name, shards, sessions, elapsed_ms, "hub started");
         Ok((handle, empty_since))
     }
 

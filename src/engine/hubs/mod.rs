@@ -168,7 +168,7 @@ struct Entry {
     totals: Arc<HubTotals>,
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
-    /// The hub's feature level and rules, once it has been started.
+    /// The hub's rules, once it has been started.
     rules: Option<ObservedRules>,
     /// True if the hub had lasting state at the last attempt to close it. Each sweep for idle hubs clears the
     /// flag if the hub is live, because that state may have expired.
@@ -279,7 +279,7 @@ impl Engine {
         self.0.hubs.lock().is_shutting_down
     }
 
-    /// Returns the feature level and rules of all hubs that have been started, sorted by name.
+    /// Returns the rules of all hubs that have been started, sorted by name.
     pub fn hub_rules(&self) -> Vec<(HubName, ObservedRules)> {
         let with_rules = |name| self.last_rules(&name).map(|rules| (name, rules));
         self.hub_names()
@@ -288,12 +288,12 @@ impl Engine {
             .collect()
     }
 
-    /// Returns a hub's feature level and rules as last stored by `set_last_rules`, even if it is closed now.
+    /// Returns a hub's rules as last stored by `set_last_rules`, even if it is closed now.
     pub(super) fn last_rules(&self, name: &HubName) -> Option<ObservedRules> {
         self.0.hubs.lock().entries.get(name)?.rules.clone()
     }
 
-    /// Stores a hub's feature level and rules, and returns the previous ones.
+    /// Stores a hub's rules, and returns the previous ones.
     pub(super) fn set_last_rules(
         &self,
         name: &HubName,

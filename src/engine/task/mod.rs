@@ -139,7 +139,7 @@ pub(super) struct HubContext {
     compactor: Arc<Compactor>,
     /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
-    /// True if the hub was started before its feature level and rules could be appended, and does not have
+    /// True if the hub was started before its rules could be appended, and does not have
     /// them yet.
     pub awaits_rules: Arc<AtomicBool>,
     /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
@@ -579,11 +579,6 @@ impl HubTask {
                 HubOutput::Scan(scan) => self.spawn_scan(scan),
                 HubOutput::StartRecordStale => self.on_stale_start(),
                 HubOutput::DeclaredGone => self.on_declared_gone(),
-                HubOutput::TooOld(level) => {
-                    let data = format!("feature level {level}");
-                    self.fatal_errors
-                        .raise(FatalError::VersionTooOld(self.hub.name.clone(), data));
-                }
             }
         }
     }

@@ -1,8 +1,6 @@
-//! The feature level and rules of a single gateway's hubs, and hubs with lasting state.
+//! The rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{
-    Audience, Producer, RECORD_VERSION, Rewind, Selection, Sent, TransactionItem,
-};
+use oncewire_protocol::log::{Audience, Producer, Rewind, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
@@ -188,48 +186,19 @@ async fn a_send_creates_a_hub_that_would_keep_its_message() {
 }
 
 #[tokio::test]
-async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted() {
-    let held_back = load(&format!(
-        "{HISTORY}{RETENTION}retry_guard_seconds = 10\nfeature_level_max = 3"
-    ));
+async fn history_waits_for_a_confirmation_before_it_is_deleted() {
+    let with_history = load(&format!("{HISTORY}{RETENTION}retry_guard_seconds = 10"));
     let engine = start(
         MemoryStore::default(),
-        held_back.clone(),
+        with_history.clone(),
         CLOSE_IMMEDIATELY,
         0,
     )
     .await;
     let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
-    assert!(
-        difference(&engine)
-            .unwrap()
-            .contains("rules need feature level 4")
-    );
-    assert_eq!(
-        engine.hub_rules()[0].1.rules,
-        load("retry_guard_seconds = 10").rules("chat")
-    );
-    let change = engine
-        .plan_rules_change(&hub_name())
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(
-        engine.apply_rules_change(&hub_name(), &change).await,
-        Err(CommandError::BelowLevel)
-    );
-
-    reload(
-        &engine,
-        Config {
-            feature_level_max: None,
-            ..held_back.clone()
-        },
-    )
-    .await;
     assert_eq!(
         (difference(&engine), &engine.hub_rules()[0].1.rules),
-        (None, &held_back.rules("chat"))
+        (None, &with_history.rules("chat"))
     );
 
     reload(&engine, load("")).await;
@@ -238,7 +207,7 @@ async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted
             .unwrap()
             .contains("the change deletes history and the retained log")
     );
-    assert_eq!(engine.hub_rules()[0].1.rules, held_back.rules("chat"));
+    assert_eq!(engine.hub_rules()[0].1.rules, with_history.rules("chat"));
     let change = engine
         .plan_rules_change(&hub_name())
         .await
@@ -538,7 +507,7 @@ async fn a_development_gateway_confirms_a_destructive_change_by_itself() {
     assert!(!is_duplicate(&engine).await);
 }
 
-/// A store whose log refuses version 3 records while the flag is set, as if even its reserve were used up.
+/// A store whose log refuses new rules while the flag is set, as if even its reserve were used up.
 #[derive(Clone, Default)]
 struct FullStore(Arc<(MemoryStore, AtomicBool)>);
 
@@ -548,12 +517,9 @@ impl Interceptor for FullStore {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        assert!(
-            records
-                .iter()
-                .all(|record| record.version() < 3 || record.body.is_essential())
-        );
-        if !self.0.1.load(Ordering::Relaxed) || records[0].version() < 3 {
+        let has_rules = matches!(records[0].body, Body::Configured { .. });
+        assert!(!has_rules || records.iter().all(|record| record.body.is_essential()));
+        if !self.0.1.load(Ordering::Relaxed) || !has_rules {
             return log.append(records);
         }
         let cause = StoreErrorCause::Full("a test".to_owned());
@@ -595,7 +561,7 @@ async fn a_hub_starts_on_a_full_store_and_gets_its_rules_from_the_first_free_spa
     tokio::spawn(engine.clone().run_rules_task());
     engine.get_or_create_hub(&hub_name()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(engine.hub_rules()[0].1.level, 2);
+    assert_eq!(engine.hub_rules()[0].1.rules, Default::default());
     store.0.1.store(false, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"));
@@ -617,46 +583,6 @@ async fn a_hub_that_started_on_a_full_store_publishes_nothing_before_it_has_its_
         [is_duplicate(&engine).await, is_duplicate(&engine).await],
         [false, true]
     );
-}
-
-#[tokio::test]
-async fn a_limit_on_the_feature_level_that_comes_too_late_is_noticed() {
-    let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
-    assert!(!is_duplicate(&engine).await && !engine.hub_rules()[0].1.exceeds_level_max);
-    reload(
-        &engine,
-        Config {
-            feature_level_max: Some(2),
-            ..with_ids()
-        },
-    )
-    .await;
-    assert!(engine.hub_rules()[0].1.exceeds_level_max);
-}
-
-#[tokio::test]
-async fn a_single_gateway_exits_at_a_level_above_its_version() {
-    let directory = TempDir::new().unwrap();
-    let store = store(directory.path()).await;
-    let booted = Hub::booted_record(BootId(1), wall_clock(), false);
-    let mut level = Record {
-        body: Body::Level(RECORD_VERSION + 1),
-        ..booted.clone()
-    };
-    level.key.append.counter += 1;
-    store
-        .open(&hub_name())
-        .await
-        .unwrap()
-        .append(vec![Arc::new(booted), Arc::new(level)])
-        .await
-        .unwrap();
-    let engine = Engine::new(Arc::default(), Arc::new(store), BootId(2));
-    engine.start_stored_hubs().await.unwrap();
-    assert!(matches!(
-        engine.wait_for_fatal_error().await,
-        FatalError::VersionTooOld(..)
-    ));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::gateway::diagnostics::LoggedGateway;
 
 fn to_all(texts: impl IntoIterator<Item = impl Into<String>>) -> Value {
     let messages = texts
@@ -192,28 +191,4 @@ async fn a_retry_after_a_kill_is_a_duplicate() {
         .await
         .unwrap();
     assert_eq!(texts(&mut client).await, ["a", "b"]);
-}
-
-#[tokio::test]
-async fn below_feature_level_3_the_new_operations_get_503() {
-    let gateway = LoggedGateway::start("feature_level_max = 2").await;
-    let address = gateway.address();
-    let mut client = gateway.session(RELIABLE, &Token::user("u")).await;
-    for request in [
-        transaction_request(address, &to_all(["a"])),
-        request_at(address, "POST", "producers/p/:fence"),
-        request_at(address, "DELETE", "producers/p"),
-        request_at(address, "GET", "audit"),
-        text_request(address, ":send", "a").header("x-oncewire-producer", "p@0123456789abcdef.5"),
-    ] {
-        let response = request.send().await;
-        assert_eq!(response.status, 503);
-        assert!(
-            response.json()["message"]
-                .as_str()
-                .unwrap()
-                .contains("feature level")
-        );
-    }
-    client.expect_quiet().await;
 }

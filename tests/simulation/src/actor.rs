@@ -3,7 +3,6 @@
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
-use crate::fault_profile::Fault;
 use crate::honest::{HonestClient, Role};
 use crate::malicious::MaliciousClient;
 use crate::pipe::RawFrame;
@@ -23,7 +22,7 @@ pub enum Actor {
     Malicious(Box<MaliciousClient>),
     /// A client without a subprotocol.
     Raw(Box<RawClient>),
-    /// A client that uses a feature of level 3.
+    /// A client that runs a workload.
     Workload(Box<WorkloadClient>),
 }
 
@@ -141,7 +140,7 @@ impl World {
                     )))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
-            if self.has_raw {
+            if self.profile.has_raw_client {
                 let actor = self.actors.len();
                 let group = self.groups[hub].clone();
                 self.actors.push(Some(Actor::Raw(Box::new(RawClient::new(
@@ -150,11 +149,7 @@ impl World {
                 self.schedule_in((0, 500), Event::Act { actor });
             }
         }
-        // After a loss of history, the oracle no longer knows the messages that are still on their way.
-        if self.rollout.is_some() && !self.profile.is_fast && !self.profile.has(Fault::HistoryLoss)
-        {
-            self.add_workloads();
-        }
+        self.add_workloads();
     }
 
     pub(crate) fn random_group(&mut self) -> GroupName {

@@ -279,8 +279,7 @@ impl World {
 pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
         let description = match &record.body {
-            Body::Level(_)
-            | Body::Configured { .. }
+            Body::Configured { .. }
             | Body::LogStart(_)
             | Body::Producer(_)
             | Body::NotificationsSent(_)

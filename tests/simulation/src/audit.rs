@@ -1,7 +1,7 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
 use oncewire_protocol::hub::{Hub, ShardId};
-use oncewire_protocol::log::{DeliveryCounts, LEVEL_MIN, Offset};
+use oncewire_protocol::log::{DeliveryCounts, Offset};
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;
@@ -91,50 +91,32 @@ impl World {
     }
 }
 
-/// Compares a shard's level and counts with the oracle's at the shard's offset. Returns true if the oracle
-/// allowed only one value for `owed`, and that was not 0.
+/// Compares a shard's counts with the oracle's at the shard's offset. Returns true if any message was owed.
 fn compare(shard: &Hub, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     let applied = shard.applied_offset();
-    let raises = &oracle.raised_at[..oracle
-        .raised_at
-        .partition_point(|offset| Some(*offset) <= applied)];
-    let raised_at = raises.first().copied();
-    let level = shard.rules_status().level;
-    if level != LEVEL_MIN + raises.len() as u8 {
-        return Err(format!(
-            "the level is {level} at {applied:?}, and was raised at {:?}",
-            oracle.raised_at
-        ));
-    }
-    let count_until = |messages: &[Delivery], last: Option<Offset>| {
-        messages.partition_point(|message| Some(message.offset) <= last) as u64
-    };
-    let count_since_level = |messages: &[Delivery]| {
-        count_until(messages, applied) - count_until(messages, raised_at.or(applied))
+    let count_applied = |messages: &[Delivery]| {
+        messages.partition_point(|message| Some(message.offset) <= applied) as u64
     };
     let ShardId { index, count } = shard.id();
     let published = shard.audit_hub().published;
-    let expected = count_since_level(&oracle.published);
+    let expected = count_applied(&oracle.published);
     if index == 0 && published != expected {
         return Err(format!(
             "{published} messages were published up to {applied:?}, not {expected}"
         ));
     }
-    // Of the deliveries before the level, a gateway counts those that it had not seen acknowledged by then.
-    let mut owed_min = 0;
-    let mut owed_max = 0;
+    let mut expected = 0;
     for (_, session) in oracle
         .sessions
         .iter()
         .filter(|(id, _)| ShardId::index_for(id, count) == index)
     {
-        owed_min += count_since_level(&session.deliveries);
-        owed_max += count_until(&session.deliveries, applied);
+        expected += count_applied(&session.deliveries);
     }
-    if !(owed_min..=owed_max).contains(&owed) {
+    if owed != expected {
         return Err(format!(
-            "shard {index} owes {owed} at {applied:?}, not {owed_min} to {owed_max}"
+            "shard {index} owes {owed} at {applied:?}, not {expected}"
         ));
     }
-    Ok(owed > 0 && owed_min == owed_max)
+    Ok(owed > 0)
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::{Hub, Input};
-use oncewire_protocol::log::{Body, BootId, NodeName, Offset, Record};
+use oncewire_protocol::log::{BootId, NodeName, Offset, Record};
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -50,12 +50,7 @@ impl World {
             .map_or(0, |applied| applied.0 + 1);
         let boot = self.nodes[at].boot();
         let takes = self.profile.wants_disconnected[at.hub];
-        let mut started =
-            Hub::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
-        let rollout = self.rollout.as_ref().filter(|_| self.nodes[at.node].is_old);
-        if let (Body::NodeStarted(started), Some(rollout)) = (&mut started.body, rollout) {
-            started.record_version = rollout.old_version;
-        }
+        let started = Hub::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
         self.nodes[at].boot_record = Some(Arc::new(started));
         self.append_booted(at);
     }

@@ -172,14 +172,7 @@ paths! {
     FormerLeaderWrote = "checkpoints written by a leader that is gone",
     BehindTrim = "gateway ended: the log was trimmed before it had read it",
     FoldsCompared = "folds compared",
-    // The feature level and rules.
-    LevelRaised = "level raised before any message",
-    LevelRaisedLate = "level raised in a busy hub",
-    LevelOvertaken = "level ignored: an old gateway joined first",
-    OldStartIgnored = "start of an old gateway ignored",
-    TooOld = "gateway exited as too old",
-    GatewayUpgraded = "gateway restarted for its upgrade",
-    BelowLevel = "command refused below its level",
+    // The rules.
     RulesChanged = "rules changed",
     RulesOvertaken = "rules ignored: others were configured first",
     // The retry guard.

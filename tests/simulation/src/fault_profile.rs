@@ -163,11 +163,31 @@ pub struct FaultProfile {
     pub has_malicious_client: bool,
     /// True if the first client of each hub is not reliable.
     pub has_unreliable_client: bool,
+    /// True if each hub has a raw client.
+    pub has_raw_client: bool,
+    /// The probability of each workload, other than those of subscriptions.
+    pub workload_chance: u64,
+    /// True if the workloads of subscriptions run.
+    pub has_subscriptions: bool,
 }
 
 impl FaultProfile {
     /// Draws a random profile.
-    pub fn draw(random: &mut Random) -> Self {
+    pub fn draw(random: &mut Random, is_cluster: bool) -> Self {
+        let mut profile = Self::draw_plain(random);
+        match random.below(100) {
+            ..10 => profile.make_fast(random),
+            10..35 => {}
+            35.. => profile.add_workloads(random),
+        }
+        if is_cluster {
+            profile.make_cluster(random);
+        }
+        profile
+    }
+
+    /// Draws the profile of a single gateway without workloads.
+    fn draw_plain(random: &mut Random) -> Self {
         let mut faults = Vec::new();
         for (fault, mean) in Fault::ALL {
             if random.permille(450) {
@@ -220,12 +240,15 @@ impl FaultProfile {
             clients: random.within((2, 4)),
             has_malicious_client: random.permille(500),
             has_unreliable_client: random.permille(350),
+            has_raw_client: random.permille(200),
+            workload_chance: 0,
+            has_subscriptions: false,
         }
     }
 
     /// Turns this into a fast world: the gateway crashes or shuts down, but the network and clocks have no
     /// faults.
-    pub fn make_fast(&mut self, random: &mut Random) {
+    fn make_fast(&mut self, random: &mut Random) {
         let restart = if random.permille(700) {
             Fault::Crash
         } else {
@@ -243,7 +266,9 @@ impl FaultProfile {
         self.shard_ms = (0, 2);
         self.budget_bytes = BUDGET_BYTES;
         self.clients = 4;
-        (self.has_malicious_client, self.has_unreliable_client) = (false, false);
+        self.has_malicious_client = false;
+        self.has_unreliable_client = false;
+        self.has_raw_client = false;
         for settings in &mut self.settings {
             settings.outbox = OutboxLimits {
                 messages_max: FAST_MESSAGES_MAX,
@@ -260,25 +285,27 @@ impl FaultProfile {
         }
     }
 
-    /// Adapts this to a world that rises to level 4. Such a world exists for its workloads, which don't run
-    /// where history may be lost.
-    pub fn make_level_4(&mut self, random: &mut Random) {
+    /// Turns on workloads.
+    fn add_workloads(&mut self, random: &mut Random) {
+        // After a loss of history, the oracle no longer knows the messages that are still on their way.
         self.faults
             .retain(|(fault, _)| *fault != Fault::HistoryLoss);
         for settings in &mut self.settings {
             settings.retention_after_close_seconds =
                 random.pick(&[2, RETENTION_SECONDS as u32, RETENTION_SECONDS as u32]);
         }
-    }
-
-    /// Makes room for the workers of level 5, so that such a world takes no longer to run than the others.
-    pub fn make_level_5(&mut self) {
-        self.clients = 2;
-        self.fault_phase_ms = self.fault_phase_ms.min(16_000);
+        self.workload_chance = random.pick(&[250, 600]);
+        self.has_subscriptions = random.permille(400);
+        if self.has_subscriptions {
+            // Make room for the workers, so that the world takes no longer to run than the others.
+            self.workload_chance = 200;
+            self.clients = 2;
+            self.fault_phase_ms = self.fault_phase_ms.min(16_000);
+        }
     }
 
     /// Turns this into a cluster. Its clocks are skewed but don't jump, and its logs lose no history.
-    pub fn make_cluster(&mut self, random: &mut Random) {
+    fn make_cluster(&mut self, random: &mut Random) {
         self.is_cluster = true;
         self.nodes = random.pick(&[1, 2, 2, 2, 3, 3, 3]);
         self.checkpoints.shared_pause_ms = 5_000;

@@ -163,7 +163,7 @@ impl World {
             .or_else(commands)
             .or_else(handlers)
             .or_else(|| self.pending_cluster_work())
-            .or_else(|| self.pending_rollout_work())
+            .or_else(|| self.pending_rules_work())
             .or_else(|| self.pending_presence_work())
             .or_else(|| self.pending_subscription_work())
     }
@@ -227,8 +227,7 @@ impl World {
                 .min();
             let is_expiry = |deadline: Time| {
                 let is_far = deadline > self.hub_time(at).plus_seconds(u64::from(LONG_SECONDS / 2));
-                (is_far && self.has_level(4))
-                    || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
+                is_far || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
             // The leader keeps a subscription's timer even if the message that needed it has ended.
             let has_subscriptions = hub.sum(Hub::subscription_count) > 0;

@@ -18,14 +18,11 @@
 //! - nothing is kept or sent after it expires,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
 //!
-//! Four worlds in five are upgraded to feature level 3, some in the middle of the run. Most of those also
-//! have *workloads*: clients that use the retry guard, message ids, invocations, transactions and producers,
-//! and that are checked against the oracle.
+//! In every world, the hubs have random rules for the retry guard, message ids, history, log retention and
+//! presence. Most worlds also have workloads: clients that use those features, invocations, transactions,
+//! producers, streams and subscriptions, and that are checked against the oracle.
 //!
-//! Those worlds stop at level 3. A seed plus [`LEVEL_4_SEEDS_FROM`] gives a world that goes on to level 4,
-//! and has further workloads for history, log retention, streams and presence. A seed plus
-//! [`LEVEL_5_SEEDS_FROM`] gives one that reaches level 5, and has subscriptions and their workers. The ranges
-//! are separate so that a new feature does not change the worlds in which the older bugs are caught.
+//! The fuzz target `hub` runs short worlds, whose first random choices it makes itself: see [`run_input`].
 //!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
 //! to a copy of the sources, and checks that each is caught.
@@ -67,7 +64,6 @@ mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
 pub use coverage::{Coverage, Path};
-pub use rules::{LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM};
 pub use trace::Trace;
 
 use std::fmt;
@@ -76,7 +72,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oncewire_checker::{Statistics, Verdict, check};
 
+use fault_profile::FaultProfile;
+use random::Random;
 use world::World;
+
+/// The longest fault phase of a world that [`run_input`] runs, in milliseconds.
+const SHORT_FAULT_PHASE_MS: u64 = 3_000;
 
 /// The reason why a world failed.
 #[derive(Debug)]
@@ -143,8 +144,6 @@ impl fmt::Display for Failure {
 /// The result of running a world.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The world's seed.
-    pub seed: u64,
     /// The hash of the trace. The same seed always gives the same hash.
     pub trace_hash: u64,
     /// The counts of faults and rare paths.
@@ -157,11 +156,15 @@ pub struct Outcome {
 
 /// Runs one world. A panic is caught and reported as a failure.
 pub fn run(seed: u64, trace: Trace) -> Outcome {
-    catch_unwind(AssertUnwindSafe(|| run_to_completion(seed, trace))).unwrap_or_else(|panic| {
+    let mut random = Random::new(seed);
+    let profile = FaultProfile::draw(&mut random, seed >= CLUSTER_SEEDS_FROM);
+    catch_unwind(AssertUnwindSafe(|| {
+        run_to_completion(profile, random, trace)
+    }))
+    .unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Outcome {
-            seed,
             trace_hash: 0,
             coverage: Coverage::default(),
             statistics: Statistics::default(),
@@ -170,8 +173,20 @@ pub fn run(seed: u64, trace: Trace) -> Outcome {
     })
 }
 
-fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
-    let mut world = World::new(seed, trace);
+/// Runs a short world, in which each byte of `input` decides one random choice. The first choices are those
+/// of the world's faults, limits, rules and clients. A fixed seed makes the choices after the last byte.
+///
+/// Unlike [`run`], this does not catch a panic.
+pub fn run_input(input: &[u8], trace: Trace) -> Outcome {
+    let mut random = Random::starting_with(input);
+    let is_cluster = random.permille(500);
+    let mut profile = FaultProfile::draw(&mut random, is_cluster);
+    profile.fault_phase_ms = profile.fault_phase_ms.min(SHORT_FAULT_PHASE_MS);
+    run_to_completion(profile, random, trace)
+}
+
+fn run_to_completion(profile: FaultProfile, random: Random, trace: Trace) -> Outcome {
+    let mut world = World::new(profile, random, trace);
     world.run();
     let verdict = check(world.recorder.history());
     let statistics = verdict.statistics.clone();
@@ -183,7 +198,6 @@ fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
         Some(Failure::Verdict(Box::new(verdict)))
     };
     Outcome {
-        seed,
         trace_hash: world.trace.finish(),
         coverage: world.coverage,
         statistics,
@@ -202,12 +216,7 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        let single = (0..8).chain(
-            [LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM]
-                .into_iter()
-                .flat_map(|from| from..from + 2),
-        );
-        for seed in single.flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
+        for seed in (0..8).flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
             assert_eq!(
                 first.trace_hash,

@@ -6,10 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{
-    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace,
-    reproduce_command, run,
-};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Failure, Trace, reproduce_command, run};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -17,7 +14,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Runs deterministic simulations with injected faults, and checks the results. Each seed defines one world.
 #[derive(Parser)]
 struct Arguments {
-    /// How many worlds to run for each feature level.
+    /// How many worlds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
     /// The first seed.
@@ -26,10 +23,6 @@ struct Arguments {
     /// Simulate clusters instead of single gateways. This adds 1000000000 to the first seed.
     #[arg(long)]
     cluster: bool,
-    /// Run only the worlds that rise to this feature level at most. Level 4 adds 500000000 to the first
-    /// seed, and level 5 adds 750000000.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
-    level: Option<u8>,
     /// Run only this seed, and print its trace.
     #[arg(long)]
     seed: Option<u64>,
@@ -68,15 +61,8 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     } else {
         0
     });
-    let ranges: &[u64] = match arguments.level {
-        Some(3) => &[0],
-        Some(4) => &[LEVEL_4_SEEDS_FROM],
-        Some(_) => &[LEVEL_5_SEEDS_FROM],
-        None => &[0, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM],
-    };
     let next = AtomicU64::new(0);
-    let range_count = ranges.len() as u64;
-    let end = arguments.seeds.saturating_mul(range_count);
+    let end = arguments.seeds;
     let total = Mutex::new((Coverage::default(), Vec::new()));
     let work = || {
         loop {
@@ -84,8 +70,7 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             if number >= end {
                 return;
             }
-            let seed =
-                from.saturating_add(ranges[(number % range_count) as usize] + number / range_count);
+            let seed = from.saturating_add(number);
             let outcome = run(seed, Trace::default());
             let mut total = total.lock().unwrap_or_else(PoisonError::into_inner);
             total.0.add(&outcome.coverage);

@@ -57,8 +57,6 @@ pub struct Node {
     pub started: (Time, u64),
     /// The number in its name.
     pub name: usize,
-    /// True if it has not been upgraded yet.
-    pub is_old: bool,
     /// The time until which it is frozen, in microseconds.
     pub frozen_until: u64,
     /// The time until which its reads from the logs are blocked.

@@ -107,7 +107,6 @@ impl World {
         if self.profile.is_cluster {
             self.assign_node_name(node);
         }
-        self.assign_record_version(node);
         for at in HubLocation::all_on_node(node) {
             let boot =
                 BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
@@ -139,9 +138,7 @@ impl World {
             for shard in 0..usize::from(count) {
                 let takes = self.profile.wants_disconnected[at.hub];
                 self.send(at, shard, Input::SetNotifyDisconnected(takes), None);
-                if self.has_level(4) {
-                    self.send(at, shard, Input::SetEpoch(EPOCH), None);
-                }
+                self.send(at, shard, Input::SetEpoch(EPOCH), None);
             }
             self.schedule_tails(at);
             if self.profile.is_cluster {
@@ -350,15 +347,10 @@ impl World {
         while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
             match output {
                 HubOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
-                HubOutput::TooOld(_) if self.nodes[at.node].is_old => {
-                    self.cover(Path::TooOld);
-                    return self.end_process(at.node);
-                }
-                HubOutput::TooOld(_) => self.fail(Failure::Driver(format!(
-                    "{at} is new, but exits as too old"
-                ))),
                 HubOutput::Replayed(folded) => self.on_shard_folded(at, folded),
-                HubOutput::Live if shard == 0 => self.check_rules_soon(at),
+                HubOutput::Live if shard == 0 => {
+                    self.schedule_for(at, (0, 0), HubEvent::CheckRules)
+                }
                 HubOutput::Live => {}
                 HubOutput::Append(appending, records) => {
                     self.append(at, Appender::Hub(shard, appending), records);

@@ -1,24 +1,46 @@
 //! The simulation's only source of randomness. A seed always produces the same values.
 
+use std::collections::VecDeque;
+
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
 /// A ChaCha8 generator. Sampling is implemented here, because a library's algorithm may change between
 /// versions.
 #[derive(Debug)]
-pub struct Random(ChaCha8Rng);
+pub struct Random {
+    generator: ChaCha8Rng,
+    /// The top bytes of the next numbers.
+    choices: VecDeque<u8>,
+}
 
 impl Random {
     /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&seed.to_le_bytes());
-        Self(ChaCha8Rng::from_seed(bytes))
+        Self {
+            generator: ChaCha8Rng::from_seed(bytes),
+            choices: VecDeque::new(),
+        }
+    }
+
+    /// Creates a generator whose first numbers have `choices` as their top bytes, which decide the samples.
+    /// Their other bytes are random, so that ids stay unique whatever the choices are.
+    pub fn starting_with(choices: &[u8]) -> Self {
+        Self {
+            choices: choices.to_vec().into(),
+            ..Self::new(0)
+        }
     }
 
     /// Returns a random `u64`.
     pub fn number(&mut self) -> u64 {
-        self.0.next_u64()
+        let number = self.generator.next_u64();
+        match self.choices.pop_front() {
+            Some(choice) => u64::from(choice) << 56 | number >> 8,
+            None => number,
+        }
     }
 
     /// Returns a number below `limit`, or 0 if `limit` is 0.
@@ -59,6 +81,13 @@ mod tests {
     }
 
     const EXPECTED: [u64; 4] = [764, 465, 5, 301];
+
+    #[test]
+    fn choices_decide_the_first_samples() {
+        let mut random = Random::starting_with(&[0, 128, 255]);
+        let samples = [(); 3].map(|()| random.below(4));
+        assert_eq!(samples, [0, 2, 3]);
+    }
 
     #[test]
     fn ranges_include_both_ends() {

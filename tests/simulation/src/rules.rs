@@ -1,15 +1,13 @@
-//! Simulates the upgrade to feature level 3, 4 or 5, and changes of the hubs' rules.
+//! Simulates changes of the hubs' rules.
 //!
-//! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce an
-//! older record version. Like failure detection, a gateway's knowledge of its peers is often wrong here,
-//! because the log must decide every race.
+//! Like failure detection, a gateway's knowledge of its peers' configurations is often wrong here, because
+//! the log must decide every race.
 
-use oncewire_protocol::hub::{Action, WantedRules};
+use oncewire_protocol::hub::WantedRules;
 use oncewire_protocol::log::{
-    HistoryRule, LEVEL_MIN, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
+    HistoryRule, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
 };
 
-use crate::coverage::Path;
 use crate::node::{HUBS, HubLocation};
 use crate::random::Random;
 use crate::world::{HubEvent, World};
@@ -21,20 +19,10 @@ pub const MESSAGE_ID_KEY: &str = "message-id";
 pub const PRESENCE_SUFFIX: &str = "!presence";
 /// A time limit in the rules that no world reaches.
 pub const LONG_SECONDS: u32 = 86_400;
-/// Added to a seed, this gives a world that rises to feature level 4.
-pub const LEVEL_4_SEEDS_FROM: u64 = 500_000_000;
-/// Added to a seed, this gives a world that rises to feature level 5.
-pub const LEVEL_5_SEEDS_FROM: u64 = 750_000_000;
 
-/// The operator's plan for a world that raises its feature level.
+/// The rules that the operator has configured, and how they change.
 #[derive(Debug)]
-pub struct Rollout {
-    /// The level that the hubs reach.
-    pub level: u8,
-    /// The record version of the gateways before their upgrade.
-    pub old_version: u8,
-    /// The time from which gateways are upgraded, in milliseconds.
-    upgrade_at_ms: u64,
+pub struct RulesPlan {
     /// The probability that the configured rules change between two checks, per thousand.
     rules_change: u64,
     /// The guard period whenever the guard is on.
@@ -45,29 +33,17 @@ pub struct Rollout {
     rules: [Rules; HUBS],
 }
 
-impl Rollout {
-    /// Draws a plan. In a fast world it needs no restart.
-    pub fn draw(random: &mut Random, is_fast: bool, level: u8) -> Self {
-        let is_late = !is_fast && random.permille(400);
-        let mut rollout = Self {
-            level,
-            old_version: if level >= 4 {
-                random.pick(&[LEVEL_MIN, level - 1, level - 1])
-            } else {
-                LEVEL_MIN
-            },
-            upgrade_at_ms: if is_late {
-                random.within((300, 8_000))
-            } else {
-                0
-            },
+impl RulesPlan {
+    /// Draws a plan.
+    pub fn draw(random: &mut Random) -> Self {
+        let mut plan = Self {
             rules_change: random.pick(&[0, 0, 100]),
             retry_guard_seconds: random.pick(&[2, 10, 20]),
             window_seconds: random.pick(&[2, 60]),
             rules: Default::default(),
         };
-        rollout.rules = [(); HUBS].map(|()| rollout.draw_rules(random));
-        rollout
+        plan.rules = [(); HUBS].map(|()| plan.draw_rules(random));
+        plan
     }
 
     fn draw_rules(&self, random: &mut Random) -> Rules {
@@ -90,16 +66,12 @@ impl Rollout {
             message_ids: random.permille(850).then_some(message_ids),
             ..Rules::default()
         };
-        if self.level >= 4 {
-            with_level_4_rules(random, rules)
-        } else {
-            rules
-        }
+        with_group_rules(random, rules)
     }
 }
 
 /// Adds random rules for history, log retention and presence. Their limits are small enough to be reached.
-fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
+fn with_group_rules(random: &mut Random, mut rules: Rules) -> Rules {
     // The honest clients and the worker expect no rewind.
     for (groups, rewinds) in [
         ("g?", &[""][..]),
@@ -146,91 +118,34 @@ fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
 }
 
 impl World {
-    /// Picks the record version of a starting gateway. Just after the upgrade, it may still be the old one.
-    pub(crate) fn assign_record_version(&mut self, node: usize) {
-        let Some(upgrade_at_ms) = self.rollout.as_ref().map(|rollout| rollout.upgrade_at_ms) else {
-            return;
-        };
-        let old_permille = match self.now_ms() {
-            _ if upgrade_at_ms == 0 || self.profile.is_healed => 0,
-            now_ms if now_ms < upgrade_at_ms => 800,
-            now_ms if now_ms < upgrade_at_ms + 5_000 => 400,
-            _ => 0,
-        };
-        self.nodes[node].is_old = self.random.permille(old_permille);
-    }
-
-    /// Starts the periodic check of a hub that has become live.
-    pub(crate) fn check_rules_soon(&mut self, at: HubLocation) {
-        if self.rollout.is_some() {
-            self.schedule_for(at, (0, 0), HubEvent::CheckRules);
-        }
-    }
-
-    /// Upgrades an old gateway when that is due, and proposes the hub's next level or rules, if any.
+    /// Proposes the hub's next rules, if any, and schedules the next check.
     pub(crate) fn check_rules(&mut self, at: HubLocation) {
-        let now_ms = self.now_ms();
         let is_healed = self.profile.is_healed;
-        let Some(rollout) = &mut self.rollout else {
-            return;
-        };
-        if !is_healed && self.random.permille(rollout.rules_change) {
-            rollout.rules[at.hub] = rollout.draw_rules(&mut self.random);
+        let plan = &mut self.rules_plan;
+        if !is_healed && self.random.permille(plan.rules_change) {
+            plan.rules[at.hub] = plan.draw_rules(&mut self.random);
         }
-        let rules = rollout.rules[at.hub].clone();
-        let level = rollout.level;
-        let old_version = rollout.old_version;
-        if self.nodes[at.node].is_old
-            && now_ms >= rollout.upgrade_at_ms
-            && self.random.permille(300)
-        {
-            if self.profile.is_cluster {
-                self.cover(Path::GatewayUpgraded);
-                return self.end_process(at.node);
-            }
-            self.nodes[at.node].is_old = false;
-        }
-        let knows_peers = self.random.permille(300);
-        let mut known = self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter(|(node, _)| knows_peers || *node == at.node);
         let wanted = WantedRules {
-            level: if known.any(|(_, node)| node.is_old) {
-                old_version
-            } else {
-                level
-            },
-            rules,
+            rules: plan.rules[at.hub].clone(),
             is_agreed: is_healed || self.random.permille(800),
             may_delete: is_healed || self.random.permille(500),
         };
-        let action = self.nodes[at].shards[0]
-            .hub()
-            .rules_status()
-            .next_action(&wanted);
-        let is_raising = matches!(action, Some(Action::RaiseLevel(_)));
-        let is_due = action.is_some() || self.hubs[at.hub].oracle.level() < level;
-        if let Some(action) = action {
-            self.send_command(at, 0, None, None, action, None);
-        }
-        let pause_ms = match (is_raising, is_due) {
-            (true, _) => (20, 100),
-            (false, true) => (50, 300),
-            (false, false) if is_healed => (2_000, 4_000),
-            (false, false) => (300, 1_000),
+        let status = self.nodes[at].shards[0].hub().rules_status();
+        let pause_ms = match status.next_action(&wanted) {
+            Some(action) => {
+                self.send_command(at, 0, None, None, action, None);
+                (50, 300)
+            }
+            None if is_healed => (2_000, 4_000),
+            None => (300, 1_000),
         };
         self.schedule_for(at, pause_ms, HubEvent::CheckRules);
     }
 
-    /// Describes a hub that lacks its level or its configured rules, if any.
-    pub(crate) fn pending_rollout_work(&self) -> Option<String> {
-        let rollout = self.rollout.as_ref()?;
-        let mut hubs = self.hubs.iter().zip(&rollout.rules);
-        let (hub, _) = hubs.find(|(hub, rules)| {
-            hub.oracle.level() < rollout.level || hub.oracle.rules != **rules
-        })?;
-        Some(format!("{} lacks its level or rules", hub.name))
+    /// Describes a hub that lacks its configured rules, if any.
+    pub(crate) fn pending_rules_work(&self) -> Option<String> {
+        let mut hubs = self.hubs.iter().zip(&self.rules_plan.rules);
+        let (hub, _) = hubs.find(|(hub, rules)| hub.oracle.rules != **rules)?;
+        Some(format!("{} lacks its rules", hub.name))
     }
 }

@@ -105,8 +105,7 @@ impl World {
     pub(crate) fn compare_subscriptions(&mut self, at: HubLocation, shard: usize) {
         let oracle = &self.hubs[at.hub].oracle;
         let shard = self.nodes[at].shards[shard].hub();
-        if oracle.level() < 5
-            || !shard.is_live()
+        if !shard.is_live()
             || shard.applied_offset() != Some(oracle.last_offset)
             || shard.has_pending_records()
         {

@@ -12,7 +12,6 @@ use crate::Failure;
 use crate::actor::{Actor, GROUPS};
 use crate::application::ApplicationRequest;
 use crate::clocks::Clocks;
-use crate::cluster::CLUSTER_SEEDS_FROM;
 use crate::coverage::{Coverage, Path};
 use crate::fault_profile::{Fault, FaultProfile};
 use crate::handlers::Handlers;
@@ -26,7 +25,7 @@ use crate::oracle::Oracle;
 use crate::presence_events::ReceivedEvents;
 use crate::random::Random;
 use crate::recorder::Recorder;
-use crate::rules::{LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Rollout};
+use crate::rules::RulesPlan;
 use crate::trace::Trace;
 
 /// A world that has not finished after this many events is considered stuck.
@@ -63,7 +62,7 @@ pub enum HubEvent {
     },
     /// The gateway runs failure detection on its peers.
     CheckPeers,
-    /// The gateway compares the hub's level and rules with its configuration.
+    /// The gateway compares the hub's rules with its configuration.
     CheckRules,
     /// The event handler responds to an invocation.
     InvocationDone {
@@ -163,10 +162,7 @@ pub struct World {
     scheduled: u64,
     pub(crate) random: Random,
     pub(crate) profile: FaultProfile,
-    /// True if each hub has a raw client, which is the case in every fifth world.
-    pub(crate) has_raw: bool,
-    /// The plan for raising the feature level, if it is raised.
-    pub(crate) rollout: Option<Rollout>,
+    pub(crate) rules_plan: RulesPlan,
     pub(crate) coverage: Coverage,
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
@@ -205,28 +201,9 @@ pub struct World {
 }
 
 impl World {
-    /// Creates the world of a seed.
-    pub fn new(seed: u64, trace: Trace) -> Self {
-        let mut random = Random::new(seed);
-        let mut profile = FaultProfile::draw(&mut random);
-        let level = match seed % CLUSTER_SEEDS_FROM {
-            LEVEL_5_SEEDS_FROM.. => 5,
-            LEVEL_4_SEEDS_FROM.. => 4,
-            _ => 3,
-        };
-        if level >= 4 {
-            profile.make_level_4(&mut random);
-            if level == 5 {
-                profile.make_level_5();
-            }
-        } else if seed % 10 == 5 {
-            profile.make_fast(&mut random);
-        }
-        if seed >= CLUSTER_SEEDS_FROM {
-            profile.make_cluster(&mut random);
-        }
-        let rollout = (level >= 4 || seed % 5 != 3)
-            .then(|| Rollout::draw(&mut random, profile.is_fast, level));
+    /// Creates a world, which makes all further choices with `random`.
+    pub fn new(profile: FaultProfile, mut random: Random, trace: Trace) -> Self {
+        let rules_plan = RulesPlan::draw(&mut random);
         let hub = |(index, name): (usize, _)| {
             let observer = profile
                 .is_cluster
@@ -247,8 +224,7 @@ impl World {
             scheduled: 0,
             random,
             profile,
-            has_raw: seed % 5 == 4,
-            rollout,
+            rules_plan,
             coverage: Coverage::default(),
             trace,
             recorder: Recorder::new(),
@@ -278,7 +254,7 @@ impl World {
             failure: None,
             wake_queue: WakeQueue::default(),
         };
-        let profile = format!("{:?} {:?}", world.profile, world.rollout);
+        let profile = format!("{:?} {:?}", world.profile, world.rules_plan);
         world.trace.line(0, || profile);
         (0..world.nodes.len()).for_each(|node| world.schedule_at(0, Event::Start { node }));
         world.add_actors();
@@ -424,13 +400,6 @@ impl World {
             .random
             .within((range_ms.0 * 1000, range_ms.1 * 1000 + 100));
         self.schedule_at(self.now_us + delay_us, event);
-    }
-
-    /// Returns true if the hubs rise at least to a feature level.
-    pub(crate) fn has_level(&self, level: u8) -> bool {
-        self.rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.level >= level)
     }
 
     /// Milliseconds since the world began.

@@ -1,25 +1,13 @@
-//! The default run: about 1,500 worlds must pass, and together reach every coverage path.
+//! The default run: 1,000 worlds must pass, and together reach every coverage path.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_simulation::{
-    CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command,
-    run,
-};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
 
 /// The first seed and the number of worlds of each kind.
-const RANGES: [(u64, u64); 7] = [
-    (0, 800),
-    (CLUSTER_SEEDS_FROM, 300),
-    (LEVEL_4_SEEDS_FROM, 100),
-    (CLUSTER_SEEDS_FROM + LEVEL_4_SEEDS_FROM, 100),
-    (LEVEL_5_SEEDS_FROM, 100),
-    (CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM, 100),
-    // Reaches `RetryTooLate`, which happens only 19 times in the first 10,000 worlds of this kind.
-    (CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 4_944, 1),
-];
+const RANGES: [(u64, u64); 2] = [(0, 600), (CLUSTER_SEEDS_FROM, 400)];
 
 #[derive(Default)]
 struct Total {
@@ -78,11 +66,7 @@ fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
 #[test]
 fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
     for seed in [4_055, 4_755] {
-        let failure = run(
-            CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed,
-            Trace::default(),
-        )
-        .failure;
+        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
         assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
     }
 }
@@ -90,22 +74,14 @@ fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
 #[test]
 fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retention_grew() {
     for seed in [7_985, 8_088] {
-        let failure = run(
-            CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed,
-            Trace::default(),
-        )
-        .failure;
+        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
         assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
     }
 }
 
 #[test]
 fn an_ack_that_was_checkpointed_and_never_logged_reaches_all_gateways() {
-    let failure = run(
-        CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 2_775,
-        Trace::default(),
-    )
-    .failure;
+    let failure = run(CLUSTER_SEEDS_FROM + 2_775, Trace::default()).failure;
     assert_eq!(failure.map(|failure| failure.to_string()), None);
 }
 

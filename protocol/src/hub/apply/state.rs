@@ -13,14 +13,14 @@ use crate::hub::features::message_ids::state::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
-use crate::hub::features::rules::{HubRules, LEVEL_SUBSCRIPTIONS};
+use crate::hub::features::rules::HubRules;
 use crate::hub::features::streams::open::OpenStreams;
 use crate::hub::features::subscriptions::queue::{Subscription, reserved_bytes};
 use crate::hub::features::subscriptions::table::Subscriptions;
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, RECORD_VERSION, Record,
-    RequestDigest, RequestKind, RequestPage, RewindStart, StreamChange, Streamed, Time,
+    Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, Record, RequestDigest,
+    RequestKind, RequestPage, RewindStart, StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
@@ -49,7 +49,7 @@ pub struct HubState {
     history: History,
     /// The streams that have started and not yet ended.
     streams: OpenStreams,
-    /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
+    /// The hub-wide counts of the delivery audit.
     counts: PublishCounts,
 }
 
@@ -75,11 +75,7 @@ impl HubState {
         history_pages: &StoredHistoryPages,
         boot: BootId,
     ) -> Option<Self> {
-        let rules = stored
-            .rules
-            .clone()
-            .map(HubRules::restore)
-            .unwrap_or_default();
+        let rules = HubRules::restore(stored.rules.clone().unwrap_or_default());
         let id_page = |number| {
             pages
                 .get(&RequestPage {
@@ -123,7 +119,7 @@ impl HubState {
             proposers,
             requests,
             nodes: self.nodes.to_checkpoint(),
-            rules: self.rules.to_checkpoint(),
+            rules: Some(self.rules.to_checkpoint()),
             suspended_groups: self.suspended_groups.iter().cloned().collect(),
             retained_log: self.retained_log.as_deref().map(RetainedLog::to_checkpoint),
             producers: self.producers.to_checkpoint(),
@@ -278,15 +274,8 @@ impl HubState {
         self.counts
     }
 
-    /// Returns true if the feature level allows a record of this version. A `Level` record, which raises the
-    /// level, is always allowed.
-    pub fn may_write(&self, version: u8, body: &Body) -> bool {
-        version <= self.rules.level() || matches!(body, Body::Level(_))
-    }
-
     /// Checks a request's record before it is appended (R4). Fails in these cases:
     ///
-    /// * The hub's feature level is too low for the record.
     /// * A client publishes to a companion group.
     /// * The record's message id has been used, and has not expired by `now`. The fold checks the id again,
     ///   because another shard or gateway may be appending the same id.
@@ -299,9 +288,6 @@ impl HubState {
         now: Time,
         budget: &MemoryBudget,
     ) -> Result<(), Rejection> {
-        if self.rules.level() < RECORD_VERSION && !self.may_write(body.info().version, body) {
-            return Err(Rejection::BelowLevel);
-        }
         if !self.rules.current().presence.is_empty()
             && self.rules.is_client_publish_to_companion(body)
         {
@@ -420,9 +406,6 @@ impl HubState {
         let boot = record.key.append.boot;
         let ended_boot = self.boot_ended_by(record);
         if let Body::NodeStarted(started) = &record.body {
-            if started.record_version < self.rules.level() {
-                return Verdict::Ignored(IgnoreReason::TooOld);
-            }
             if !self.nodes.start(offset, boot, started) {
                 return Verdict::Ignored(IgnoreReason::ConditionFailed);
             }
@@ -470,9 +453,7 @@ impl HubState {
                 subscriptions.apply_publish(offset, &record.body, self.time);
             }
             self.count(messages as u64, 0);
-            if self.rules.has_history_features()
-                && let Some(source) = MessageSource::published_by(&record.body)
-            {
+            if let Some(source) = MessageSource::published_by(&record.body) {
                 self.history.insert(
                     source,
                     Mark {
@@ -492,9 +473,6 @@ impl HubState {
             Body::NodeGone(gone) if !self.nodes.end(offset, gone.boot) => {
                 return Err(IgnoreReason::ConditionFailed);
             }
-            Body::Level(level) => self
-                .rules
-                .raise_level(*level, self.nodes.lowest_record_version())?,
             Body::Configured { rules, previous } => {
                 let old_rules = self.rules.configure(offset, rules, *previous)?;
                 let is_watched =
@@ -547,15 +525,7 @@ impl HubState {
             }
             _ => {}
         }
-        // All gateways must compute the same state. Below feature level 3, some may run an older release that
-        // doesn't remember a request's offset, so store 0 as the offset.
-        let stored_offset = if self.rules.has_exactly_once_features() {
-            offset
-        } else {
-            Offset(0)
-        };
-        self.dedup
-            .remember_request(record, stored_offset, self.time);
+        self.dedup.remember_request(record, offset, self.time);
         Ok(())
     }
 
@@ -571,9 +541,7 @@ impl HubState {
         if let Some((log, prefix)) = self.retained_log.as_mut().zip(ended_epoch_prefix) {
             log.restarts.end_epoch(offset, prefix);
         }
-        // Below this level, the downtime must have no effect: an older release, which ignores it, may fold
-        // the log too, and must reach the same verdicts.
-        if downtime_ms > 0 && self.rules.level() >= LEVEL_SUBSCRIPTIONS {
+        if downtime_ms > 0 {
             self.dedup.add_downtime(downtime_ms);
             self.message_ids.add_downtime(downtime_ms);
             self.subscriptions
@@ -598,13 +566,10 @@ impl HubState {
             .check_transaction(transaction)
     }
 
-    /// Adds published messages and suppressed duplicates to the delivery audit's counts. Does nothing below
-    /// feature level 3.
+    /// Adds published messages and suppressed duplicates to the delivery audit's counts.
     fn count(&mut self, published: u64, suppressed: u64) {
-        if self.rules.has_exactly_once_features() {
-            self.counts.published = self.counts.published.saturating_add(published);
-            self.counts.suppressed = self.counts.suppressed.saturating_add(suppressed);
-        }
+        self.counts.published = self.counts.published.saturating_add(published);
+        self.counts.suppressed = self.counts.suppressed.saturating_add(suppressed);
     }
 
     /// Checks the message id and the producer epoch of a record that publishes, and remembers the id. If the

@@ -70,8 +70,6 @@ pub enum IgnoreReason {
     Rejected(Rejection),
     /// The record is a join that rewinds from a position which the log has not reached.
     UnknownPosition,
-    /// The record is a `NodeStarted` from a gateway that can't read records of the hub's feature level.
-    TooOld,
 }
 
 /// A condition on the session that a record names. The record is ignored unless it holds.

@@ -58,10 +58,8 @@ impl Hub {
     /// Builds a chunk's checkpoint. Sessions are sorted by connection id, so equal state encodes to equal
     /// bytes.
     fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
-        let has_counts = self.state.rules().has_exactly_once_features();
-        let to_checkpoint = |session: &Session| {
-            session.to_checkpoint(has_counts.then(|| self.sessions.owed_to(session)))
-        };
+        let to_checkpoint =
+            |session: &Session| session.to_checkpoint(self.sessions.owed_to(session));
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(to_checkpoint).collect();
         if self.state.is_shared() {
             // Other gateways restore this checkpoint too, and must not see a session as ending before the log
@@ -76,7 +74,6 @@ impl Hub {
             ..ChunkCheckpoint::default()
         };
         self.features.checkpoint(chunk, &mut checkpoint);
-        checkpoint.ended_counts.take_if(|_| !has_counts);
         checkpoint
     }
 

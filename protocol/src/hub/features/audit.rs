@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
-use crate::hub::{ApplyContext, EndedSession, SessionTable};
+use crate::hub::{EndedSession, SessionTable};
 use crate::log::DeliveryCounts;
 use crate::session::Session;
 
@@ -30,24 +30,6 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Applies the record that raises the hub to feature level 3, at which the audit starts. Resets all
-    /// counts, so that they start with the messages that are now in the outboxes. The earlier counts differ
-    /// between gateways: checkpoints of a lower level don't store them, so each gateway has counted only
-    /// since its own restore.
-    ///
-    /// A chunk that was restored from a checkpoint that already includes this record keeps its counts,
-    /// because they were reset before that checkpoint.
-    pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
-        self.0
-            .retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
-        for key in ctx.sessions.keys() {
-            ctx.sessions
-                .get(key)
-                .iter_mut()
-                .for_each(|session| session.restart_counts());
-        }
-    }
-
     /// Adds the counts of a session that a record has ended. Its waiting messages count as ended
     /// unacknowledged.
     pub fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {

@@ -32,7 +32,7 @@ use crate::hub::{
     SessionKey, UserEvent,
 };
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked};
-use crate::session::{InvocationStatus, Rejection, Request, RunningInvocation};
+use crate::session::{InvocationStatus, Request, RunningInvocation};
 use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
 };
@@ -93,7 +93,6 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Handles one `invoke` request. The first case that applies decides:
 ///
-/// * The hub's feature level is too low for invocations: answers with an error.
 /// * The same invocation is in flight: the request will get that invocation's response too.
 /// * A different invocation has used the id: answers with an error.
 /// * The invocation has been executed: answers with the stored response, or with an error if the response was
@@ -111,15 +110,6 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
     else {
         return None;
     };
-    if !ctx.state.rules().has_exactly_once_features() {
-        respond(
-            ctx,
-            key,
-            request.bytes,
-            failure(invocation_id, Rejection::BelowLevel.to_ack_error()),
-        );
-        return None;
-    }
     let id = AckKey {
         ack_id: xxh3_64(invocation_id.as_bytes()),
         fingerprint: Fingerprint::of(&request.message),

@@ -139,7 +139,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         | Body::Notified { .. } => Plain,
         Body::LogStart(_) | Body::Subscription(_) | Body::Worker(_) | Body::Advanced(_) => Plain,
         Body::Assigned(assigned) => Delivery(MessageSource::Assigned(assigned)),
-        Body::Level(_) | Body::Configured { .. } | Body::Producer(_) => Plain,
+        Body::Configured { .. } | Body::Producer(_) => Plain,
         Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
     }
 }
@@ -255,7 +255,6 @@ impl Features {
             Body::Streamed(_) => _ = streams::advance(ctx, &mut 0, &mut { usize::MAX }),
             Body::Assigned(assigned) => subscriptions::deliver(ctx, assigned),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
-            Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
             // The only effects are on the session's executed ack ids and retry guard: see
             // `apply::finish_record`.
             Body::RetrySuppressed { .. } => {}
@@ -271,7 +270,6 @@ impl Features {
             | Body::Heartbeat(_)
             | Body::HistoryDeleted(_)
             | Body::LogStart(_)
-            | Body::Level(_)
             | Body::Subscription(_)
             | Body::Worker(_)
             | Body::Advanced(_)

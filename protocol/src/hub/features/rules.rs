@@ -1,9 +1,6 @@
-//! The hub's feature level and rules. Both are in the log, so all gateways apply the same ones.
+//! The hub's rules: the settings that decide the effect of records.
 //!
-//! The *feature level* is the highest record version that may be written. It rises only when every gateway
-//! can read that version, which makes a rolling upgrade safe, and it never falls.
-//!
-//! The *rules* are the settings that decide the effect of records. A gateway's configuration only says which
+//! The rules are in the log, so all gateways apply the same ones. A gateway's configuration only says which
 //! rules it would like. [`RulesStatus::next_action`] decides when those may replace the rules in the log.
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -11,25 +8,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{Action, IgnoreReason};
 use crate::log::{
-    Audience, Body, HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, Published,
-    RECORD_VERSION, Rules, RulesCheckpoint, Sent, Transaction,
+    Audience, Body, HistoryRule, MessageIdRules, Offset, PresenceRule, Published, Rules,
+    RulesCheckpoint, Sent, Transaction,
 };
 use crate::session::GroupPattern;
 use crate::wire::GroupName;
 
-/// The feature level that rules, transactions, invocations, producers and the delivery audit need.
-pub const LEVEL_EXACTLY_ONCE: u8 = 3;
-
-/// The feature level that history, log retention, streams and presence need.
-pub const LEVEL_HISTORY: u8 = 4;
-
-/// The feature level that subscriptions need.
-pub const LEVEL_SUBSCRIPTIONS: u8 = 5;
-
-/// The feature level and rules in force. This is hub-wide state.
-#[derive(Debug)]
+/// The rules in force. This is hub-wide state.
+#[derive(Debug, Default)]
 pub struct HubRules {
-    level: u8,
     rules: Rules,
     /// The parsed pattern of each history rule, or `None` if it is invalid and so matches nothing.
     history_patterns: Vec<Option<GroupPattern>>,
@@ -44,24 +31,9 @@ pub struct HubRules {
     last_retry_guard_seconds: u32,
 }
 
-impl Default for HubRules {
-    fn default() -> Self {
-        Self {
-            level: LEVEL_MIN,
-            rules: Rules::default(),
-            history_patterns: Vec::new(),
-            presence_patterns: Vec::new(),
-            presence_event_patterns: Vec::new(),
-            configured_offset: None,
-            last_retry_guard_seconds: 0,
-        }
-    }
-}
-
 impl HubRules {
     pub fn restore(stored: RulesCheckpoint) -> Self {
         let mut restored = Self {
-            level: u8::try_from(stored.level).unwrap_or(u8::MAX),
             configured_offset: stored.configured_offset.map(Offset),
             last_retry_guard_seconds: stored.last_retry_guard_seconds,
             ..Self::default()
@@ -90,29 +62,12 @@ impl HubRules {
         std::mem::replace(&mut self.rules, rules)
     }
 
-    /// Returns the state in checkpoint form, or `None` at the lowest level. At that level, older releases
-    /// that don't know this state must be able to restore the checkpoint.
-    pub fn to_checkpoint(&self) -> Option<RulesCheckpoint> {
-        (self.level > LEVEL_MIN).then(|| RulesCheckpoint {
-            level: self.level.into(),
+    pub fn to_checkpoint(&self) -> RulesCheckpoint {
+        RulesCheckpoint {
             rules: Some(self.rules.clone()),
             configured_offset: self.configured_offset.map(|offset| offset.0),
             last_retry_guard_seconds: self.last_retry_guard_seconds,
-        })
-    }
-
-    pub fn level(&self) -> u8 {
-        self.level
-    }
-
-    /// Returns true if the level allows the records and checkpoint fields of version 3.
-    pub fn has_exactly_once_features(&self) -> bool {
-        self.level >= LEVEL_EXACTLY_ONCE
-    }
-
-    /// Returns true if the level allows the records and checkpoint fields of version 4.
-    pub fn has_history_features(&self) -> bool {
-        self.level >= LEVEL_HISTORY
+        }
     }
 
     /// Returns the rules in force.
@@ -221,17 +176,6 @@ impl HubRules {
         u64::from(self.last_retry_guard_seconds) * 1_000
     }
 
-    /// Applies a `Level` record. `readable_max` is the highest record version that all live gateways of a
-    /// shared log can read, and `None` if the log is not shared. Fails if `level` is above `readable_max`, or
-    /// is not above the current level.
-    pub fn raise_level(&mut self, level: u8, readable_max: Option<u8>) -> Result<(), IgnoreReason> {
-        if level <= self.level || readable_max.is_some_and(|version| level > version) {
-            return Err(IgnoreReason::ConditionFailed);
-        }
-        self.level = level;
-        Ok(())
-    }
-
     /// Applies the `Configured` record at `offset`, which sets `rules`, and returns the old rules. `previous`
     /// is the offset of the `Configured` record that this one expects to replace, or `None` if it expects to
     /// be the first. Fails if that is not the last one that took effect (R14).
@@ -251,19 +195,12 @@ impl HubRules {
         Ok(self.replace(rules.clone()))
     }
 
-    /// Returns a snapshot of the level and rules. `readable_max` is as for `raise_level`.
-    pub fn status(&self, readable_max: Option<u8>, is_leader: bool) -> RulesStatus {
-        let Self {
-            level,
-            ref rules,
-            configured_offset,
-            ..
-        } = *self;
+    /// Returns a snapshot of the rules.
+    pub fn status(&self, is_shared: bool, is_leader: bool) -> RulesStatus {
         RulesStatus {
-            level,
-            rules: rules.clone(),
-            configured_offset,
-            readable_max,
+            rules: self.rules.clone(),
+            configured_offset: self.configured_offset,
+            is_shared,
             is_leader,
         }
     }
@@ -281,28 +218,22 @@ fn first_match<'a, R>(
     rules.get(patterns.iter().position(matches)?)
 }
 
-/// A hub's feature level and rules, as one gateway has folded them.
+/// A hub's rules, as one gateway has folded them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RulesStatus {
-    /// The highest record version that may be written.
-    pub level: u8,
     /// The rules in force.
     pub rules: Rules,
     /// The offset of the last `Configured` record that took effect, if any.
     pub configured_offset: Option<Offset>,
-    /// The highest record version that all of the hub's live gateways can read. `None` if the log is not
-    /// shared.
-    pub readable_max: Option<u8>,
+    /// True if the gateways of a cluster share the hub's log.
+    pub is_shared: bool,
     /// True if this gateway is the hub's leader or its only gateway.
     pub is_leader: bool,
 }
 
-/// The feature level and rules that a gateway would like a hub to have.
+/// The rules that a gateway would like a hub to have.
 #[derive(Debug, Clone)]
 pub struct WantedRules {
-    /// The highest feature level that every running gateway allows, including those that have not joined the
-    /// hub.
-    pub level: u8,
     /// The rules in this gateway's configuration.
     pub rules: Rules,
     /// True if all running gateways are configured with the same rules.
@@ -313,34 +244,28 @@ pub struct WantedRules {
 }
 
 impl RulesStatus {
-    /// Returns the command that brings the hub a step closer to `wanted`, if this gateway may issue one. Ask
-    /// again with a new status after the command.
+    /// Returns true if the hub must not be served yet, because its leader is about to append its first rules.
+    /// A shared log gets them even if they are the defaults, since the other gateways can't tell that they are.
+    pub fn awaits_first_rules(&self) -> bool {
+        self.is_shared && self.configured_offset.is_none()
+    }
+
+    /// Returns the command that gives the hub the `wanted` rules, if this gateway may issue it.
     ///
-    /// Only the leader acts. It raises the feature level first, and then sets the rules:
+    /// Only the leader acts:
     ///
     /// * A hub with a shared log gets its first rules at once.
     /// * Any other change waits for `wanted.is_agreed`. It therefore takes effect at the end of a rolling
     ///   restart, and not whenever a differently configured gateway becomes the leader.
     /// * A change that deletes data also needs `wanted.may_delete`.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
-        let level = wanted
-            .level
-            .min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
             return None;
         }
-        if level > self.level {
-            // Rise one level at a time, because each `Level` record may have to convert the sessions' state.
-            return Some(Action::RaiseLevel(self.level + 1));
-        }
-        // The other gateways of a shared log wait for its first rules, even if those are the defaults.
-        let is_first = self.configured_offset.is_none() && self.readable_max.is_some();
-        // Leave out the rules that the hub's current feature level does not support.
-        let rules = wanted.rules.at_level(self.level);
         let may_change =
-            wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&rules));
-        let is_due = is_first || (self.rules != rules && may_change);
-        (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(rules))
+            wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&wanted.rules));
+        let is_due = self.awaits_first_rules() || (self.rules != wanted.rules && may_change);
+        is_due.then(|| self.configure(wanted.rules.clone()))
     }
 
     /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have

@@ -67,12 +67,11 @@ impl Hub {
         self.state.history().size()
     }
 
-    /// Returns the hub's feature level and rules.
+    /// Returns the hub's rules.
     pub fn rules_status(&self) -> RulesStatus {
-        self.state.rules().status(
-            self.state.nodes().lowest_record_version(),
-            self.role.leads(&self.state),
-        )
+        self.state
+            .rules()
+            .status(self.state.is_shared(), self.role.leads(&self.state))
     }
 
     /// Returns the log start, or `None` if the hub has neither log retention nor subscriptions. The log must

@@ -148,7 +148,6 @@ impl Stats {
             Rejection::Fenced => self.publishes_fenced += 1,
             Rejection::StreamOutOfStep
             | Rejection::NoMemory
-            | Rejection::BelowLevel
             | Rejection::Subscription(_)
             | Rejection::CompanionGroup => {}
         }

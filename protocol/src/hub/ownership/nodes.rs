@@ -53,15 +53,6 @@ impl Nodes {
         self.live.values().next().copied()
     }
 
-    /// Returns the highest record version that all live gateways can read, or `None` if none is live.
-    pub fn lowest_record_version(&self) -> Option<u8> {
-        self.by_name
-            .values()
-            .filter(|node| node.is_live)
-            .map(|node| node.record_version)
-            .min()
-    }
-
     /// Returns the live boot of the gateway with this name.
     pub fn live_boot_of(&self, name: &NodeName) -> Option<BootId> {
         self.by_name
@@ -143,7 +134,7 @@ mod tests {
         NodeStarted {
             node,
             observed_end: Offset(log_end),
-            record_version: 2,
+            record_version: 1,
             notify_disconnected: false,
         }
     }

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::hub::{
-    HubState, IgnoreReason, Output, PendingHandoffs, SessionTable, ValidatedRecord, Verdict,
-};
-use crate::log::{AppendKey, Body, BootId, Offset, RECORD_VERSION};
+use crate::hub::{HubState, Output, PendingHandoffs, SessionTable, ValidatedRecord};
+use crate::log::{AppendKey, Body, BootId, Offset};
 use crate::session::Session;
 
 /// This boot's liveness and leadership, according to the records so far.
@@ -80,10 +78,7 @@ impl Role {
     ///
     /// Adds at most one of these to `outputs`:
     ///
-    /// * `TooOld` if the hub's feature level is above the record version that this build can read, or if this
-    ///   boot's start record was ignored for that reason. This boot is then not live.
-    /// * `StartRecordStale` if this boot has not joined yet, and its start record was ignored for another
-    ///   reason.
+    /// * `StartRecordStale` if this boot has not joined yet, and its start record was ignored.
     /// * `DeclaredGone` if the record declares this boot gone. This boot is then not live.
     ///
     /// A boot that becomes the leader is responsible for the orphans from then on. They are queued in
@@ -104,11 +99,6 @@ impl Role {
         } = validated.record.key.append;
         let is_own_join =
             matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
-        let is_refused = is_own_join && validated.verdict == Verdict::Ignored(IgnoreReason::TooOld);
-        if is_refused || state.rules().level() > RECORD_VERSION {
-            self.is_live = false;
-            return outputs.push_back(Output::TooOld(state.rules().level()));
-        }
         if !validated.takes_effect() {
             return outputs
                 .extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));

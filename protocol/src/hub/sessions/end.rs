@@ -108,13 +108,9 @@ pub fn propose_end(
     };
     let disconnected_number = ctx.notify_disconnected.then(event_number);
     let connection_id = identity.connection_id.clone();
-    // Include the ack floor, if the hub's feature level is at least 3, where the delivery audit starts.
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.
-    let sequence_ack = outbox
-        .lock()
-        .ack_floor()
-        .filter(|_| ctx.state.rules().has_exactly_once_features());
+    let sequence_ack = outbox.lock().ack_floor();
     let body = Body::Ended {
         connection_id,
         reason,

@@ -19,8 +19,7 @@ use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken}
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
-/// the session's rewind can't be delivered, or if the session is to publish as a producer while the hub's
-/// feature level is too low for producers.
+/// the session's rewind can't be delivered.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest {
         open_id,
@@ -36,8 +35,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         producer,
         token_lifetime_ms,
     } = session;
-    if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features())
-    {
+    if !ctx.role.is_live() {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
     }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();

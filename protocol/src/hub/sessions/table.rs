@@ -610,15 +610,6 @@ impl SessionMut<'_> {
         self.table.membership_changes.push(change);
     }
 
-    /// Resets the session's counts for the delivery audit, as if it had only ever been sent the messages that
-    /// are now in its outbox.
-    pub fn restart_counts(&mut self) {
-        self.outbox.lock().restart_counts();
-        let waiting = self.outbox.lock().message_count() as u64;
-        let owed = self.table.owed_to(self);
-        self.owed = self.owed.wrapping_sub(owed).wrapping_add(waiting);
-    }
-
     /// Changes the session's ownership. All changes must go through here to keep the table's
     /// `OwnershipTracker` correct.
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {

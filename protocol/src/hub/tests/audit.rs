@@ -193,34 +193,6 @@ fn a_stopping_gateway_logs_its_duplicates_at_once() {
 }
 
 #[test]
-fn counting_starts_at_the_feature_level_with_what_waits_then() {
-    for restart in [
-        |_: &mut World| (),
-        World::restart,
-        World::restart_from_checkpoint,
-    ] {
-        let mut world = World::new();
-        let alice = world.open_in("alice", &["g"]);
-        let bob = world.open_in("bob", &["g"]);
-        ["a", "b", "c"]
-            .iter()
-            .for_each(|text| world.send_from_app(to_group("g"), text));
-        world.close_normally(&bob);
-        world.send(&alice, [acknowledge(2), join(1, "h")]);
-        world.commit_all();
-        restart(&mut world);
-        world.raise_level();
-        world.send_from_app(to_group("g"), "d");
-        assert_eq!(audit_of([&world.hub]), balanced([0, 0, 2, 0]));
-        world.restart_from_checkpoint();
-        assert_eq!(
-            (audit_of([&world.hub]), world.hub.audit_hub().published),
-            (balanced([0, 0, 2, 0]), 1)
-        );
-    }
-}
-
-#[test]
 fn every_gateway_balances_at_once_and_agrees_after_the_ack_floors() {
     let mut cluster = Cluster::new(2).with_rules(Rules::default());
     let alice = cluster.open(A, "alice");

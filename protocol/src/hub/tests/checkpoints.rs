@@ -23,12 +23,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400), shards in 1u16..4, starts_at_level_3 in any::<bool>()) {
+    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400), shards in 1u16..4) {
         let mut world = World::new(shards);
-        if starts_at_level_3 {
-            world.perform(&Action::Log(Step::RaiseLevel));
-            world.starts_at_level_3 = true;
-        }
         for action in &actions {
             world.perform(action);
         }
@@ -108,9 +104,6 @@ struct World {
     acknowledged: BTreeMap<&'static str, u64>,
     /// The number of completed rounds.
     rounds: usize,
-    /// If false, the audit starts with the messages that wait when the level is raised. Their number depends on
-    /// acks that are not in the log.
-    starts_at_level_3: bool,
 }
 
 /// The checkpoint, queued messages and expiry time of each session.
@@ -147,7 +140,6 @@ impl World {
             writes: Vec::new(),
             acknowledged: BTreeMap::new(),
             rounds: 0,
-            starts_at_level_3: false,
         };
         world.writer.window_requests = 7;
         world.start(shards);
@@ -228,7 +220,7 @@ impl World {
             .map(|session| {
                 (
                     session.identity.connection_id.to_string(),
-                    unacked_ids(&session.to_checkpoint(None)),
+                    unacked_ids(&session.to_checkpoint(0)),
                 )
             })
             .collect();
@@ -329,10 +321,7 @@ impl World {
         let counts = audit_of(&self.shards);
         let expected_counts = audit_of([&reference]);
         assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
-        assert!(
-            counts.owed == expected_counts.owed || !self.starts_at_level_3,
-            "{counts:?} {expected_counts:?}"
-        );
+        assert_eq!(counts.owed, expected_counts.owed);
         let mut restored = state(&self.shards);
         let mut expected = state(&[reference]);
         for (id, (session, messages, _)) in &mut expected {
@@ -365,9 +354,6 @@ impl World {
                 .counts
                 .iter_mut()
                 .for_each(|counts| counts.acknowledged += acknowledged as u64);
-            if !self.starts_at_level_3 {
-                (session.counts, restored.counts) = (None, None);
-            }
             assert_eq!(restored_messages, messages);
         }
         assert_eq!(restored, expected);
@@ -420,7 +406,7 @@ fn state(shards: &[Hub]) -> SessionStates {
                     .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
             );
             let entry = (
-                session.to_checkpoint(Some(hub.sessions.owed_to(session))),
+                session.to_checkpoint(hub.sessions.owed_to(session)),
                 messages,
                 session.expires_at,
             );

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use super::harness::*;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::{
-    Action, Attachment, CommandResult, Hub, HubConfig, Input, LEVEL_EXACTLY_ONCE, NewSession,
-    OpenId, ShardId,
+    Action, Attachment, CommandResult, Hub, HubConfig, Input, NewSession, OpenId, ShardId,
 };
 use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
@@ -84,10 +83,8 @@ impl Cluster {
         cluster
     }
 
-    /// Gives the hub feature level 3 and these rules.
+    /// Gives the hub these rules.
     pub fn with_rules(mut self, rules: Rules) -> Self {
-        self.execute(A, Action::RaiseLevel(LEVEL_EXACTLY_ONCE))
-            .unwrap();
         self.execute(
             A,
             Action::Configure {

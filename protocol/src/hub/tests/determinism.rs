@@ -126,15 +126,13 @@ fn outcome(shards: &[Hub]) -> Outcome {
     let counts = audit_of(shards);
     let hub_counts = shards.iter().map(Hub::audit_hub);
     assert_eq!(counts.imbalance, 0);
-    if shards[0].state.rules().has_exactly_once_features() {
-        let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {
-            (sum.0 + hub.published, sum.1 + hub.suppressed)
-        });
-        outcome.insert(
-            "audit".to_owned(),
-            list([published, suppressed, counts.owed, counts.waiting]),
-        );
-    }
+    let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {
+        (sum.0 + hub.published, sum.1 + hub.suppressed)
+    });
+    outcome.insert(
+        "audit".to_owned(),
+        list([published, suppressed, counts.owed, counts.waiting]),
+    );
     let notifications_of = |shard: &Hub| {
         (0..CHUNKS)
             .flat_map(|chunk| shard.features.notifications.in_chunk(chunk))
@@ -226,10 +224,9 @@ struct ModelSession {
     invocations: Vec<(u64, String)>,
 }
 
-/// The hub-wide state of feature level 3.
+/// The hub-wide state.
 #[derive(Default)]
 struct ModelHub {
-    has_level_3: bool,
     time: Time,
     rules: Rules,
     configured_offset: Option<Offset>,
@@ -487,16 +484,6 @@ fn model_fold(log: &Log) -> Outcome {
             | Body::Released { .. } => {}
             Body::Refused(_) | Body::HistoryDeleted(_) | Body::LogStart(_) => {}
             Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {}
-            Body::Level(_) if hub.has_level_3 => {}
-            Body::Level(_) => {
-                let owed = sessions.values().map(ModelSession::waiting).sum();
-                hub = ModelHub {
-                    has_level_3: true,
-                    time: hub.time,
-                    owed,
-                    ..ModelHub::default()
-                };
-            }
             Body::Configured { previous, .. } if *previous != hub.configured_offset => {}
             Body::Configured { rules, .. } => {
                 hub.ids
@@ -632,13 +619,11 @@ fn model_fold(log: &Log) -> Outcome {
             .map(|(id, response)| format!("{id} {response}"));
         lists.insert(format!("invocations {name}"), list(invocations));
     }
-    if hub.has_level_3 {
-        let waiting = sessions.values().map(ModelSession::waiting).sum();
-        lists.insert(
-            "audit".to_owned(),
-            list([hub.published, hub.suppressed, hub.owed, waiting]),
-        );
-    }
+    let waiting = sessions.values().map(ModelSession::waiting).sum();
+    lists.insert(
+        "audit".to_owned(),
+        list([hub.published, hub.suppressed, hub.owed, waiting]),
+    );
     let outcome = sessions.into_iter().map(|(name, session)| {
         // An unreliable session ends only when its own holder restarts, and this shard has another boot id.
         let acknowledged = if session.is_reliable {

@@ -81,8 +81,6 @@ pub(super) struct World {
     pub ended: Vec<SessionEnded>,
     /// Set once the log has declared this boot gone.
     pub is_declared_gone: bool,
-    /// The hub's level, once the shard has reported that it can't read it.
-    pub too_old_for: Option<u8>,
     /// The number of times that the shard reported its start record as stale.
     pub stale_start_records: usize,
     /// True if the application has a handler for `disconnected` events.
@@ -117,10 +115,9 @@ impl World {
         world
     }
 
-    /// Creates a world whose hub has feature level 3 and these rules.
+    /// Creates a world whose hub has these rules.
     pub fn with_rules(rules: Rules) -> Self {
         let mut world = Self::new();
-        world.raise_level();
         world.configure(rules);
         world
     }
@@ -145,7 +142,6 @@ impl World {
             scans: VecDeque::new(),
             calls: VecDeque::new(),
             aborted_calls: Vec::new(),
-            too_old_for: None,
             shard_id: ShardId::UNSHARDED,
             checkpoint: BTreeMap::new(),
             checkpointer: None,
@@ -286,7 +282,6 @@ impl World {
                 Output::Ended(ended) => self.ended.push(*ended),
                 Output::StartRecordStale => self.stale_start_records += 1,
                 Output::AbortCall(call) => self.aborted_calls.push(call),
-                Output::TooOld(level) => self.too_old_for = Some(level),
                 Output::DeclaredGone => self.is_declared_gone = true,
             }
         }
@@ -623,13 +618,6 @@ impl World {
 
     // The application.
 
-    pub fn raise_level(&mut self) {
-        assert_eq!(
-            self.execute(Action::RaiseLevel(LEVEL_EXACTLY_ONCE)),
-            Ok(CommandOutcome::Executed)
-        );
-    }
-
     pub fn configure(&mut self, rules: Rules) {
         assert_eq!(
             self.execute(self.hub.rules_status().configure(rules)),
@@ -955,7 +943,6 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Attached { .. } => "attached".to_owned(),
         Body::Released { releases } => format!("released {}", releases[0].connection_id),
         Body::Refused(refusal) => format!("refused {refusal:?}"),
-        Body::Level(level) => format!("level {level}"),
         Body::Configured { .. } => "configured".to_owned(),
         Body::LogStart(start) => format!("log start {}", start.0),
         Body::Producer(_) => "producer".to_owned(),

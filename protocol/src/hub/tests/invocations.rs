@@ -395,7 +395,6 @@ fn a_response_that_is_too_large_for_the_log_or_the_memory_is_not_kept_but_its_id
         (1 << 20, 800_000),
     ] {
         let mut world = World::with_config(settings(), budget_bytes);
-        world.raise_level();
         let alice = world.open("alice");
         assert_eq!(
             call(&mut world, &alice, "i", &"x".repeat(reply_bytes)),
@@ -543,7 +542,6 @@ fn a_cancel_does_not_withhold_a_stored_response() {
 #[test]
 fn unread_replays_do_not_use_up_the_memory_for_other_responses() {
     let mut world = World::with_config(settings(), 8 << 20);
-    world.raise_level();
     let alice = world.open("alice");
     let bob = world.open("bob");
     let large = "x".repeat(500_000);

@@ -2,7 +2,7 @@
 //! lag, are declared gone and restart.
 //!
 //! Clients keep retrying. In the end, all clients have each published message once, in the same order and
-//! under its original sequence id (R1), and all gateways have the same state (R11). At feature level 3, the
+//! under its original sequence id (R1), and all gateways have the same state (R11). With rules, the
 //! clients also invoke, and each invocation has one response.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ const CLIENTS: usize = 3;
 /// The mechanism that keeps a resent publish from being executed again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Protection {
-    /// Clients keep their ack ids. The hub stays at feature level 2.
+    /// Clients keep their ack ids.
     AckIds,
     /// Clients resend under new ack ids, as the official ones do.
     RetryGuard,

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Action, CommandError, HubConfig, LEVEL_HISTORY, NewSession};
+use crate::hub::{Action, CommandError, HubConfig, NewSession};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
 use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
@@ -22,23 +22,10 @@ pub(super) fn presence_rules(members_max: u32) -> Rules {
     }
 }
 
-/// Raises the world's hub to the level of presence, and gives it these rules.
+/// Gives the world's hub these rules.
 pub(super) fn configured(mut world: World, rules: Rules) -> World {
-    world.raise_level();
-    world.execute(Action::RaiseLevel(LEVEL_HISTORY)).unwrap();
     world.configure(rules);
     world
-}
-
-/// Like `configured`, for a cluster.
-pub(super) fn configured_cluster(cluster: Cluster, rules: Rules) -> Cluster {
-    let mut cluster = cluster.with_rules(Rules::default());
-    cluster
-        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
-        .unwrap();
-    let configure = cluster[A].hub.rules_status().configure(rules);
-    cluster.execute(A, configure).unwrap();
-    cluster
 }
 
 /// Returns the payloads of a client's unread presence messages.
@@ -272,7 +259,7 @@ fn a_crash_before_or_after_the_record_of_a_message_delivers_it_once() {
 
 #[test]
 fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_ignored() {
-    let mut cluster = configured_cluster(Cluster::new(3), presence_rules(10));
+    let mut cluster = Cluster::new(3).with_rules(presence_rules(10));
     let watcher = cluster.open_with(C, session_in("w", "g!"));
     let alice = cluster.open(B, "alice");
     let alice = cluster.move_to(C, &alice);
@@ -296,7 +283,7 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
 
 #[test]
 fn a_list_waits_until_every_shard_has_applied_the_watchers_join() {
-    let mut shards = configured_cluster(Cluster::with_two_shards(), presence_rules(10));
+    let mut shards = Cluster::with_two_shards().with_rules(presence_rules(10));
     let alice = shards.open_with(A, new_session("alice"));
     let bob = shards.open_with(B, new_session("bob"));
     shards[B].send(&bob, [join(1, "g")]);

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use super::presence::{configured, configured_cluster, presence_rules};
+use super::presence::{configured, presence_rules};
 use crate::hub::{
     Action, HubConfig, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX,
     PRESENCE_EVENTS_IN_FLIGHT_MAX,
@@ -152,7 +152,7 @@ fn ids_do_not_depend_on_the_batches_in_which_a_record_is_applied() {
 
 #[test]
 fn only_the_leader_sends_events_and_a_new_leader_continues() {
-    let mut cluster = configured_cluster(Cluster::new(3), event_rules("**", true, true));
+    let mut cluster = Cluster::new(3).with_rules(event_rules("**", true, true));
     let alice = cluster.open(C, "alice");
     cluster.move_to(B, &alice);
     assert_eq!(

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::cluster::*;
 use super::harness::*;
-use super::presence::{configured_cluster, presence_rules, read_messages};
+use super::presence::{presence_rules, read_messages};
 use crate::hub::ShardId;
 use crate::wire::ConnectionId;
 
@@ -71,7 +71,7 @@ fn known_members(messages: &[Value]) -> Option<BTreeSet<String>> {
 }
 
 fn run(cluster: Cluster, steps: Vec<Step>) {
-    let mut cluster = configured_cluster(cluster, presence_rules(MEMBERS_MAX as u32));
+    let mut cluster = cluster.with_rules(presence_rules(MEMBERS_MAX as u32));
     let nodes = cluster.nodes.len();
     let is_shared = cluster[A].hub.is_shared();
     let open = |number: usize| {

@@ -50,14 +50,12 @@ pub(super) enum Step {
     DuplicateAppend(Index),
     /// A proposal whose outcome stays unknown for a long time.
     UnresolvedProposal,
-    /// Raises the feature level to 3.
-    RaiseLevel,
-    /// A record that needs feature level 3. It is skipped below that level.
-    Level3(Level3Step),
+    /// A record of one of the exactly-once features.
+    ExactlyOnce(ExactlyOnceStep),
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Level3Step {
+pub(super) enum ExactlyOnceStep {
     /// New rules. The flag is false if the record names a wrong predecessor.
     Configure(Rules, bool),
     /// A new epoch of one of two producers or, with the flag, its removal.
@@ -142,7 +140,7 @@ fn command_step() -> impl Strategy<Value = Step> {
         .prop_map(|(selection_spec, request, kind)| Step::Command(selection_spec, request, kind))
 }
 
-fn level_3_step() -> impl Strategy<Value = Level3Step> {
+fn exactly_once_step() -> impl Strategy<Value = ExactlyOnceStep> {
     let session = || select(SESSIONS.to_vec());
     let epoch = || option::weighted(0.3, any::<Index>());
     let rules = (
@@ -164,18 +162,18 @@ fn level_3_step() -> impl Strategy<Value = Level3Step> {
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
     let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);
     prop_oneof![
-        2 => (rules, prop::bool::weighted(0.9)).prop_map(|(rules, is_current)| Level3Step::Configure(rules, is_current)),
-        1 => (0u64..2, prop::bool::weighted(0.2)).prop_map(|(name, is_removed)| Level3Step::Producer(name, is_removed)),
+        2 => (rules, prop::bool::weighted(0.9)).prop_map(|(rules, is_current)| ExactlyOnceStep::Configure(rules, is_current)),
+        1 => (0u64..2, prop::bool::weighted(0.2)).prop_map(|(name, is_removed)| ExactlyOnceStep::Producer(name, is_removed)),
         8 => (publisher, 0u8..8, 0u8..2, epoch())
-            .prop_map(|(publisher, id, content, epoch)| Level3Step::PublishWithId { publisher, id, content, epoch }),
+            .prop_map(|(publisher, id, content, epoch)| ExactlyOnceStep::PublishWithId { publisher, id, content, epoch }),
         4 => (option::of(session()), items, option::of(0u64..30), epoch()).prop_map(
-            |(publisher, items, sequence_id, epoch)| Level3Step::Transaction { publisher, items, sequence_id, epoch }
+            |(publisher, items, sequence_id, epoch)| ExactlyOnceStep::Transaction { publisher, items, sequence_id, epoch }
         ),
         2 => (session(), 0u64..5, any::<bool>(), prop::bool::weighted(0.2))
-            .prop_map(|(name, id, has_body, is_dropped)| Level3Step::Invoked(name, id, has_body, is_dropped)),
-        1 => (session(), any::<Index>()).prop_map(|(name, original)| Level3Step::RetrySuppressed(name, original)),
+            .prop_map(|(name, id, has_body, is_dropped)| ExactlyOnceStep::Invoked(name, id, has_body, is_dropped)),
+        1 => (session(), any::<Index>()).prop_map(|(name, original)| ExactlyOnceStep::RetrySuppressed(name, original)),
         1 => (session(), any::<Index>(), any::<Index>())
-            .prop_map(|(name, after, through)| Level3Step::Report(name, after, through)),
+            .prop_map(|(name, after, through)| ExactlyOnceStep::Report(name, after, through)),
     ]
 }
 
@@ -206,8 +204,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Boot),
         4 => any::<Index>().prop_map(Step::DuplicateAppend),
         1 => Just(Step::UnresolvedProposal),
-        1 => Just(Step::RaiseLevel),
-        20 => level_3_step().prop_map(Step::Level3),
+        20 => exactly_once_step().prop_map(Step::ExactlyOnce),
     ]
 }
 
@@ -228,7 +225,6 @@ pub(super) struct LogWriter {
     proposers: [Proposer; 2],
     /// The offset at which each session was opened.
     opened: BTreeMap<&'static str, Offset>,
-    has_level_3: bool,
     /// The offset of the last `Configured` record that took effect.
     configured_offset: Option<Offset>,
     /// All epochs so far, whether current or not.
@@ -256,7 +252,6 @@ impl LogWriter {
             window_requests: 1000,
             proposers: [Proposer::new(BootId(1), 0), Proposer::new(BootId(1), 1)],
             opened: BTreeMap::new(),
-            has_level_3: false,
             configured_offset: None,
             epochs: vec![ProducerEpoch::FENCED],
             first_of_boot: 0,
@@ -467,26 +462,21 @@ impl LogWriter {
                     &self.log[first + pick.index(self.log.len() - first)],
                 ));
             }
-            Step::RaiseLevel => {
-                self.has_level_3 = true;
-                (false, Body::Level(LEVEL_EXACTLY_ONCE))
-            }
-            Step::Level3(_) if !self.has_level_3 => return,
-            Step::Level3(step) => {
-                if let Level3Step::PublishWithId { epoch, .. }
-                | Level3Step::Transaction { epoch, .. } = step
+            Step::ExactlyOnce(step) => {
+                if let ExactlyOnceStep::PublishWithId { epoch, .. }
+                | ExactlyOnceStep::Transaction { epoch, .. } = step
                 {
                     // The latest epochs are the most likely to be current.
                     producer = epoch
                         .map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
                 }
-                if let Level3Step::PublishWithId {
+                if let ExactlyOnceStep::PublishWithId {
                     publisher: Err(id), ..
                 } = step
                 {
                     request = id.map(|id| self.request_key(id));
                 }
-                let body = self.level_3_body(step, n);
+                let body = self.exactly_once_body(step, n);
                 (
                     body.connection_id().is_some() && !matches!(body, Body::Invoked(_)),
                     body,
@@ -532,7 +522,7 @@ impl LogWriter {
     }
 
     /// Returns the body of the next record, which is that of step number `n`.
-    fn level_3_body(&mut self, step: &Level3Step, n: u64) -> Body {
+    fn exactly_once_body(&mut self, step: &ExactlyOnceStep, n: u64) -> Body {
         let offset = offset_of(self.log.len());
         let earlier_offset = |pick: &Index| offset_of(pick.index(self.log.len()));
         let sent = |audience, text: &str, metadata| Sent {
@@ -546,7 +536,7 @@ impl LogWriter {
             metadata,
         };
         match step {
-            Level3Step::Configure(rules, is_current) => {
+            ExactlyOnceStep::Configure(rules, is_current) => {
                 let previous = if *is_current {
                     self.configured_offset.replace(offset)
                 } else {
@@ -557,7 +547,7 @@ impl LogWriter {
                     previous,
                 }
             }
-            &Level3Step::Producer(name_hash, is_removed) => {
+            &ExactlyOnceStep::Producer(name_hash, is_removed) => {
                 self.epochs.push(ProducerEpoch {
                     name_hash,
                     offset: offset.0,
@@ -567,7 +557,7 @@ impl LogWriter {
                     is_removed,
                 })
             }
-            Level3Step::PublishWithId {
+            ExactlyOnceStep::PublishWithId {
                 publisher,
                 id,
                 content,
@@ -591,7 +581,7 @@ impl LogWriter {
                     metadata: sent.metadata,
                 })
             }
-            Level3Step::Transaction {
+            ExactlyOnceStep::Transaction {
                 publisher,
                 items,
                 sequence_id,
@@ -623,7 +613,7 @@ impl LogWriter {
                     sequence_id,
                 })
             }
-            &Level3Step::Invoked(name, id, has_body, is_reply_dropped) => {
+            &ExactlyOnceStep::Invoked(name, id, has_body, is_reply_dropped) => {
                 let reply = HandlerReply {
                     payload: text_payload(&format!("r{n}")),
                     metadata: Metadata::default(),
@@ -641,11 +631,11 @@ impl LogWriter {
                         .then(|| HandlerState(format!("s{n}").into())),
                 })
             }
-            Level3Step::RetrySuppressed(name, original) => Body::RetrySuppressed {
+            ExactlyOnceStep::RetrySuppressed(name, original) => Body::RetrySuppressed {
                 connection_id: ConnectionId::new(name),
                 original: earlier_offset(original),
             },
-            Level3Step::Report(name, after, through) => {
+            ExactlyOnceStep::Report(name, after, through) => {
                 let after = earlier_offset(after).0;
                 let through = earlier_offset(through).0;
                 let confirmation = |session: &Offset| Confirmation {

@@ -3,7 +3,7 @@
 use super::harness::*;
 use crate::hub::{CommandError, CommandOutcome, NewSession, SocketEnd};
 use crate::log::{FailureCertainty, Permission};
-use crate::wire::{EventName, Metadata, Subprotocol, Upstream};
+use crate::wire::{Subprotocol, Upstream};
 
 #[test]
 fn r3_nothing_is_acknowledged_or_delivered_before_its_record_is_applied() {
@@ -72,13 +72,6 @@ fn r4_a_refused_request_is_not_appended_and_changes_nothing() {
 fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
     let mut world = World::new();
     let alice = world.open("alice");
-    let invoke = Upstream::Invoke {
-        invocation_id: "i".to_owned(),
-        event: EventName::new("e").unwrap(),
-        payload: None,
-        metadata: Metadata::default(),
-    };
-    let stream = super::streams::start("s");
     let cancel = Upstream::CancelInvocation {
         invocation_id: "i".to_owned(),
     };
@@ -86,21 +79,12 @@ fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
         group: group("g"),
         ack_id: Some(2),
     };
-    world.send(&alice, [state, cancel, stream, Upstream::Ping]);
-    // A hub below feature level 3 offers no invocations.
-    world.send(&alice, [invoke]);
+    world.send(&alice, [state, cancel, Upstream::Ping]);
     assert_eq!(world.pending_record_count(), 0);
-    let answers = world.read_frames(&alice).join("\n");
-    let in_order = [
-        "pong",
-        "ack 2 BadRequest",
-        "closed s BadRequest",
-        "response i BadRequest",
-    ];
-    let mut positions = in_order.map(|answer| answers.find(answer).expect(answer));
-    positions[0] = 0; // A pong may overtake.
-    assert!(positions.is_sorted(), "{answers}");
-    assert_eq!(answers.lines().count(), 4);
+    let mut answers = world.read_frames(&alice);
+    // A pong may overtake.
+    answers.sort();
+    assert_eq!(answers, ["ack 2 BadRequest", "pong"]);
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);
 }
 

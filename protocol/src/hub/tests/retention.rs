@@ -8,8 +8,8 @@ use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
 use crate::hub::{
-    Action, CommandError, Cursor, HistoryPage, HubConfig, LEVEL_EXACTLY_ONCE, LEVEL_HISTORY,
-    PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
+    Action, CommandError, Cursor, HistoryPage, HubConfig, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX,
+    PageError, PageReader, PageStart,
 };
 use crate::log::{
     Body, FailureCertainty, HistoryRule, LogEpoch, LogRetention, Offset, Position, Record, Rules,
@@ -42,9 +42,6 @@ fn rules(seconds: u32, bytes_max: usize, buffered: u32) -> Rules {
 
 fn world_with(settings: HubConfig, rules: Rules) -> World {
     let mut world = World::with_config(settings, usize::MAX);
-    for level in [LEVEL_EXACTLY_ONCE, LEVEL_HISTORY] {
-        world.execute(Action::RaiseLevel(level)).unwrap();
-    }
     world.configure(rules);
     world
 }
@@ -54,20 +51,7 @@ fn world(rules: Rules) -> World {
 }
 
 fn cluster(rules: Rules) -> Cluster {
-    let mut cluster = Cluster::new(2);
-    for level in [LEVEL_EXACTLY_ONCE, LEVEL_HISTORY] {
-        cluster.execute(A, Action::RaiseLevel(level)).unwrap();
-    }
-    cluster
-        .execute(
-            A,
-            Action::Configure {
-                rules,
-                previous: None,
-            },
-        )
-        .unwrap();
-    cluster
+    Cluster::new(2).with_rules(rules)
 }
 
 /// Sends a text to a group, and returns its position.

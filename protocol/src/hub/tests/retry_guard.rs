@@ -14,7 +14,6 @@ const PERIOD_MS: u64 = 10_000;
 /// Returns a world with the guard, in which `alice` publishes and `bob` is in the group `g`.
 fn guarded_world_with(config: HubConfig) -> (World, Client) {
     let mut world = World::with_config(config, usize::MAX);
-    world.raise_level();
     world.configure(guard_rules(10));
     world.open_in("bob", &["g"]);
     let alice = world.open("alice");

@@ -2,9 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{
-    Action, HubConfig, Input, LEVEL_SUBSCRIPTIONS, NewSession, SocketEnd, SubscriptionStatus,
-};
+use crate::hub::{Action, HubConfig, Input, NewSession, SocketEnd, SubscriptionStatus};
 use crate::log::{FailureCertainty, SubscriptionSettings, SubscriptionStart};
 use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
 use crate::wire::{Outcome, Settle, SubscriptionName, Upstream};
@@ -34,9 +32,6 @@ pub(super) fn worker_session(id: &str) -> NewSession {
 /// Returns a world with the subscription `jobs`, and a session that may work for it and publish.
 pub(super) fn world_with(config: HubConfig, settings: SubscriptionSettings) -> (World, Client) {
     let mut world = World::with_config(config, usize::MAX);
-    world.raise_level();
-    (4..=LEVEL_SUBSCRIPTIONS)
-        .for_each(|level| _ = world.execute(Action::RaiseLevel(level)).unwrap());
     world.execute(put(settings)).unwrap();
     let worker = world.open_with(worker_session("worker"));
     world.read_frames(&worker);
@@ -50,8 +45,6 @@ fn world() -> (World, Client) {
 /// Returns a cluster whose leader is `A`, and a session at `B` that has subscribed with a credit of 1.
 fn cluster() -> (Cluster, Client) {
     let mut cluster = Cluster::new(3);
-    (3..=LEVEL_SUBSCRIPTIONS)
-        .for_each(|level| _ = cluster.execute(A, Action::RaiseLevel(level)).unwrap());
     cluster
         .execute(A, put(SubscriptionSettings::default()))
         .unwrap();
@@ -282,16 +275,6 @@ fn the_retry_guard_does_not_take_a_renewal_for_a_retry() {
     assert_eq!(
         world.round_trip(&worker, settle(&world, 3, Outcome::Renew)),
         ["ack 3"]
-    );
-}
-
-#[test]
-fn a_worker_is_refused_below_the_feature_level() {
-    let mut world = World::with_rules(guard_rules(0));
-    let worker = world.open_with(worker_session("worker"));
-    assert_eq!(
-        world.round_trip(&worker, subscribe(1, 1)),
-        ["connected", "ack 1 BadRequest"]
     );
 }
 

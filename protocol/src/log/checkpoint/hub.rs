@@ -12,7 +12,7 @@ use crate::log::records::fields::{
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
     BootId, CHECKPOINT_VERSION, NodeName, Offset, OpenStream, ProducerEpoch, PublishCounts,
-    RECORD_VERSION, RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
+    RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
 };
 use crate::wire::GroupName;
 
@@ -39,7 +39,7 @@ pub struct HubCheckpoint {
     pub nodes: Vec<NodeCheckpoint>,
     /// The groups whose presence messages are suspended, sorted.
     pub suspended_groups: Vec<GroupName>,
-    /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
+    /// The rules.
     pub rules: Option<RulesCheckpoint>,
     /// The log start, and the data needed to read the retained log, such as its index and the offsets of the
     /// records that the fold ignored. `None` if the hub has neither log retention nor subscriptions.
@@ -95,12 +95,7 @@ impl HubCheckpoint {
             open_streams: self.open_streams.iter().map(Into::into).collect(),
             subscriptions: self.subscriptions.iter().map(Into::into).collect(),
         };
-        let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
-        let level = self
-            .rules
-            .as_ref()
-            .map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
-        encode_part(level.unwrap_or(version_at_level_2), &hub)
+        encode_part(CHECKPOINT_VERSION, &hub)
     }
 
     /// Decodes a hub part that covers the log up to `applied`.
@@ -112,15 +107,6 @@ impl HubCheckpoint {
         let chunks = usize::from(CHUNKS);
         if hub.chunk_offsets.len() != chunks || ![0, chunks].contains(&hub.chunk_hashes.len()) {
             return Err(CheckpointError::Invalid("list of chunks"));
-        }
-        if let Some(rules) = hub
-            .rules
-            .as_ref()
-            .filter(|rules| rules.level > RECORD_VERSION.into())
-        {
-            return Err(CheckpointError::UnknownVersion(decode_record_version(
-                rules.level,
-            )?));
         }
         let chunk_offsets = hub
             .chunk_offsets

@@ -7,8 +7,8 @@ use super::chunk::BootTable;
 use super::*;
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
-    HandlerState, MessageIdRules, NodeName, Ownership, ProducerEpoch, PublishCounts, RequestDigest,
-    Rules, RulesCheckpoint, SessionIdentity, Time, generated as stored,
+    HandlerState, NodeName, Ownership, ProducerEpoch, RequestDigest, RulesCheckpoint,
+    SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{
     GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream,
@@ -892,73 +892,6 @@ fn version_3_chunk_encoding_is_stable() {
 }
 
 #[test]
-fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
-    let message_ids = Some(MessageIdRules {
-        metadata_key: "i".to_owned(),
-        window_seconds: 60,
-        messages_max: 7,
-    });
-    let rules = Some(Rules {
-        retry_guard_seconds: 5,
-        message_ids,
-        ..Rules::default()
-    });
-    let rules = RulesCheckpoint {
-        level: 3,
-        rules,
-        configured_offset: Some(6),
-        last_retry_guard_seconds: 10,
-    };
-    let hub = HubCheckpoint {
-        requests: RequestsCheckpoint {
-            message_ids: RequestRange {
-                first: 1,
-                next: 300,
-            },
-            ..Default::default()
-        },
-        chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
-        rules: Some(rules.clone()),
-        producers: vec![ProducerEpoch {
-            name_hash: 9,
-            offset: 4,
-        }],
-        open_streams: Vec::new(),
-        counts: PublishCounts {
-            published: 8,
-            suppressed: 2,
-        },
-        ..HubCheckpoint::default()
-    };
-    let expected = [
-        &[3, 0x1a, 0x80, 0x08][..],
-        &[0; CHUNKS as usize],
-        &[0x5a, 19, 0x08, 3],
-        &[0x12, 11, 0x08, 5, 0x12, 7, 0x0a, 1, b'i', 0x10, 60, 0x18, 7],
-        &[0x18, 6, 0x20, 10],
-        &[0x60, 1, 0x68, 0xac, 0x02],
-        &[0x72, 11, 0x09, 9, 0, 0, 0, 0, 0, 0, 0, 0x10, 4],
-        &[0x7a, 4, 0x08, 8, 0x10, 2],
-    ];
-    assert_eq!(hub.encode(Offset(7)), expected.concat());
-    assert_eq!(
-        HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)),
-        Ok(hub.clone())
-    );
-    let newer = HubCheckpoint {
-        rules: Some(RulesCheckpoint {
-            level: u32::from(CHECKPOINT_VERSION) + 1,
-            ..rules
-        }),
-        ..hub
-    };
-    assert_eq!(
-        HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)),
-        Err(CheckpointError::UnknownVersion(CHECKPOINT_VERSION + 1))
-    );
-}
-
-#[test]
 fn the_encoding_of_a_subscription_is_stable() {
     let place = |offset| MessageRef {
         offset: Offset(offset),
@@ -1009,10 +942,7 @@ fn the_encoding_of_a_subscription_is_stable() {
     };
     let hub = HubCheckpoint {
         chunk_offsets: vec![Offset(9); usize::from(CHUNKS)],
-        rules: Some(RulesCheckpoint {
-            level: 5,
-            ..RulesCheckpoint::default()
-        }),
+        rules: Some(RulesCheckpoint::default()),
         subscriptions: vec![subscription],
         ..HubCheckpoint::default()
     };

@@ -85,7 +85,7 @@ pub struct NodeGone {
 pub struct Heartbeat {
     /// The gateway's name.
     pub node: NodeName,
-    /// The highest record version that the gateway can read, capped by its `feature_level_max` setting.
+    /// The highest record version that the gateway can read.
     pub record_version: u8,
     /// The heartbeat's number, starting at 1 in each boot.
     pub number: u64,

@@ -76,21 +76,8 @@ use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, allocation_b
 use fields::StoredEnum;
 use size::Size;
 
-/// The highest record version that this build can read. Each record is written with the lowest version that
-/// can represent it, so that older builds can read as much as possible.
-///
-/// | version | adds |
-/// |---|---|
-/// | 1 | the records of a single gateway |
-/// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
-/// | 3 | the feature level, rules, reports, guarded retries, invocations, transactions and producers |
-/// | 4 | history, log retention, streams and presence |
-/// | 5 | subscriptions |
+/// The version of the records that this build writes.
 pub const RECORD_VERSION: u8 = 5;
-
-/// The feature level of a log without a `Level` record. A hub's *feature level* is the highest record version
-/// that may be written to its log.
-pub const LEVEL_MIN: u8 = 2;
 
 /// One change to shared state. It takes effect when it is read back from the log with its offset.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,14 +99,6 @@ pub struct Record {
 }
 
 impl Record {
-    /// Returns the lowest format version that can represent the record.
-    pub fn version(&self) -> u8 {
-        self.body
-            .info()
-            .version
-            .max(if self.producer.is_some() { 3 } else { 1 })
-    }
-
     /// Encodes the record as it is stored in the log.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -139,7 +118,7 @@ impl Record {
             body: Some(self.body.to_stored()),
         };
         out.reserve(1 + record.encoded_len());
-        out.push(self.version());
+        out.push(RECORD_VERSION);
         record.encode_raw(out);
     }
 
@@ -200,7 +179,7 @@ pub enum Body {
         ///
         /// A long downtime may only mean that the wall clock has jumped. So the fold leaves it out of the
         /// ages of remembered requests, message ids, leases and subscriptions' messages, which then expire
-        /// that much later. Below feature level 5, the fold ignores this field.
+        /// that much later.
         downtime_ms: u64,
         /// Set if the log was restored from a backup, which gives it a new epoch: the upper 64 bits of the
         /// old epoch. The delivery ids of messages that were published before this record keep starting with
@@ -334,9 +313,6 @@ pub enum Body {
     },
     /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
     Refused(Refusal),
-    /// The hub's feature level rises to this record version. Ignored if it is not higher than the current
-    /// level, or if a live gateway can't read that version.
-    Level(u8),
     /// The hub's rules are replaced.
     Configured {
         /// The new rules.
@@ -391,8 +367,6 @@ pub enum Body {
 pub struct BodyInfo {
     /// The plural name of this kind of record, as shown to operators.
     pub name: &'static str,
-    /// The lowest format version that can represent the record.
-    pub version: u8,
     /// The class that determines whether a full log still accepts the record.
     pub class: ReserveClass,
 }
@@ -411,7 +385,7 @@ pub enum ReserveClass {
     ///
     /// * It starts a gateway that is not in a cluster.
     /// * It ends or moves sessions, ends a stream, removes a worker, or revokes a permission.
-    /// * It changes the hub's feature level, rules, producers or subscriptions.
+    /// * It changes the hub's rules, producers or subscriptions.
     /// * It reports the requests whose acks have reached their clients.
     /// * It frees space, as an ack floor or a new log start does.
     Essential,
@@ -433,71 +407,58 @@ impl ReserveClass {
 }
 
 impl Body {
-    /// Returns the record's name, format version, and treatment when the log is full.
+    /// Returns the record's name, and its treatment when the log is full.
     #[inline]
     pub fn info(&self) -> BodyInfo {
         use ReserveClass::{Essential, Ordinary, Unconditional, Worker};
-        let join_version = |rewind: &Option<Box<RewindPlan>>| if rewind.is_some() { 4 } else { 1 };
-        let (name, version, class) = match self {
-            Self::Booted { .. } => ("boots", 1, Essential),
-            Self::Opened(opened) => ("sessions opened", join_version(&opened.rewind), Ordinary),
-            Self::Joined { rewind, .. } => ("joins", join_version(rewind), Ordinary),
-            Self::Left { .. } => ("leaves", 1, Ordinary),
-            Self::Published(_) => ("publishes", 1, Ordinary),
-            Self::Granted { .. } => ("permissions granted", 1, Ordinary),
-            Self::Revoked { .. } => ("permissions revoked", 1, Essential),
-            Self::Ended {
-                attach_offset: None,
-                ..
-            } => ("sessions ended", 1, Essential),
-            Self::Ended {
-                attach_offset: Some(_),
-                ..
-            } => ("sessions ended", 2, Essential),
-            Self::Sent(_) => ("application messages", 1, Ordinary),
-            Self::Added { rewind, .. } => ("additions to groups", join_version(rewind), Ordinary),
-            Self::Removed { .. } => ("removals from groups", 1, Ordinary),
-            Self::Closed { .. } => ("closes by the application", 1, Essential),
-            Self::Handled { .. } => ("events handled", 1, Ordinary),
-            Self::Acked { .. } => ("sequence acks", 1, Essential),
-            Self::Notified { .. } => ("disconnect notifications", 1, Essential),
+        let (name, class) = match self {
+            Self::Booted { .. } => ("boots", Essential),
+            Self::Opened(_) => ("sessions opened", Ordinary),
+            Self::Joined { .. } => ("joins", Ordinary),
+            Self::Left { .. } => ("leaves", Ordinary),
+            Self::Published(_) => ("publishes", Ordinary),
+            Self::Granted { .. } => ("permissions granted", Ordinary),
+            Self::Revoked { .. } => ("permissions revoked", Essential),
+            Self::Ended { .. } => ("sessions ended", Essential),
+            Self::Sent(_) => ("application messages", Ordinary),
+            Self::Added { .. } => ("additions to groups", Ordinary),
+            Self::Removed { .. } => ("removals from groups", Ordinary),
+            Self::Closed { .. } => ("closes by the application", Essential),
+            Self::Handled { .. } => ("events handled", Ordinary),
+            Self::Acked { .. } => ("sequence acks", Essential),
+            Self::Notified { .. } => ("disconnect notifications", Essential),
             Self::NotificationsSent(sent) if sent.messages.is_empty() => {
-                ("presence notifications", 4, Essential)
+                ("presence notifications", Essential)
             }
-            Self::NotificationsSent(_) => ("presence notifications", 4, Ordinary),
-            Self::NodeStarted(_) => ("gateways started", 2, Unconditional),
-            Self::NodeGone(_) => ("gateways gone", 2, Unconditional),
-            Self::Heartbeat(_) => ("heartbeats", 2, Ordinary),
-            Self::Attached { .. } => ("sessions attached", 2, Essential),
-            Self::Released { .. } => ("sessions released", 2, Essential),
-            Self::Refused(_) => ("refused requests", 1, Ordinary),
-            Self::Level(_) => ("feature levels", 3, Essential),
-            Self::Configured { rules, .. } => ("changes of rules", rules.version(), Essential),
-            Self::LogStart(_) => ("log starts", 4, Essential),
-            Self::Producer(_) => ("producer epochs", 3, Essential),
-            Self::Report(_) => ("reports", 3, Essential),
-            Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
-            Self::Invoked(_) => ("invocations", 3, Ordinary),
+            Self::NotificationsSent(_) => ("presence notifications", Ordinary),
+            Self::NodeStarted(_) => ("gateways started", Unconditional),
+            Self::NodeGone(_) => ("gateways gone", Unconditional),
+            Self::Heartbeat(_) => ("heartbeats", Ordinary),
+            Self::Attached { .. } => ("sessions attached", Essential),
+            Self::Released { .. } => ("sessions released", Essential),
+            Self::Refused(_) => ("refused requests", Ordinary),
+            Self::Configured { .. } => ("changes of rules", Essential),
+            Self::LogStart(_) => ("log starts", Essential),
+            Self::Producer(_) => ("producer epochs", Essential),
+            Self::Report(_) => ("reports", Essential),
+            Self::RetrySuppressed { .. } => ("retries suppressed", Ordinary),
+            Self::Invoked(_) => ("invocations", Ordinary),
             Self::Transaction(Transaction {
                 settlements,
                 advanced: None,
                 ..
-            }) if settlements.is_empty() => ("transactions", 3, Ordinary),
-            Self::Transaction(_) => ("settlements and dead letters", 5, Worker),
-            Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
-            Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
-            Self::Streamed(_) => ("stream starts and parts", 4, Ordinary),
-            Self::Subscription(_) => ("changes of subscriptions", 5, Essential),
-            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Worker),
-            Self::Worker(_) => ("workers left", 5, Essential),
-            Self::Assigned(_) => ("deliveries to workers", 5, Worker),
-            Self::Advanced(_) => ("advances of subscriptions", 5, Essential),
+            }) if settlements.is_empty() => ("transactions", Ordinary),
+            Self::Transaction(_) => ("settlements and dead letters", Worker),
+            Self::HistoryDeleted(_) => ("deletions of history", Essential),
+            Self::Streamed(streamed) if streamed.is_end() => ("stream ends", Essential),
+            Self::Streamed(_) => ("stream starts and parts", Ordinary),
+            Self::Subscription(_) => ("changes of subscriptions", Essential),
+            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", Worker),
+            Self::Worker(_) => ("workers left", Essential),
+            Self::Assigned(_) => ("deliveries to workers", Worker),
+            Self::Advanced(_) => ("advances of subscriptions", Essential),
         };
-        BodyInfo {
-            name,
-            version,
-            class,
-        }
+        BodyInfo { name, class }
     }
 
     /// Returns true if the record may use all of a full log's reserve. See [`ReserveClass`].
@@ -541,7 +502,6 @@ impl Body {
             | Self::Released { .. }
             | Self::Refused(_)
             | Self::HistoryDeleted(_)
-            | Self::Level(_)
             | Self::Configured { .. }
             | Self::LogStart(_)
             | Self::Producer(_)
@@ -594,7 +554,6 @@ impl Body {
             | Self::Released { .. }
             | Self::Refused(_)
             | Self::HistoryDeleted(_)
-            | Self::Level(_)
             | Self::Configured { .. }
             | Self::LogStart(_)
             | Self::Producer(_)
@@ -670,7 +629,7 @@ impl Body {
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Released { releases } => cluster::releases_size(releases),
-            Self::Level(_) | Self::LogStart(_) | Self::Producer(_) => Size::default(),
+            Self::LogStart(_) | Self::Producer(_) => Size::default(),
             Self::Configured { rules, .. } => Size::default().add_field(rules.encoded_len()),
             Self::Report(report) => {
                 Size::default().add_field(size_of_val(report.confirmations.as_slice()))
@@ -792,9 +751,6 @@ impl Body {
             Self::Refused(refusal) => StoredBody::Refused(stored::Refused {
                 refusal: refusal.to_stored(),
             }),
-            &Self::Level(level) => StoredBody::Level(stored::Level {
-                level: level.into(),
-            }),
             Self::Configured { rules, previous } => {
                 let rules = Some(rules.clone());
                 let previous = previous.map(|offset| offset.0);
@@ -865,9 +821,6 @@ impl Body {
             StoredBody::Refused(refused) => {
                 Refusal::from_stored(refused.refusal).map(Self::Refused)
             }
-            StoredBody::Level(stored::Level { level }) => {
-                decode_record_version(level).map(Self::Level)
-            }
             StoredBody::Configured(stored::Configured { rules, previous }) => {
                 Ok(Self::Configured {
                     rules: rules.unwrap_or_default(),
@@ -907,28 +860,6 @@ impl Body {
 impl Eq for Rules {}
 impl Eq for stored::RulesCheckpoint {}
 impl Eq for stored::RetainedLogCheckpoint {}
-
-impl Rules {
-    /// Returns the lowest record version that can represent the rules.
-    pub fn version(&self) -> u8 {
-        if *self == self.at_level(3) { 3 } else { 4 }
-    }
-
-    /// Returns a copy without the rules that need a feature level above `level`.
-    pub fn at_level(&self, level: u8) -> Self {
-        let retry_guard_seconds = self.retry_guard_seconds;
-        let message_ids = self.message_ids.clone();
-        match level {
-            ..=2 => Self::default(),
-            3 => Self {
-                retry_guard_seconds,
-                message_ids,
-                ..Self::default()
-            },
-            4.. => self.clone(),
-        }
-    }
-}
 
 /// An error from decoding a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

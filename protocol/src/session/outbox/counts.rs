@@ -16,9 +16,6 @@ pub(super) struct Departures {
     /// Messages that were dropped by [`Outbox::free`], which empties the outbox for good, or that were
     /// delivered after that call.
     pub discarded: u64,
-    /// Messages that had left before the last call of `Outbox::restart_counts`. The other fields exclude
-    /// them.
-    uncounted: u64,
     /// True if `expired` has grown since the last `Outbox::take_queued_ack_floor`, whose caller logs its
     /// value in an `Acked` record.
     pub has_unlogged_expiry: bool,
@@ -35,32 +32,19 @@ impl Outbox {
             removed,
             expired,
             discarded,
-            uncounted,
             is_foreign,
             ..
         } = self.departures;
         let expired = expired.min(removed);
         let sent_elsewhere = if is_foreign { discarded } else { 0 };
         DeliveryCounts {
-            delivered: self.delivery_count - uncounted,
+            delivered: self.delivery_count,
             acknowledged: removed - expired + sent_elsewhere,
             expired,
             waiting: self.entries.len() as u64,
             ended_unacknowledged: discarded - sent_elsewhere,
             ..DeliveryCounts::default()
         }
-    }
-
-    /// Restarts the delivery audit's counts: forgets the messages that have left the outbox, so that only
-    /// those still in it count as delivered.
-    pub fn restart_counts(&mut self) {
-        let uncounted = self.base_position();
-        let is_foreign = self.departures.is_foreign;
-        self.departures = Departures {
-            uncounted,
-            is_foreign,
-            ..Departures::default()
-        };
     }
 
     /// Continues from the counts in a checkpoint. Call it after [`Outbox::restore`].

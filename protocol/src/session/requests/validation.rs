@@ -19,7 +19,7 @@ use crate::wire::{
 };
 
 /// The reason why a request is not executed, found by checking it against the hub's message ids, producers,
-/// streams, rules and feature level.
+/// streams and rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// The same message was already published under its id.
@@ -33,8 +33,6 @@ pub enum Rejection {
     /// There is no memory for the hub-wide state that the record adds, such as a message id or a stream. This
     /// is checked only before the append.
     NoMemory,
-    /// The hub's feature level is too low for the request's record. This is checked only before the append.
-    BelowLevel,
     /// A client publishes to a companion group. The client's message could pass for one of those. This is
     /// checked only before the append.
     CompanionGroup,
@@ -95,10 +93,6 @@ impl Rejection {
             Self::CompanionGroup => (
                 ErrorName::Forbidden,
                 "Clients can't publish to a presence group.",
-            ),
-            Self::BelowLevel => (
-                ErrorName::BadRequest,
-                "The hub has not reached the feature level that this request needs.",
             ),
         };
         AckError::new(name, message)

@@ -316,21 +316,6 @@ async fn a_hub_has_at_most_a_thousand_subscriptions() {
 }
 
 #[tokio::test]
-async fn subscriptions_wait_for_their_feature_level() {
-    let gateway = Gateway::with(|config| config.feature_level_max = Some(4)).await;
-    let request = Api::new([gateway.address()]).request(
-        "PUT",
-        "subscriptions/jobs",
-        &json!({"groups": ["in"]}),
-    );
-    let error = json_of(&request.send().await, 503);
-    assert!(
-        error["message"].as_str().unwrap().contains("feature level"),
-        "{error}"
-    );
-}
-
-#[tokio::test]
 async fn operations_are_counted_and_changes_are_logged() {
     let gateway = LoggedGateway::start("").await;
     let api = Api::new([gateway.address()]);

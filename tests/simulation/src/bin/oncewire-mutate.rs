@@ -9,8 +9,6 @@
 //!   counts.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
-//! With the line `Needs level N.`, the simulated worlds are those that rise to that feature level, 4 or 5.
-//!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
 //! patch no longer applies, make the same bug in the new code.
 //!
@@ -142,8 +140,6 @@ struct Mutation {
     /// The number of simulated worlds within which it must be caught.
     worlds: Option<u64>,
     is_cluster: bool,
-    /// The feature level of the worlds that catch it.
-    level: String,
     /// True if the delivery audit alone must catch it.
     is_audit_only: bool,
     /// A test of the protocol crate that catches it.
@@ -179,7 +175,6 @@ impl Mutation {
         let audited = value("Caught by the audit within ", " worlds.");
         Ok(Self {
             is_cluster: clusters.is_some(),
-            level: value("Needs level ", ".").unwrap_or_else(|| "3".to_owned()),
             is_audit_only: audited.is_some(),
             name: patch
                 .file_stem()
@@ -329,7 +324,6 @@ impl SourceCopy {
             text(&build)
         );
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
-        simulate.args(["--level", &mutation.level]);
         simulate.args(mutation.is_cluster.then_some("--cluster"));
         simulate.args(mutation.is_audit_only.then_some("--audit-only"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;

@@ -13,7 +13,7 @@ const MESSAGE_BYTES: u64 = 300;
 /// The messages of all groups.
 #[derive(Default)]
 pub struct History {
-    /// The messages since the hub reached level 4, in the order of the log.
+    /// The messages, in the order of the log.
     pub entries: Vec<Entry>,
     /// The indexes of the entries that are in a buffer, in ascending order.
     kept: VecDeque<usize>,

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
-    Audience, Body, BootId, Invoked, LEVEL_MIN, NodeName, NotificationsSent, Offset,
-    PresenceMessage, ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection,
-    Sent, Streamed, Time,
+    Audience, Body, BootId, Invoked, NodeName, NotificationsSent, Offset, PresenceMessage,
+    ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, Streamed,
+    Time,
 };
 use oncewire_protocol::wire::{
     AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart,
@@ -37,8 +37,6 @@ type Finding = Result<Option<Path>, &'static str>;
 pub struct Oracle {
     /// The number of records that have been applied.
     pub record_count: usize,
-    /// The offsets at which the feature level was raised, each time by one.
-    pub raised_at: Vec<Offset>,
     pub rules: Rules,
     /// All sessions that were ever opened.
     pub sessions: BTreeMap<ConnectionId, Session>,
@@ -117,7 +115,6 @@ impl Content {
 /// The latest boot of a gateway in a shared log.
 struct Gateway {
     boot: BootId,
-    version: u8,
     is_live: bool,
     changed_at: Offset,
 }
@@ -196,11 +193,6 @@ pub struct Execution {
 }
 
 impl Oracle {
-    /// Returns the hub's feature level.
-    pub fn level(&self) -> u8 {
-        LEVEL_MIN + self.raised_at.len() as u8
-    }
-
     /// Returns true if `epoch` is its producer's current one.
     pub fn is_current(&self, epoch: ProducerEpoch) -> bool {
         self.producers.get(&epoch.name_hash) == Some(&epoch.offset)
@@ -258,9 +250,6 @@ impl Oracle {
     }
 
     fn apply_record(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
-        if record.version() > self.level() && !matches!(record.body, Body::Level(_)) {
-            return Err("a record is above the hub's feature level");
-        }
         if let Err(path) = self.admit(offset, record) {
             return Ok(path);
         }
@@ -309,9 +298,6 @@ impl Oracle {
         let key = record.key.append;
         let is_shared = !self.gateways.is_empty();
         if let Body::NodeStarted(started) = &record.body {
-            if started.record_version < self.level() {
-                return Err(Some(Path::OldStartIgnored));
-            }
             let previous = self
                 .gateways
                 .get(&started.node)
@@ -325,12 +311,10 @@ impl Oracle {
                 .into_iter()
                 .for_each(|(boot, _)| self.end_boot(boot, offset));
             let boot = key.boot;
-            let version = started.record_version;
             self.gateways.insert(
                 started.node.clone(),
                 Gateway {
                     boot,
-                    version,
                     is_live: true,
                     changed_at: offset,
                 },
@@ -545,21 +529,6 @@ impl Oracle {
                 }
             }
             (Body::NodeGone(gone), _) => self.end_boot(gone.boot, offset),
-            (Body::Level(level), _) if *level > LEVEL_MIN + self.raised_at.len() as u8 => {
-                if self
-                    .gateways
-                    .values()
-                    .any(|gateway| gateway.is_live && gateway.version < *level)
-                {
-                    return Ok(Some(Path::LevelOvertaken));
-                }
-                self.raised_at.push(offset);
-                return Ok(Some(if self.published.is_empty() {
-                    Path::LevelRaised
-                } else {
-                    Path::LevelRaisedLate
-                }));
-            }
             (Body::Configured { previous, .. }, _) if *previous != self.configured_at => {
                 return Ok(Some(Path::RulesOvertaken));
             }
@@ -746,7 +715,7 @@ impl Oracle {
         if let Audience::Group(group) = &to.audience {
             let has_history = history::rule_for(&self.rules, group).is_some();
             delivery.content.revision = has_history.then_some(delivery.offset.0);
-            if self.level() >= 4 && to.filter.is_none() && to.excluded.is_empty() {
+            if to.filter.is_none() && to.excluded.is_empty() {
                 self.history.push(Entry {
                     group: group.clone(),
                     delivery: delivery.clone(),

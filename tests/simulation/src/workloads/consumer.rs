@@ -387,7 +387,7 @@ impl Workload for Consumer {
                 self.work(link, world);
             }
             Err(CommandError::Subscription(SubscriptionError::NotFound)) => {}
-            Err(CommandError::BelowLevel | CommandError::Unavailable) => {}
+            Err(CommandError::Unavailable) => {}
             Err(error) => return Err(format!("a pull was answered {error:?}")),
         }
         Ok(())
@@ -441,8 +441,7 @@ impl Workload for Consumer {
             Err(CommandError::Subscription(SubscriptionError::Stale)) => {
                 commit.check(link, world, true)
             }
-            // A gateway that lags may not have read the rise of the level. Both errors mean "try again".
-            Err(CommandError::Unavailable | CommandError::BelowLevel) => Ok(()),
+            Err(CommandError::Unavailable) => Ok(()),
             Err(error) => Err(format!("{:?} was answered {error:?}", commit.settlements)),
         }
     }

@@ -19,6 +19,13 @@ use crate::pipe::frame_bytes;
 use crate::random::Random;
 use crate::world::World;
 
+/// The roles of every workload's session.
+const ROLES: [&str; 3] = [
+    "webpubsub.sendToGroup",
+    "webpubsub.joinLeaveGroup",
+    "oncewire.subscribe",
+];
+
 /// The time limit for a connection attempt.
 const CONNECT_TIMEOUT_US: u64 = 2_000_000;
 /// The number of pending requests at which a workload starts no new ones.
@@ -118,13 +125,7 @@ impl Link {
                     subprotocol,
                 },
                 None => {
-                    let mut roles = vec!["webpubsub.sendToGroup".to_owned()];
-                    roles.extend(
-                        world
-                            .has_level(4)
-                            .then(|| "webpubsub.joinLeaveGroup".to_owned()),
-                    );
-                    roles.extend(world.has_level(5).then(|| "oncewire.subscribe".to_owned()));
+                    let roles = ROLES.map(str::to_owned).to_vec();
                     Upgrade::Open {
                         subprotocol,
                         roles,
@@ -258,8 +259,7 @@ impl Link {
             {
                 Ok(self.pending.remove(&id).map(|(request, _)| request))
             }
-            // For other requests, `BadRequest` means that the hub has not reached its level.
-            Some(ErrorName::InternalServerError | ErrorName::BadRequest) => {
+            Some(ErrorName::InternalServerError) => {
                 self.pending
                     .entry(id)
                     .and_modify(|(_, is_sent)| *is_sent = false);

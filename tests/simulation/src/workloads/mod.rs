@@ -1,4 +1,4 @@
-//! Clients that use the features of levels 3 to 5. Each runs one [`Workload`] over a reliable session.
+//! Clients that exercise the features. Each runs one [`Workload`] over a reliable session.
 //!
 //! ```text
 //! retrying publisher ---.
@@ -51,7 +51,7 @@ use task_publisher::TaskPublisher;
 const JOBS: &str = "jobs";
 /// The group of the worker's outputs.
 const RESULTS: &str = "results";
-/// The groups that only the workloads of level 4 use.
+/// The groups of streams and rewinds.
 const ROOMS: [&str; 2] = ["room0", "room1"];
 
 /// `Err` describes a violated guarantee.
@@ -138,7 +138,7 @@ impl World {
     /// Adds a random selection of workloads to one hub.
     pub(crate) fn add_workloads(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        let mut all: Vec<(Box<dyn Workload>, Vec<GroupName>)> = vec![
+        let all: Vec<(Box<dyn Workload>, Vec<GroupName>)> = vec![
             (
                 Box::new(retries::RetryingPublisher::default()),
                 vec![group(RESULTS)],
@@ -157,35 +157,29 @@ impl World {
                 Box::new(producer::ProducerInstance::default()),
                 vec![group(RESULTS)],
             ),
-        ];
-        if self.has_level(4) {
-            all.retain(|_| self.random.permille(400));
-            all.push((
+            (
                 Box::new(streamer::Streamer::default()),
                 vec![group(ROOMS[0])],
-            ));
-            all.push((Box::new(streamer::Streamer::default()), vec![]));
-            all.push((
+            ),
+            (Box::new(streamer::Streamer::default()), vec![]),
+            (
                 Box::new(rewinder::Rewinder::default()),
                 ROOMS.map(group).to_vec(),
-            ));
-            all.push((Box::new(rewinder::Rewinder::default()), vec![group("g0")]));
-            all.push((
+            ),
+            (Box::new(rewinder::Rewinder::default()), vec![group("g0")]),
+            (
                 Box::new(watcher::Watcher::default()),
                 vec![watcher::companion_of("g0")],
-            ));
-            all.push((Box::new(watcher::Watcher::default()), vec![]));
-            all.push((Box::new(pager::Pager::default()), vec![]));
-        }
+            ),
+            (Box::new(watcher::Watcher::default()), vec![]),
+            (Box::new(pager::Pager::default()), vec![]),
+        ];
         for (workload, groups) in all {
-            if self
-                .random
-                .permille(if self.has_level(5) { 250 } else { 700 })
-            {
+            if self.random.permille(self.profile.workload_chance) {
                 self.add_workload(hub, workload, groups);
             }
         }
-        if self.has_level(5) {
+        if self.profile.has_subscriptions {
             self.add_subscription_workloads(hub);
         }
     }

@@ -124,7 +124,6 @@ impl Workload for Operator {
     ) -> Check {
         match result {
             Err(CommandError::Subscription(_)) => world.cover(Path::SubscriptionRefused),
-            Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
             Ok(_) | Err(CommandError::Unavailable) => {}
             Err(error) => return Err(format!("a change of a subscription was answered {error:?}")),
         }

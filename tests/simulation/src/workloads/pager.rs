@@ -253,10 +253,7 @@ impl Listing {
 
 impl Workload for Pager {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        if self.listing.is_none()
-            && world.stage == Stage::Faulty
-            && world.hubs[link.hub].oracle.level() >= 4
-        {
+        if self.listing.is_none() && world.stage == Stage::Faulty {
             self.listing = Some(Listing::draw(world, link.hub));
         }
         let Some(listing) = &mut self.listing else {

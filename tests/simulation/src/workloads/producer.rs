@@ -131,7 +131,6 @@ impl Workload for ProducerInstance {
                 });
             }
             Err(CommandError::ProducerFenced) => world.cover(Path::ZombieCommandRefused),
-            Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
             Err(CommandError::Unavailable) => {}
             Ok(CommandOutcome::Executed | CommandOutcome::Positioned { .. })
                 if !self.zombie_commands.contains(&command) => {}

@@ -129,10 +129,7 @@ impl Message {
 
 /// Returns true if a guard period that began at `start_us` or later may have ended by `at_us`.
 fn is_period_over(world: &World, start_us: u64, at_us: u64) -> bool {
-    let period_seconds = world
-        .rollout
-        .as_ref()
-        .map_or(0, |rollout| rollout.retry_guard_seconds);
+    let period_seconds = world.rules_plan.retry_guard_seconds;
     at_us - start_us >= u64::from(period_seconds) * 1_000_000
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
+use oncewire_protocol::hub::{Action, CommandOutcome};
 use oncewire_protocol::log::{
     Audience, LogEpoch, Offset, Position, Rewind, RewindStart, Selection,
 };
@@ -336,7 +336,6 @@ impl Workload for Rewinder {
                 )?;
                 world.cover(Path::RewindByApplication);
             }
-            Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
             _ => {}
         }
         Ok(())

@@ -174,10 +174,7 @@ impl Workload for Streamer {
                 match error.as_ref().map(|error| error.name) {
                     None => world.cover(Path::StreamCompleted),
                     Some(ErrorName::InternalServerError) => world.cover(Path::StreamFailed),
-                    // `BadRequest` means that the hub has not reached its level.
-                    Some(
-                        ErrorName::IdleTimeout | ErrorName::StreamNotFound | ErrorName::BadRequest,
-                    ) => {}
+                    Some(ErrorName::IdleTimeout | ErrorName::StreamNotFound) => {}
                     Some(_) => return Err(format!("it got {response:?}")),
                 }
             }

@@ -99,8 +99,6 @@ impl RequestWindow {
     }
 
     /// Returns the offset of the record that executed or refused this request, if the request is remembered.
-    /// The offset is 0 if the hub's feature level was below 3 at that time, because those levels store no
-    /// offsets.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
         Some(self.set_of(key).find(key.digest)?.offset)
     }

@@ -16,13 +16,10 @@ pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
 
-/// Counts, for the next report, a duplicate request that was answered without a record. Does nothing if the
-/// hub's feature level is too low for reports.
+/// Counts, for the next report, a duplicate request that was answered without a record.
 pub fn count_duplicate(ctx: &mut LiveContext) {
-    if ctx.state.rules().has_exactly_once_features() {
-        ctx.reports.next.suppressed += 1;
-        set_timer(ctx);
-    }
+    ctx.reports.next.suppressed += 1;
+    set_timer(ctx);
 }
 
 /// Adds a confirmation to the next report. A report that is full is appended at once.

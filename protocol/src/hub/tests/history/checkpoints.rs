@@ -54,9 +54,9 @@ impl Stored {
     /// Performs the next write. It reaches the store if `is_stored`, and is reported as done if `is_ok`.
     /// Returns true if it was the hub part.
     fn write_with(&mut self, is_stored: bool, is_ok: bool) -> bool {
-        let World { now, ref shard, .. } = self.world;
+        let World { now, ref hub, .. } = self.world;
         let changes = loop {
-            if let CheckpointStep::Write(changes) = self.checkpointer.step(now, shard) {
+            if let CheckpointStep::Write(changes) = self.checkpointer.step(now, hub) {
                 break changes;
             }
         };

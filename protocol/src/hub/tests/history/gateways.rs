@@ -1,23 +1,11 @@
 //! Rewinds on gateways that share a log.
 
 use super::*;
-use crate::hub::LEVEL_EXACTLY_ONCE;
 use crate::hub::tests::cluster::*;
 
-/// Returns two gateways, whose log has five records.
+/// Returns two gateways, whose log has three records.
 fn cluster(rules: Rules) -> Cluster {
-    let mut cluster = Cluster::new(2);
-    for action in [
-        Action::RaiseLevel(LEVEL_EXACTLY_ONCE),
-        Action::RaiseLevel(LEVEL_HISTORY),
-        Action::Configure {
-            rules,
-            previous: None,
-        },
-    ] {
-        cluster.execute(A, action).unwrap();
-    }
-    cluster
+    Cluster::new(2).with_rules(rules)
 }
 
 #[test]
@@ -62,15 +50,7 @@ fn the_new_holder_acks_a_join_that_was_in_flight_before_its_messages() {
 fn the_fold_ignores_how_full_an_outbox_is_on_this_gateway() {
     let mut settings = settings();
     settings.outbox.messages_max = 8;
-    let mut cluster = Cluster::with_config(2, settings).with_rules(Rules::default());
-    cluster
-        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
-        .unwrap();
-    let configure = cluster[A]
-        .hub
-        .rules_status()
-        .configure(keep_and_rewind(10, "4"));
-    cluster.execute(A, configure).unwrap();
+    let mut cluster = Cluster::with_config(2, settings).with_rules(keep_and_rewind(10, "4"));
     let alice = cluster.open(A, "alice");
     for name in ["g", "g2"].repeat(4) {
         cluster

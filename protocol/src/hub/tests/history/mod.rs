@@ -6,9 +6,7 @@ mod gateways;
 mod rewind;
 
 use super::harness::*;
-use crate::hub::{
-    Action, CommandOutcome, LEVEL_HISTORY, NewSession, OpenError, OpenId, OpenRequest,
-};
+use crate::hub::{Action, CommandOutcome, NewSession, OpenError, OpenId, OpenRequest};
 use crate::log::{Audience, HistoryRule, LogEpoch, Offset, Position, Rewind, Rules, Selection};
 use crate::wire::{ConnectionId, Upstream};
 
@@ -69,11 +67,6 @@ fn add(id: &str, name: &str, rewind: Option<Rewind>) -> Action {
 
 impl World {
     fn with_history(mut self, rules: Rules) -> Self {
-        self.raise_level();
-        assert_eq!(
-            self.execute(Action::RaiseLevel(LEVEL_HISTORY)),
-            Ok(CommandOutcome::Executed)
-        );
         self.configure(rules);
         self
     }

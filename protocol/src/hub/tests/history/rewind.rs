@@ -220,17 +220,13 @@ fn bad_rewinds_are_refused_without_a_record_and_leave_the_session_alive() {
 }
 
 #[test]
-fn history_needs_its_feature_level() {
+fn a_hub_without_history_rules_keeps_nothing() {
     let mut world = World::with_rules(Rules::default());
     assert_eq!(world.try_rewind("g", 1), ["ack 1 BadRequest"]);
     let opened = world.open_rewound(new_session("bob"), &[], "1");
     assert_eq!(
         opened.err(),
         Some(OpenError::Rewind(RewindError::NoHistory))
-    );
-    assert_eq!(
-        world.execute(Action::DeleteHistory(group("g"))),
-        Err(CommandError::BelowLevel)
     );
     world.say("g", "a");
     assert_eq!(world.hub.state.to_checkpoint().history, Default::default());

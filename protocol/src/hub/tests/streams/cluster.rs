@@ -7,9 +7,6 @@ use crate::hub::tests::cluster::*;
 /// Opens `alice` on node `publisher`, with the stream `s` open after its first part, and `bob` on `member`.
 fn streaming_on(cluster: Cluster, publisher: usize, member: usize) -> (Cluster, Client, Client) {
     let mut cluster = cluster.with_rules(Default::default());
-    cluster
-        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
-        .unwrap();
     let alice = cluster.open_with(publisher, new_session("alice"));
     let bob = cluster.open(member, "bob");
     cluster[publisher].send(&alice, [start("s"), part("s", 1, "a")]);

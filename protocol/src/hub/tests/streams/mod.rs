@@ -4,7 +4,7 @@ mod cluster;
 mod resumes;
 
 use super::harness::*;
-use crate::hub::{Action, CommandOutcome, LEVEL_HISTORY, NewSession, SocketEnd, StreamStats};
+use crate::hub::{Action, CommandOutcome, NewSession, SocketEnd, StreamStats};
 use crate::log::{Audience, FailureCertainty, Permission, Producer, ProducerEpoch, Selection};
 use crate::session::ENDED_STREAMS_MAX;
 use crate::wire::limits::{
@@ -63,15 +63,9 @@ fn abort(id: &str, message: &str) -> Upstream {
     )
 }
 
-fn allow_streams(mut world: World) -> World {
-    world.raise_level();
-    world.execute(Action::RaiseLevel(LEVEL_HISTORY)).unwrap();
-    world
-}
-
 /// Returns a world, the publisher `alice`, and `bob`, who is in the group `g`.
 fn world() -> (World, Client, Client) {
-    let mut world = allow_streams(World::new());
+    let mut world = World::new();
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
     (world, alice, bob)
@@ -287,7 +281,7 @@ fn a_session_remembers_a_limited_number_of_ends_with_short_errors() {
     let answers = exchange(&mut world, &alice, [end("0"), end("1")]);
     assert_eq!(answers, ["closed 0 StreamNotFound", "closed 1 UserError"]);
     let key = alice.attachment.session.key;
-    let ended = world.hub.sessions[key].to_checkpoint(None).ended_streams;
+    let ended = world.hub.sessions[key].to_checkpoint(0).ended_streams;
     assert_eq!(
         ended[0].error.as_ref().unwrap().message,
         long[..STREAM_ERROR_BYTES_MAX - 1]
@@ -353,11 +347,8 @@ fn a_refused_start_gets_stream_closed_and_then_its_ack() {
 }
 
 #[test]
-fn streams_need_feature_level_4_and_memory() {
-    let mut old = World::with_rules(Default::default());
-    let alice = old.open("alice");
-    assert_eq!(old.round_trip(&alice, start("s")), ["closed s BadRequest"]);
-    let mut world = allow_streams(World::with_config(settings(), 1 << 30));
+fn streams_need_memory() {
+    let mut world = World::with_config(settings(), 1 << 30);
     let alice = world.open("alice");
     world
         .budget

@@ -151,7 +151,7 @@ fn workers_that_catch_up_during_a_steady_flow_stop_reading_the_log() {
 
 #[test]
 fn subscriptions_take_turns_to_scan() {
-    let mut world = empty_world();
+    let mut world = World::new();
     let names: Vec<_> = (0..3 * SCANS_MAX)
         .map(|number| format!("q{number}"))
         .collect();
@@ -232,7 +232,7 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
 
 #[test]
 fn a_subscription_can_start_in_the_retained_log() {
-    let mut world = empty_world();
+    let mut world = World::new();
     let log_retention = Some(LogRetention {
         seconds: 3_600,
         bytes_max: 1 << 30,
@@ -372,7 +372,7 @@ fn a_delivery_from_a_full_backlog_is_not_skipped_because_of_its_own_copy() {
 
 #[test]
 fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time() {
-    let mut world = empty_world();
+    let mut world = World::new();
     let names: Vec<_> = (0..30).map(|number| format!("q{number}")).collect();
     names
         .iter()

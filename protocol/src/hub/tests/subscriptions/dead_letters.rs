@@ -44,7 +44,7 @@ fn the_longest_group_name_and_full_metadata_fit_into_a_dead_letter() {
 
 #[test]
 fn dead_letters_must_not_return_to_their_subscription() {
-    let mut world = empty_world();
+    let mut world = World::new();
     world.create("c", over("c.*"));
     world.create("b", forwarding("b", "c.1"));
     world.create("a", forwarding("a", "b"));

@@ -11,9 +11,8 @@ use std::sync::Arc;
 
 use super::harness::*;
 use crate::hub::{
-    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, LEVEL_EXACTLY_ONCE,
-    LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, PullRequest, SUBSCRIPTIONS_MAX, SettingsError,
-    SubscriptionStatus, WORKERS_MAX,
+    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, PullRequest,
+    SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
     Body, DeliveryId, Offset, Proposer, Record, Selection, Sent, Settlement, SettlementError,
@@ -58,19 +57,9 @@ fn put(subscription: &str, settings: SubscriptionSettings, start: SubscriptionSt
     }
 }
 
-fn raise_level() -> impl Iterator<Item = Action> {
-    (LEVEL_EXACTLY_ONCE..=LEVEL_SUBSCRIPTIONS).map(Action::RaiseLevel)
-}
-
-fn empty_world() -> World {
-    let mut world = World::new();
-    raise_level().for_each(|action| _ = world.execute(action).unwrap());
-    world
-}
-
 /// Returns a hub with the subscription `q`. If that has a dead letter group, `dead` subscribes to it.
 fn world_with(settings: SubscriptionSettings) -> World {
-    let mut world = empty_world();
+    let mut world = World::new();
     if settings.dead_letter_group.is_some() {
         world.create("dead", over("dead"));
     }
@@ -232,38 +221,6 @@ impl World {
 }
 
 #[test]
-fn subscriptions_need_their_feature_level() {
-    let mut world = World::new();
-    raise_level()
-        .take(2)
-        .for_each(|action| _ = world.execute(action).unwrap());
-    assert_eq!(world.hub.rules_status().level, LEVEL_HISTORY);
-    let records = world.log.len();
-    assert_eq!(
-        world.execute(put("q", over("g"), SubscriptionStart::New)),
-        Err(CommandError::BelowLevel)
-    );
-    let delivery = DeliveryId::parse("0000000000000000.1.0.2").unwrap();
-    let settlement = Settlement {
-        subscription: name("q"),
-        delivery,
-        outcome: Outcome::Complete,
-        delay_seconds: None,
-    };
-    let settle = Action::Transact {
-        items: Vec::new(),
-        settlements: vec![settlement],
-    };
-    assert_eq!(world.execute(settle), Err(CommandError::BelowLevel));
-    let pull = world.start_pull("q", 1);
-    assert_eq!(world.pull_results[&pull], Err(CommandError::BelowLevel));
-    assert_eq!(
-        (world.log.len(), world.pending_record_count()),
-        (records, 0)
-    );
-}
-
-#[test]
 fn settings_are_valid_up_to_their_limits() {
     type Change = fn(&mut SubscriptionSettings, u32);
     let ranges: [(Change, u32, u32); 7] = [
@@ -387,7 +344,7 @@ fn a_put_replaces_all_settings_but_the_groups_and_keeps_the_messages() {
 
 #[test]
 fn the_retry_of_a_creation_is_told_that_it_created_the_subscription() {
-    let mut world = empty_world();
+    let mut world = World::new();
     for is_duplicate in [false, true] {
         let result = world.execute_with(
             put("q", over("g"), SubscriptionStart::New),
@@ -450,7 +407,7 @@ fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns(
 
 #[test]
 fn a_hub_has_a_limited_number_of_subscriptions_and_lists_them_by_name() {
-    let mut world = empty_world();
+    let mut world = World::new();
     let small = || SubscriptionSettings {
         outstanding_max: 1,
         ..over("g")

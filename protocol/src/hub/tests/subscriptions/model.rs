@@ -119,7 +119,7 @@ fn number_of(job: &Job) -> usize {
 }
 
 fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
-    let mut world = empty_world();
+    let mut world = World::new();
     world.create(
         "dead",
         SubscriptionSettings {

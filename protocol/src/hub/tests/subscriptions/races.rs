@@ -7,7 +7,6 @@ use crate::log::SubscriptionChange;
 /// Returns two gateways with the subscription `q`. `A` is the leader.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new(2);
-    raise_level().for_each(|action| _ = cluster.execute(A, action).unwrap());
     assert_eq!(
         cluster.execute(B, put("q", over("g"), SubscriptionStart::New)),
         CREATED
@@ -225,7 +224,6 @@ fn the_leader_skips_no_message_of_a_transaction_that_is_partly_applied() {
 #[test]
 fn only_the_first_shard_assigns_and_any_shard_answers_its_pulls() {
     let mut shards = Cluster::with_two_shards();
-    raise_level().for_each(|action| _ = shards.execute(A, action).unwrap());
     shards
         .execute(B, put("q", over("g"), SubscriptionStart::New))
         .unwrap();

@@ -59,7 +59,6 @@ fn downtime_counts_towards_neither_retention_nor_leases() {
 #[test]
 fn downtime_does_not_count_towards_deduplication_windows() {
     let mut world = World::with_rules(id_rules(60, 1_000));
-    raise_level().for_each(|action| _ = world.execute(action));
     let metadata = Metadata::new([("id", "m")]).unwrap();
     let send = Action::Send(Sent {
         metadata,

@@ -556,7 +556,6 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         expired,
     };
     vec![
-        ("level", plain_record(Body::Level(3))),
         (
             "configured",
             plain_record(Body::Configured {

@@ -65,15 +65,12 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
 }
 
 /// Prints the sums of a hub's delivery audit. `shards` is the result of folding the hub. Returns false if the
-/// fold failed or the sums do not balance. A hub whose feature level is too low to have an audit passes.
+/// fold failed or the sums do not balance.
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Hub>>) -> Result<bool, Failure> {
-    let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
+    let (is_ok, text) = match shards {
         Err(error) => (false, format!("can't be read: {error}")),
-        Ok((None, _)) => (
-            true,
-            "no audit, because its feature level is too low".to_owned(),
-        ),
-        Ok((Some(audit), shards)) => {
+        Ok(shards) => {
+            let audit = DeliveryAudit::of_shards(&shards);
             let verdict = match audit.imbalance() {
                 0 => "balanced".to_owned(),
                 imbalance => format!("NOT balanced, by {imbalance}"),
