@@ -47,15 +47,12 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Fanout(command::fanout::FanoutArgs),
-    #[cfg(target_os = "linux")]
-    Sends(command::sends::SendsArgs),
     Publish(command::publish::PublishArgs),
     #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
     IdleMemory(command::idle_memory::IdleMemoryArgs),
     BackgroundLoad(command::background_load::BackgroundLoadArgs),
     Rest(command::rest::RestArgs),
-    Filter(command::filter::FilterArgs),
     Joins(command::joins::JoinsArgs),
     Events(command::events::EventsArgs),
     ExactlyOnce(command::exactly_once::ExactlyOnceArgs),
@@ -81,14 +78,11 @@ fn main() -> Result<()> {
     );
     match command {
         Command::Fanout(args) => command::fanout::run(&args),
-        #[cfg(target_os = "linux")]
-        Command::Sends(args) => command::sends::run(&args),
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),
         Command::IdleMemory(args) => command::idle_memory::run(&args),
         Command::BackgroundLoad(args) => command::background_load::run(&args),
         Command::Rest(args) => command::rest::run(&args),
-        Command::Filter(args) => command::filter::run(&args),
         Command::Joins(args) => command::joins::run(&args),
         Command::Events(args) => command::events::run(&args),
         Command::ExactlyOnce(args) => command::exactly_once::run(&args),

@@ -1,4 +1,4 @@
-//! `oncewire client`, `send` and `listen` in scripts, against a real gateway.
+//! `oncewire send` and `listen` in scripts, against a real gateway.
 
 use serde_json::{Value, json};
 
@@ -224,75 +224,6 @@ fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
 }
 
 #[test]
-fn the_frames_show_a_sequence_ack_but_no_reconnection_token() {
-    let dev = Dev::start(&[]);
-    let mut client =
-        RunningProcess::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
-    writeln!(client.child.stdin.as_ref().unwrap(), "join g\nsend g hi").unwrap();
-    let mut frames = BufReader::new(client.child.stderr.take().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    assert!(
-        frames
-            .next()
-            .unwrap()
-            .contains(r#""reconnectionToken":"***""#)
-    );
-    // Pings keep the frames coming, so this ends without the ack too.
-    assert!(
-        frames
-            .take(20)
-            .any(|frame| frame == r#"→ {"type":"sequenceAck","sequenceId":1}"#)
-    );
-}
-
-#[test]
-fn a_script_runs_in_order_and_stops_at_its_first_failure() {
-    let dev = Dev::start(&[]);
-    let script = r#"join "a b"
-        send "a b" one
-
-        drop
-        {"type":"sendToGroup","group":"a b","dataType":"text","data":"two","ackId":7}
-        leave "a b"
-        send "a b" unheard
-        quit
-        nonsense"#;
-    let (code, stdout, stderr) = with_input(&mut dev.command(&["client", "--json"]), script);
-    assert!(
-        code == 0 && stderr.contains("resumed the session"),
-        "{stderr}"
-    );
-    let gist = stdout.lines().map(|line| {
-        let object: Value = serde_json::from_str(line).unwrap();
-        ["event", "data", "ackId"]
-            .iter()
-            .find_map(|name| object.get(name))
-            .unwrap()
-            .clone()
-    });
-    assert_eq!(
-        Value::from_iter(gist),
-        json!(["connected", 1, "one", 2, "two", 7, 8, 9])
-    );
-
-    for (line, code, expected_text) in [
-        ("jion g", 2, "jion: unknown command"),
-        ("join", 2, "a name is missing"),
-        ("join a b", 2, "quotes"),
-        ("json g {", 2, "not valid JSON"),
-        ("event nobody hi", 1, "event nobody: "),
-    ] {
-        let outcome = with_input(
-            &mut dev.command(&["client"]),
-            format!("{line}\njoin later\n"),
-        );
-        assert!(!outcome.1.contains("later"), "{outcome:?}");
-        assert_exits(outcome, code, expected_text);
-    }
-}
-
-#[test]
 fn errors_say_what_to_do_and_show_no_secret() {
     let dev = Dev::start(&[]);
     let no_roles = dev.client_url(&[]);
@@ -343,6 +274,7 @@ fn errors_say_what_to_do_and_show_no_secret() {
         1,
         "the gateway closed with code",
     );
+    assert_exits(send("json", b"{"), 2, "not valid JSON");
     assert_exits(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
     assert_exits(
         send("binary", &vec![b'!'; (16 << 20) + 1]),
@@ -372,18 +304,15 @@ fn wss_works_only_with_a_trusted_certificate() {
         "Endpoint={};AccessKey={};Version=1.0;",
         dev.endpoint, dev.key
     );
-    let client = |ca| {
-        with_input(
-            oncewire(&["client", "--connect", &target, "--tls-ca"]).arg(ca),
-            "join g\nsend g hi",
-        )
+    assert!(dev.endpoint.starts_with("https://"), "{}", dev.endpoint);
+    let listener =
+        start_listener(oncewire(&["listen", "g", "--connect", &target, "--tls-ca"]).arg(&trusted));
+    let send = |ca| {
+        run_to_completion(oncewire(&["send", "g", "hi", "--connect", &target, "--tls-ca"]).arg(ca))
     };
-    let (code, stdout, stderr) = client(trusted);
-    assert!(
-        code == 0 && stdout.starts_with("connected to wss://") && stdout.contains("\n[g] hi\n"),
-        "{stdout}{stderr}"
-    );
-    assert_exits(client(other), 1, "--tls-ca");
+    assert_exits(send(trusted), 0, "");
+    assert_eq!(listener.line(), "hi");
+    assert_exits(send(other), 1, "--tls-ca");
 }
 
 #[test]

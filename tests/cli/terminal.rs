@@ -1,4 +1,4 @@
-//! Interactive output, on a pseudo-terminal provided by `script` from util-linux.
+//! Output to a terminal, on a pseudo-terminal provided by `script` from util-linux.
 #![cfg(target_os = "linux")]
 
 use super::client::Dev;
@@ -39,11 +39,7 @@ impl Terminal {
     }
 
     fn wait_for(&mut self, text: &str) {
-        self.wait_for_count(text, 1);
-    }
-
-    fn wait_for_count(&mut self, text: &str, times: usize) {
-        while self.screen.matches(text).count() < times {
+        while !self.screen.contains(text) {
             let piece = self.running.lines.recv_timeout(TEST_TIMEOUT);
             self.screen += &piece.unwrap_or_else(|_| panic!("no {text:?} in {:?}", self.screen));
         }
@@ -58,41 +54,6 @@ impl Terminal {
             .write_all(keys.as_bytes())
             .unwrap();
     }
-
-    /// Types a line at the prompt, and waits for the next prompt.
-    fn enter(&mut self, line: &str) {
-        /// The line editor turns bracketed paste on for each prompt.
-        const PROMPT: &str = "\x1b[?2004h";
-        self.wait_for(PROMPT);
-        let prompts = self.screen.matches(PROMPT).count();
-        self.press(&format!("{line}\r"));
-        self.wait_for_count(PROMPT, prompts + 1);
-    }
-}
-
-#[test]
-#[ignore = "needs the program script"]
-fn the_prompt_survives_errors_has_a_history_and_restores_the_terminal() {
-    let mut dev = Dev::start(&["--store", "memory"]);
-    let line = format!(
-        "NO_COLOR=1 oncewire client --user ann --connect {} && stty -a",
-        dev.endpoint
-    );
-    let mut terminal = Terminal::run(dev.directory.path(), &line);
-    terminal.enter("jion lobby");
-    terminal.wait_for("error: jion: unknown command");
-    terminal.enter("join lobby");
-    terminal.enter("send lobby hello");
-    terminal.wait_for("ok: send to lobby");
-    dev.kill();
-    terminal.wait_for("error: the session is lost");
-    terminal.enter("connect");
-    terminal.wait_for_count("connected to", 2);
-    let up_twice = "\x1b[A\x1b[A";
-    terminal.enter(up_twice);
-    terminal.wait_for_count("[lobby] ann: hello", 2);
-    terminal.press("quit\r");
-    terminal.wait_for(" icanon");
 }
 
 #[test]

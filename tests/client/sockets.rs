@@ -15,6 +15,7 @@ use super::support::{Events, Hub, Setup, numbers, size, soon, texts_until_end};
 
 scenarios!(
     an_idle_socket_is_pinged_and_kept,
+    observed_frames_show_no_reconnection_token,
     a_zombie_socket_is_replaced_while_publishing,
     a_frozen_gateway_is_left,
     equal_messages_after_a_resume_are_not_taken_for_retries,
@@ -61,6 +62,22 @@ async fn an_idle_socket_is_pinged_and_kept(hub: &mut Hub) {
     soon(frames_on_socket.wait_for(|count| *count >= 2))
         .await
         .unwrap();
+}
+
+async fn observed_frames_show_no_reconnection_token(hub: &mut Hub) {
+    let (frames, mut observed) = tokio::sync::mpsc::unbounded_channel();
+    let builder = hub
+        .builder()
+        .protocol(oncewire_client::Protocol::Json)
+        .on_frame(move |_, frame| {
+            let _ = frames.send(String::from_utf8_lossy(frame).into_owned());
+        });
+    let _client = soon(builder.connect()).await.unwrap();
+    let greeting = soon(observed.recv()).await.unwrap();
+    assert!(
+        greeting.contains(r#""reconnectionToken":"***""#),
+        "{greeting}"
+    );
 }
 
 async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {

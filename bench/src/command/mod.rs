@@ -6,7 +6,6 @@ pub mod cluster;
 pub mod events;
 pub mod exactly_once;
 pub mod fanout;
-pub mod filter;
 pub mod floods;
 pub mod generator;
 pub mod growth;
@@ -17,7 +16,5 @@ pub mod peers;
 pub mod publish;
 pub mod rest;
 pub mod restart;
-#[cfg(target_os = "linux")]
-pub mod sends;
 pub mod store;
 pub mod subscriptions;

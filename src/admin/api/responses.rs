@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::DeliveryAudit;
 
 /// The response to `GET /admin/api/overview`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Overview {
     /// The program's version.
@@ -37,7 +37,7 @@ pub struct Overview {
 }
 
 /// Sockets and throughput at one moment.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Sample {
     /// The number of sockets that have a session.
@@ -49,7 +49,7 @@ pub struct Sample {
 }
 
 /// The first rows of a list.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct List<Row> {
     /// The number of matching rows.
@@ -62,7 +62,7 @@ pub struct List<Row> {
 }
 
 /// The summary of a hub.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hub {
     /// The hub's name.
@@ -76,7 +76,7 @@ pub struct Hub {
 }
 
 /// A gateway of a cluster, as of its last heartbeat.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
     /// The gateway's name.
@@ -98,7 +98,7 @@ pub struct Node {
 }
 
 /// The summary of a session.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Connection {
     /// The hub's name.
@@ -131,7 +131,7 @@ pub struct Connection {
 }
 
 /// A session with its groups.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConnectionDetails {
     /// The session.
@@ -142,7 +142,7 @@ pub struct ConnectionDetails {
 }
 
 /// A group that has members.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Group {
     /// The hub's name.
@@ -235,7 +235,7 @@ pub struct HubAudit {
 }
 
 /// A session that has ended.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EndedSession {
     /// The hub's name.

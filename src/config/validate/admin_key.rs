@@ -5,7 +5,7 @@ use crate::config::Config;
 /// The admin key of `oncewire dev`. It is publicly known, so it protects nothing. If it is the configured
 /// key, the admin API asks for no key, but may listen only on loopback and serves only local requests.
 pub const DEVELOPMENT_ADMIN_KEY: &str = "oncewire-development-admin-key-for-loopback-only";
-/// The default admin port of `oncewire dev` and `oncewire top`.
+/// The default admin port of `oncewire dev`.
 pub const DEVELOPMENT_ADMIN_PORT: u16 = 7081;
 /// Minimum length of the admin key, in bytes, so that it cannot be guessed.
 const ADMIN_KEY_BYTES_MIN: usize = 32;

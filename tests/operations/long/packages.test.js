@@ -93,7 +93,6 @@ test("an operator follows the guide with the Debian package", async (t) => {
     assert.match(await sh("curl --fail http://127.0.0.1:7081/admin/"), /<title>/);
     [first] = await sessions();
     assert.ok(first);
-    assert.match(await follow("oncewire top"), /lobby/);
   });
 
   await t.test("rotate the key", async () => {

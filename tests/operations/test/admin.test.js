@@ -113,12 +113,27 @@ test("any gateway shows the whole cluster, and can close a connection on another
   });
   const seen = await until("its session", async () => (await one.get("connections")).rows[0]);
   assert.deepEqual([seen.id, seen.state, seen.node], [ada.id, "remote", "two"]);
-  const { stdout } = await run(binary("oncewire"), ["top", "--url", one.admin, "--config", one.config]);
-  assert.match(stdout, /^GATEWAYS \(2\).*\none .*\ntwo [^]*^ada +chat +on two/m);
 
   const close = async () => (await one.ask(`hubs/chat/connections/${ada.id}`, { method: "DELETE" })).status;
   assert.deepEqual([await close(), await close(), await ada.closed()], [204, 404, 1000]);
   assert.match(ada.of("system").at(-1).message, /Closed by an operator/);
   await two.daemon.stop("SIGKILL");
   await until("it to be unresponsive", async () => (await one.get("overview")).nodes[1].health === "unresponsive");
+});
+
+test("a command that can't use the admin API says how to fix the problem", async (t) => {
+  const [gateway, off] = [await AdminGateway.start(t), await AdminGateway.start(t, { key: null })];
+  for (const [url, key, code, said] of [
+    [`${gateway.admin}/admin/`, ADMIN_KEY, 0, /^$/],
+    [gateway.admin, "", 2, /set ONCEWIRE_ADMIN_KEY/],
+    [gateway.admin, "{file:/nowhere}", 2, /\/nowhere/],
+    [gateway.endpoint, ADMIN_KEY, 1, /address of admin_listen/],
+    [off.admin, ADMIN_KEY, 1, /Set admin_key/],
+    ["http://127.0.0.1:1", ADMIN_KEY, 1, /Start the gateway/],
+  ]) {
+    const args = ["rules", "apply", "--dry-run", "--url", url];
+    const ended = await run(binary("oncewire"), args, { env: { ONCEWIRE_ADMIN_KEY: key }, check: false });
+    assert.match(ended.stderr, said);
+    assert.equal(ended.code, code, url);
+  }
 });

@@ -24,8 +24,8 @@ pub const EXAMPLES: &str = "\
 Examples:
   oncewire dev
       Try it on this machine.
-  oncewire client
-      Connect to that gateway, join groups and send messages.
+  oncewire send lobby hello
+      Send a message to the group \"lobby\" of that gateway.
   ONCEWIRE_ACCESS_KEY=\"$(cat access-key)\" oncewire serve --listen 0.0.0.0:7080 \\
       --public-url https://chat.example.com
       Run in production, behind a proxy that handles TLS.

@@ -1,6 +1,6 @@
 //! The command line. Each subcommand, except `audit`, `completions` and `man`, has a module with its
-//! arguments and a `run` function. `audit` is in the module `log`, and `client`, `send` and `listen` are
-//! under `client`.
+//! arguments and a `run` function. `audit` is in the module `log`, and `send` and `listen` are in
+//! `client`.
 //!
 //! To add a subcommand, add its module, a variant of [`Command`], and an arm in [`run`]. The doc comments of
 //! the argument types are the `--help` texts.
@@ -19,7 +19,6 @@ mod serve;
 mod subscription;
 mod table;
 mod token;
-mod top;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,7 +29,7 @@ use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
 use oncewire::config::{has_credentials, mask_value};
 
 use crate::failure::{Failure, print};
-use client::{interactive, listen, send};
+use client::{listen, send};
 
 /// Parses the command line and runs the subcommand.
 pub fn run() -> Result<(), Failure> {
@@ -42,12 +41,10 @@ pub fn run() -> Result<(), Failure> {
         Command::Dev(args) => dev::run(&args),
         Command::Serve(args) => serve::run(&args),
         Command::Fixture(args) => fixture::run(&args),
-        Command::Client(args) => interactive::run(&args),
         Command::Send(args) => send::run(&args),
         Command::Listen(args) => listen::run(&args),
         Command::Token(args) => token::run(&args),
         Command::Subscription(command) => subscription::run(&command),
-        Command::Top(args) => top::run(&args),
         Command::Config(command) => config::run(&command),
         Command::Rules(command) => rules::run(&command),
         Command::Health(args) => health::run(&args),
@@ -86,8 +83,6 @@ enum Command {
     /// Run a gateway for one test. The Python and npm packages call this.
     #[command(hide = true)]
     Fixture(fixture::FixtureArgs),
-    /// Connect to a gateway, then join groups and send messages at a prompt.
-    Client(interactive::ClientArgs),
     /// Send messages to a group.
     Send(send::SendArgs),
     /// Join groups and print their messages.
@@ -98,8 +93,6 @@ enum Command {
     /// Create, inspect or delete durable subscriptions, or replay dead letters.
     #[command(subcommand, after_help = subscription::EXAMPLES)]
     Subscription(Box<subscription::SubscriptionCommand>),
-    /// Monitor a gateway or a cluster: throughput, hubs, slow clients and ended sessions.
-    Top(top::TopArgs),
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
     Config(config::ConfigCommand),

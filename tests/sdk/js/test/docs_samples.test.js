@@ -178,11 +178,9 @@ test("the guide to the command line", async (t) => {
   const listener = reader.run(guide.block("sh", "oncewire listen"));
   await until("the join", () => listener.errors.includes("listening to lobby"));
   await reader.run(guide.block("sh", "--type json")).done();
-  const answers = await reader.run(guide.block("sh", "oncewire client --json")).done();
-  assert.deepEqual(answers.map((line) => JSON.parse(line).type), ["system", "ack", "message", "ack"]);
   await reader.run(guide.block("sh", "ONCEWIRE_CONNECT")).done();
   await listener.printed(/^hello again$/);
-  assert.deepEqual(listener.lines, ["hello", '{"temperature":21}', "1", "2", "3", "hi", "hello again"]);
+  assert.deepEqual(listener.lines, ["hello", '{"temperature":21}', "1", "2", "3", "hello again"]);
   await reader.run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } }).done();
 });
 

@@ -1,5 +1,4 @@
-//! Opens the session of the `client`, `send` and `listen` commands, and formats its events and errors for the
-//! user.
+//! Opens the session of `send` and `listen`, and formats its events and errors for the user.
 //!
 //! A lost session is an error here. Azure's client SDKs silently open a new one, but a script needs to know
 //! that it may have missed messages.
@@ -16,11 +15,10 @@ use super::output::{escaped_failure, print_notice};
 use super::target::{ConnectionArgs, Target};
 use crate::failure::{Failure, usage_failure};
 
-/// Opens sessions with the settings from the connection flags. Keeps the client of the newest session, so
-/// that `close` can end that session.
+/// Opens a session with the settings from the connection flags, and keeps its client for `close`.
 pub struct Connector {
     /// The client URL as shown to the user. The query is left out, because it contains the token.
-    pub display_url: String,
+    display_url: String,
     target: Arc<Target>,
     tls: Option<Arc<ClientConfig>>,
     /// The value of `--retry-seconds`: how long the client keeps trying to reconnect, and roughly how long it
@@ -37,18 +35,22 @@ impl Connector {
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
         let target = Arc::new(Target::new(args)?);
         let url = target.url()?;
-        let tls = (url.scheme() == "wss").then(|| tls_config(args.tls_ca.as_deref()).map(Arc::new));
+        let mut tls = None;
+        if url.scheme() == "wss" {
+            let config = tls_config(args.tls_ca.as_deref()).map_err(usage_failure)?;
+            tls = Some(Arc::new(config));
+        }
         Ok(Self {
             display_url: url.origin().ascii_serialization() + url.path(),
             target,
-            tls: tls.transpose().map_err(usage_failure)?,
+            tls,
             retry_seconds: args.retry_seconds,
             client: None,
         })
     }
 
-    /// Opens a session. By default, notices about disconnects and retries are printed to standard error.
-    /// `configure` can change this and the client's other settings.
+    /// Opens the session. Notices about disconnects and retries are printed to standard error.
+    /// `configure` can change the client's settings.
     ///
     /// # Errors
     /// Fails, with advice for the user, if no session can be opened.
@@ -73,10 +75,9 @@ impl Connector {
             // The gateway's maximum message size is not known here, so leave that check to the gateway.
             .message_bytes_max(usize::MAX)
             .on_event(move |event| {
-                notices
-                    .describe(&event)
-                    .iter()
-                    .for_each(|text| print_notice(text))
+                if let Some(text) = notices.describe(&event) {
+                    print_notice(&text);
+                }
             });
         if let Some(tls) = &self.tls {
             builder = builder.tls(Arc::clone(tls));
@@ -95,7 +96,7 @@ impl Connector {
         Ok(self.client.insert(client).clone())
     }
 
-    /// Ends the newest session. If its socket is not open, the session stays on the gateway until it expires.
+    /// Ends the session. If its socket is not open, the session stays on the gateway until it expires.
     pub async fn close(self) {
         if let Some(client) = self.client {
             // This fails only if the client has already stopped, as after a lost session. There is then
@@ -124,10 +125,10 @@ impl Connector {
     }
 }
 
-/// Turns the client library's events, such as a disconnect, into *notices*: status lines for the user. A
+/// Turns the client library's events, such as a disconnect, into notices for the user. A
 /// series of retries gets only one notice.
 #[derive(Default)]
-pub struct Notices {
+struct Notices {
     /// True if the user has been told that the client is trying to connect or resume, and it has not
     /// succeeded yet. Further failed attempts get no notice.
     is_connecting: bool,
@@ -138,7 +139,7 @@ pub struct Notices {
 
 impl Notices {
     /// Returns the notice for `event`, if it needs one.
-    pub fn describe(&mut self, event: &Event) -> Option<String> {
+    fn describe(&mut self, event: &Event) -> Option<String> {
         match event {
             Event::Disconnected { reason } => {
                 self.is_connecting = true;
@@ -147,11 +148,17 @@ impl Notices {
                     reason.trim_end_matches('.')
                 ))
             }
-            Event::ConnectFailed(error) => (!std::mem::replace(&mut self.is_connecting, true))
-                .then(|| format!("the gateway is busy ({error}); trying again")),
-            Event::Connected { .. } | Event::Resumed => {
+            Event::ConnectFailed(error) if !self.is_connecting => {
+                self.is_connecting = true;
+                Some(format!("the gateway is busy ({error}); trying again"))
+            }
+            Event::Connected { .. } => {
                 self.is_connecting = false;
-                matches!(event, Event::Resumed).then(|| "resumed the session".to_owned())
+                None
+            }
+            Event::Resumed => {
+                self.is_connecting = false;
+                Some("resumed the session".to_owned())
             }
             Event::Retrying(error) if error.message != self.last_refusal => {
                 self.last_refusal.clone_from(&error.message);

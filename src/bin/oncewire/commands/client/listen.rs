@@ -11,7 +11,7 @@ use tokio::net::unix::pipe;
 
 use super::connector::{Connector, describe_stop};
 use super::output::{self, escaped_failure, print_notice};
-use super::runner::{self, OnSignal};
+use super::runner;
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print};
 
@@ -50,16 +50,12 @@ pub struct ListenArgs {
 /// Listens until `--count` messages have arrived, a join fails, the session is lost, or standard output is
 /// closed.
 pub fn run(args: &ListenArgs) -> Result<(), Failure> {
-    runner::run(
-        &args.connection,
-        OnSignal::CloseSession,
-        async |connector| {
-            tokio::select! {
-                outcome = listen(connector, args) => outcome,
-                Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
-            }
-        },
-    )
+    runner::run(&args.connection, async |connector| {
+        tokio::select! {
+            outcome = listen(connector, args) => outcome,
+            Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
+        }
+    })
 }
 
 /// Joins the groups, and prints messages until `--count` is reached.
@@ -77,10 +73,12 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
             .next_message()
             .await
             .map_err(|error| escaped_failure(describe_stop(&error)))?;
-        match (args.json, is_terminal) {
-            (true, _) => print(&output::frame_line(&message))?,
-            (false, true) => print(&output::format_message(&message))?,
-            (false, false) => print(&output::payload_text(&message))?,
+        if args.json {
+            print(&output::frame_line(&message))?;
+        } else if is_terminal {
+            print(&output::format_message(&message))?;
+        } else {
+            print(&output::payload_text(&message))?;
         }
         message.processed();
     }
@@ -111,11 +109,10 @@ async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Fai
 
 /// Returns the sentence that tells the user how to turn history on for the hub.
 fn history_advice(connection: &ConnectionArgs) -> String {
-    let hub = connection
-        .hub
-        .as_ref()
-        .map(|hub| format!(" {}", hub.as_str()))
-        .unwrap_or_default();
+    let hub = match &connection.hub {
+        Some(hub) => format!(" {}", hub.as_str()),
+        None => String::new(),
+    };
     format!(
         " To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`"
     )

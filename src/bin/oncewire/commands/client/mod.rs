@@ -1,11 +1,9 @@
-//! `oncewire client`, `send` and `listen`: a reliable client for interactive use and for scripts.
+//! `oncewire send` and `listen`: a reliable client for the terminal and for scripts.
 //!
 //! This module handles flags and the terminal. The crate `oncewire_client` resumes, acknowledges and resends.
 
-mod commands;
 mod connector;
 mod input;
-pub mod interactive;
 pub mod listen;
 mod output;
 mod runner;

@@ -1,5 +1,5 @@
-//! Formats received messages, and *notices*, which are the client's own status lines. Messages are untrusted,
-//! so control characters are escaped for the terminal.
+//! Formats received messages, and the client's own notices. Messages are untrusted, so control
+//! characters are escaped for the terminal.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -14,38 +14,32 @@ use crate::failure::Failure;
 
 /// Formats a message for display: group, sender and data.
 pub fn format_message(message: &Message) -> String {
-    let source = message
-        .group()
-        .map_or_else(|| "(server)".to_owned(), |group| format!("[{group}]"));
-    let user = message
-        .user_id()
-        .map(|user| format!("{}: ", style(escape_controls(user)).bold()))
-        .unwrap_or_default();
-    format!(
-        "{} {user}{}",
-        style(escape_controls(&source)).cyan(),
-        escape_controls(&payload_text(message))
-    )
+    let source = match message.group() {
+        Some(group) => format!("[{}]", escape_controls(group)),
+        None => "(server)".to_owned(),
+    };
+    let user = match message.user_id() {
+        Some(user) => format!("{}: ", style(escape_controls(user)).bold()),
+        None => String::new(),
+    };
+    let data = escape_controls(&payload_text(message));
+    format!("{} {user}{data}", style(source).cyan())
 }
 
 /// Returns a message's payload as text. Binary data is base64-encoded.
 pub fn payload_text(message: &Message) -> Cow<'_, str> {
-    message.text().map_or_else(
-        || BASE64_STANDARD.encode(&message.payload().bytes).into(),
-        Cow::from,
-    )
+    match message.text() {
+        Some(text) => text.into(),
+        None => BASE64_STANDARD.encode(&message.payload().bytes).into(),
+    }
 }
 
-/// Returns the JSON text in which the gateway sent `message`, formatted as one line.
+/// Returns the JSON text in which the gateway sent `message`, on one line and with its control
+/// characters escaped. The text is not parsed, so large numbers keep their digits.
 pub fn frame_line(message: &Message) -> String {
-    json_line(&String::from_utf8_lossy(message.frame()))
-}
-
-/// Puts a JSON value on one line, and escapes its control characters. The value is not parsed, so large
-/// numbers keep their digits.
-pub fn json_line(json: &str) -> String {
-    // In valid JSON, line breaks and tabs appear only between tokens, where a space is equivalent. Other
-    // control characters appear only in strings, where an escape is equivalent.
+    let json = String::from_utf8_lossy(message.frame());
+    // In valid JSON, line breaks and tabs appear only between tokens, where a space is equivalent.
+    // Other control characters appear only in strings, where an escape is equivalent.
     escape_controls(&json.replace(['\n', '\r', '\t'], " "))
 }
 

@@ -12,25 +12,13 @@ use crate::process::signals::StopSignals;
 /// The time that an interrupted command has to close its session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The reaction to SIGINT and SIGTERM.
-#[derive(PartialEq)]
-pub enum OnSignal {
-    /// Close the session, and exit with 128 plus the signal's number.
-    CloseSession,
-    /// Let the signal kill the process, without closing the session. This is for the interactive prompt,
-    /// whose line editor puts the terminal in raw mode. Exiting with a code would leave the terminal in that
-    /// mode, because a shell restores it only after a process has been killed by a signal.
-    Terminate,
-}
-
-/// Runs `command` until it finishes or SIGINT or SIGTERM arrives, and then closes the last session that it
-/// opened with the `Connector`. With `OnSignal::Terminate`, a signal kills the process instead.
+/// Runs `command` until it finishes or SIGINT or SIGTERM arrives, and then closes the session that
+/// it opened with the `Connector`.
 ///
 /// # Errors
 /// Fails if the flags are invalid, `command` fails, or a signal arrives.
 pub fn run(
     args: &ConnectionArgs,
-    on_signal: OnSignal,
     command: impl AsyncFnOnce(&mut Connector) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // The runtime's worker threads keep the session alive and handle signals, even while this thread is
@@ -43,9 +31,7 @@ pub fn run(
     let outcome = runtime.block_on(async {
         let mut connector = Connector::new(args)?;
         let (interrupt_tx, interrupt_rx) = oneshot::channel();
-        if on_signal == OnSignal::CloseSession {
-            tokio::spawn(exit_on_signal(StopSignals::listen()?, interrupt_tx));
-        }
+        tokio::spawn(exit_on_signal(StopSignals::listen()?, interrupt_tx));
         let outcome = tokio::select! {
             outcome = command(&mut connector) => outcome,
             Ok(code) = interrupt_rx => Err(Failure::ExitCode(code)),

@@ -2,15 +2,16 @@
 
 use std::io::IsTerminal as _;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use clap::builder::NonEmptyStringValueParser;
 use oncewire_client::{Client, Content, Error};
-use oncewire_protocol::wire::{GroupName, Metadata};
+use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind};
 
-use super::commands::{DataType, parse_payload};
 use super::connector::describe_stop;
 use super::input;
 use super::output::{escaped_failure, print_notice};
-use super::runner::{self, OnSignal};
+use super::runner;
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, usage_failure};
 
@@ -56,82 +57,108 @@ pub struct SendArgs {
     connection: ConnectionArgs,
 }
 
+/// The data type of a message.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum DataType {
+    Text,
+    Json,
+    Binary,
+}
+
 /// Sends the message argument, or else each line of standard input. Stops with an error if a message fails or
 /// the session is lost.
 pub fn run(args: &SendArgs) -> Result<(), Failure> {
     Metadata::new(args.id.iter().map(|id| (&args.id_key, id)))
         .map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
-    runner::run(
-        &args.connection,
-        OnSignal::CloseSession,
-        async |connector| {
-            let client = connector
-                .connect(|builder| builder.message_id_key(&args.id_key))
-                .await?;
-            let mut sent_count = 0;
-            let error = tokio::select! {
-                // If the session is lost during a publish, both branches are ready. Prefer the error from `send`,
-                // which names the message that failed.
-                biased;
-                result = send(&client, args, &mut sent_count) => return result,
-                error = discard_messages(&client) => describe_stop(&error),
-            };
-            Err(escaped_failure(if sent_count == 0 {
-                error
-            } else {
-                format!("after message {sent_count}: {error}")
-            }))
-        },
-    )
+    runner::run(&args.connection, async |connector| {
+        let client = connector
+            .connect(|builder| builder.message_id_key(&args.id_key))
+            .await?;
+        let mut sent_count = 0;
+        let error = tokio::select! {
+            // If the session is lost during a publish, both branches are ready. Prefer the error from `send`,
+            // which names the message that failed.
+            biased;
+            result = send(&client, args, &mut sent_count) => return result,
+            error = discard_messages(&client) => describe_stop(&error),
+        };
+        if sent_count == 0 {
+            return Err(escaped_failure(error));
+        }
+        Err(escaped_failure(format!(
+            "after message {sent_count}: {error}"
+        )))
+    })
 }
 
 /// Publishes the message argument, or else each line of standard input. Sends one at a time, so that nothing
 /// is sent after a message that fails. Keeps `sent_count` equal to the number of acknowledged messages.
-async fn send(
-    client: &Client,
-    SendArgs {
-        group,
-        message,
-        data_type,
-        id,
-        ..
-    }: &SendArgs,
-    sent_count: &mut u64,
-) -> Result<(), Failure> {
-    let mut lines = match message {
-        Some(message) => input::spawn_reader(std::iter::once(Ok(message.clone()))),
-        None => input::stdin_lines(),
-    };
-    if message.is_none() && std::io::stdin().is_terminal() {
+async fn send(client: &Client, args: &SendArgs, sent_count: &mut u64) -> Result<(), Failure> {
+    if let Some(message) = &args.message {
+        return publish(client, args, message, 1).await;
+    }
+    let mut lines = input::stdin_lines();
+    if std::io::stdin().is_terminal() {
         print_notice("Type one message per line. Press Ctrl-D to finish.");
     }
     while let Some(line) = lines.recv().await {
         let number = *sent_count + 1;
-        if id.is_some() && number > 1 {
+        if args.id.is_some() && number > 1 {
             return Err(usage_failure(
                 "--id names one message, but the input has a second line",
             ));
         }
-        let usage_error =
-            |error: &dyn std::error::Error| Failure::Usage(format!("message {number}: {error}"));
-        let line = line.map_err(|error| usage_error(&error))?;
-        let payload = parse_payload(*data_type, &line).map_err(|error| usage_error(&error))?;
-        let content = id.iter().fold(Content::from(payload), Content::id);
-        let ack = client
-            .publish(group.as_str(), content)
-            .await
-            .map_err(|error| match error {
-                Error::Invalid(_) => usage_error(&error),
-                error => escaped_failure(format!("message {number}: {error}")),
-            })?;
-        if id.is_some() && ack.is_duplicate {
-            print_notice(
-                "duplicate: the gateway has this message already, and did not publish it again",
-            );
-        }
+        let line = line.map_err(|error| invalid_message(number, error))?;
+        publish(client, args, &line, number).await?;
         *sent_count = number;
     }
     Ok(())
+}
+
+/// Publishes `data`, and waits for its ack. Errors name the message by its `number`.
+async fn publish(client: &Client, args: &SendArgs, data: &str, number: u64) -> Result<(), Failure> {
+    let payload =
+        parse_payload(args.data_type, data).map_err(|error| invalid_message(number, error))?;
+    let mut content = Content::from(payload);
+    if let Some(id) = &args.id {
+        content = content.id(id);
+    }
+    let ack = match client.publish(args.group.as_str(), content).await {
+        Ok(ack) => ack,
+        Err(error @ Error::Invalid(_)) => return Err(invalid_message(number, error)),
+        Err(error) => return Err(escaped_failure(format!("message {number}: {error}"))),
+    };
+    if args.id.is_some() && ack.is_duplicate {
+        print_notice(
+            "duplicate: the gateway has this message already, and did not publish it again",
+        );
+    }
+    Ok(())
+}
+
+fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, &'static str> {
+    match data_type {
+        DataType::Text => Ok(Payload {
+            kind: PayloadKind::Text,
+            bytes: data.to_owned().into(),
+        }),
+        DataType::Json => {
+            Payload::json(data.trim().to_owned().into()).ok_or("the data is not valid JSON")
+        }
+        DataType::Binary => {
+            let bytes = BASE64_STANDARD
+                .decode(data.trim())
+                .map_err(|_| "the data is not valid base64")?;
+            Ok(Payload {
+                kind: PayloadKind::Binary,
+                bytes: bytes.into(),
+            })
+        }
+    }
+}
+
+fn invalid_message(number: u64, problem: impl std::fmt::Display) -> Failure {
+    Failure::Usage(format!("message {number}: {problem}"))
 }
 
 /// Acknowledges and drops incoming messages, which would otherwise fill the session's outbox. Runs until the

@@ -1,4 +1,4 @@
-//! The connection flags, and the *client URL* built from them: the WebSocket URL of a hub, with an access
+//! The connection flags, and the client URL built from them: the WebSocket URL of a hub, with an access
 //! token in its query. Errors never contain a key or a token.
 
 use std::net::SocketAddr;
@@ -165,17 +165,14 @@ fn parse_connection_string(text: &str) -> Result<(Url, &str), Failure> {
             .find(|(name, _)| name.trim().eq_ignore_ascii_case(field_name))
             .map(|(_, value)| value.trim())
     };
-    let (endpoint, key) = value_of("Endpoint")
-        .zip(value_of("AccessKey"))
-        .ok_or_else(|| invalid_target_error(FORMAT_ADVICE))?;
+    let endpoint = value_of("Endpoint").ok_or_else(|| invalid_target_error(FORMAT_ADVICE))?;
+    let key = value_of("AccessKey").ok_or_else(|| invalid_target_error(FORMAT_ADVICE))?;
     let mut endpoint = parse_public_url(endpoint)
         .map_err(|_| invalid_target_error("Endpoint must be an http or https URL"))?;
     if let Some(port) = value_of("Port") {
-        let port_result = port
-            .parse()
-            .ok()
-            .and_then(|port| endpoint.set_port(Some(port)).ok());
-        port_result.ok_or_else(|| invalid_target_error("Port must be a number up to 65535"))?;
+        let invalid_port = || invalid_target_error("Port must be a number up to 65535");
+        let port = port.parse().map_err(|_| invalid_port())?;
+        endpoint.set_port(Some(port)).map_err(|()| invalid_port())?;
     }
     Ok((endpoint, key))
 }
