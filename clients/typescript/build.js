@@ -1,7 +1,7 @@
 /**
- * Checks the types and builds the package into `dist`, or into the directory given as the argument.
+ * Checks the types and builds the package into `dist`. npm runs this at each install.
  *
- * npm installs a path as a link, without the dependencies of its target. So `dist` is committed, and `ws` is bundled into it.
+ * npm installs a path as a link, without the dependencies of its target. So `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
 import { copyFileSync, rmSync } from "node:fs";
@@ -11,7 +11,7 @@ import { fileURLToPath } from "node:url";
 import { build } from "esbuild";
 
 const root = path.dirname(fileURLToPath(import.meta.url));
-const out = path.resolve(process.argv[2] ?? path.join(root, "dist"));
+const out = path.join(root, "dist");
 
 rmSync(path.join(out, "types"), { recursive: true, force: true });
 const tsc = path.join(root, "node_modules/typescript/bin/tsc");

@@ -1,5 +1,5 @@
 /**
- * Writes config.schema.json, configuration.md and the sample of `oncewire config sample` from `oncewire config schema`,
+ * Writes configuration.md and the sample of `oncewire config sample` from `oncewire config schema`,
  * and cli.md from `oncewire --help`:
  *
  *     cargo build && node docs/reference/generate.mjs
@@ -15,11 +15,9 @@ import { binary, repositoryFile } from "../../tests/sdk/js/support/processes.js"
 const COMMAND = "cargo build && node docs/reference/generate.mjs";
 const NOTICE = `<!-- Generated. Change the code, then run: ${COMMAND} -->`;
 
-const schemaText = execFileSync(binary("oncewire"), ["config", "schema"], { encoding: "utf8", env: {} });
-const schema = JSON.parse(schemaText);
+const schema = JSON.parse(execFileSync(binary("oncewire"), ["config", "schema"], { encoding: "utf8", env: {} }));
 
 for (const [name, parts] of Object.entries({
-  "docs/reference/config.schema.json": [schemaText.trimEnd()],
   "docs/reference/configuration.md": [NOTICE, ...configuration()],
   "docs/reference/cli.md": [NOTICE, ...commandLine()],
   "src/bin/oncewire/sample.toml": sample(),
@@ -36,7 +34,7 @@ function configuration() {
     "# Configuration",
     "These are all keys of the TOML file that `--config` names. [Flags and environment variables](cli.md) win over the file.\n" +
       "Write sizes and times as plain numbers. A change needs a restart unless the key says otherwise.\n" +
-      "See also [Configuration and secrets](../operations/configuration.md), and the [JSON Schema](config.schema.json) for editors.",
+      "See also [Configuration and secrets](../operations/configuration.md). `oncewire config schema` prints a JSON Schema for editors.",
     ...tables().flatMap(({ header, keys, overrides }) => [
       `## ${header ? `\`${header}\`` : "General keys"}`,
       ...keys.flatMap((key) => [`### \`${key.name}\``, ...describe(key).map(markdown)]),

@@ -22,7 +22,7 @@ test("each build has at most 40 KB gzipped", async () => {
 test("it installs by path from a fresh clone, with types", async (t) => {
   const directory = await temporaryDirectory(t);
   const application = path.join(directory, "application");
-  await cp(root, path.join(directory, "clients/typescript"), { recursive: true, filter: (file) => path.basename(file) !== "node_modules" });
+  await cp(root, path.join(directory, "clients/typescript"), { recursive: true, filter: (file) => !["node_modules", "dist"].includes(path.basename(file)) });
   await mkdir(application);
   await writeFile(path.join(application, "package.json"), '{ "type": "module" }');
   await writeFile(
@@ -36,6 +36,7 @@ test("it installs by path from a fresh clone, with types", async (t) => {
   );
   const run = (command, ...args) =>
     promisify(execFile)(command, args, { cwd: application }).catch((error) => assert.fail(`${error.message}${error.stdout}`));
+  await run("npm", "ci", "--prefer-offline", "--prefix", "../clients/typescript");
   await run("npm", "install", "--offline", "--no-audit", "../clients/typescript");
   await run(process.execPath, path.join(root, "node_modules/typescript/bin/tsc"), "--strict", "--module", "nodenext", "main.ts");
   assert.equal((await run(process.execPath, "main.js")).stdout, "0\n");

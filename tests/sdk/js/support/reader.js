@@ -130,6 +130,7 @@ exec "${gateway}" "$@"`,
     cargo: `[ "$*" != "run -- dev" ] || exec oncewire dev
 [ "$*" = "install --locked --path ." ]`,
     npm: `case "$1" in
+ci) [ "$*" = "ci --prefix ../oncewire/clients/typescript" ] ;; # tests/run has built it
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;
 install)
   shift

@@ -1,2 +1,0 @@
-import type { OpenSocket } from "../socket.js";
-export declare const openSocket: OpenSocket;

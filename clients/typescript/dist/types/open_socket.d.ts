@@ -1,3 +1,0 @@
-/** Sockets on the standard `WebSocket` class. */
-import type { OpenSocket } from "./socket.js";
-export declare const openSocket: OpenSocket;
