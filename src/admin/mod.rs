@@ -1,13 +1,11 @@
 //! Health checks, metrics, backups and the admin API.
 //!
-//! Health checks and metrics need no authentication. The [`api`] needs the admin key. Backups are requested
-//! over a Unix socket in the data directory. Through either the admin API or that socket, an operator can
-//! replace a hub's stored [`rules`] with those in the configuration.
+//! Health checks and metrics need no authentication. The [`api`] needs the admin key, except on the
+//! [`control`] socket.
 
 pub mod api;
 pub mod control;
 pub mod metrics;
-pub mod rules;
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@
 //! with that key, requests need no key. They must be local instead: both the peer's address and the `Host`
 //! header must be loopback.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,6 +29,14 @@ use crate::telemetry::LogThrottle;
 /// checks and metrics.
 pub(super) const REQUESTS_MAX: usize = 16;
 
+/// Who has sent an authorized request, for the audit log. It is an extension of the request.
+#[derive(Debug, Clone)]
+pub(in crate::admin) struct Caller {
+    pub name: String,
+    /// `None` on the control socket.
+    pub address: Option<IpAddr>,
+}
+
 /// The state of the [`authorize`] middleware.
 pub(super) struct Access {
     config: ActiveConfig,
@@ -42,11 +50,15 @@ pub(super) struct Access {
 pub(super) async fn authorize(
     State(access): State<Arc<Access>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Result<Response, AdminError> {
     access.check(request.headers(), peer)?;
     let _permit = access.permits.try_acquire().map_err(|_| AdminError::Busy)?;
+    request.extensions_mut().insert(Caller {
+        name: "key:admin".to_owned(),
+        address: Some(peer.ip()),
+    });
     Ok(next.run(request).await)
 }
 
@@ -65,11 +77,10 @@ impl Access {
     /// local.
     fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
         let config = self.config.get();
-        let key = config
-            .admin_key
-            .as_ref()
-            .ok_or(AdminError::Disabled)?
-            .expose();
+        let Some(key) = &config.admin_key else {
+            return Err(AdminError::Disabled);
+        };
+        let key = key.expose();
         if headers
             .get("sec-fetch-site")
             .is_some_and(|site| site != "same-origin" && site != "none")
@@ -88,7 +99,8 @@ impl Access {
                 Err(AdminError::NotLoopback)
             };
         }
-        if digest(bearer_token(headers).ok_or(AdminError::Unauthorized)?) == digest(key) {
+        let token = bearer_token(headers).ok_or(AdminError::Unauthorized)?;
+        if digest(token) == digest(key) {
             return Ok(());
         }
         if self.wrong_key_throttle.should_log(Instant::now()) {

@@ -1,16 +1,15 @@
 //! The admin API handlers that show or close one connection. The API, like Azure, calls a session a
-//! *connection*.
+//! connection.
 
-use std::net::SocketAddr;
-
-use axum::Json;
 use axum::extract::rejection::PathRejection;
-use axum::extract::{ConnectInfo, Path, State};
+use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
+use axum::{Extension, Json};
 use oncewire_protocol::hub::SessionSummary;
 use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
+use super::access::Caller;
 use super::error::AdminError;
 use super::responses::{Connection, ConnectionDetails};
 use crate::admin::client_state_name;
@@ -45,12 +44,12 @@ pub(super) async fn show(
 /// Handles `DELETE /admin/api/hubs/{hub}/connections/{id}`.
 pub(super) async fn close(
     State(engine): State<Engine>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Extension(caller): Extension<Caller>,
     path: Result<Path<(String, String)>, PathRejection>,
     uri: Uri,
 ) -> Result<StatusCode, AdminError> {
     let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
-    let audit = AuditEntry::start("key:admin", Some(peer.ip()), "close", uri.path());
+    let audit = AuditEntry::start(caller.name, caller.address, "close", uri.path());
     let outcome = close_session(&engine, &hub, ConnectionId::new(&id)).await;
     match &outcome {
         Ok(()) => audit.succeeded(),
@@ -84,8 +83,8 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
         .map_err(|_| AdminError::Unavailable)
 }
 
-/// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is *closed*: stored but not
-/// running, which means that it has no sessions.
+/// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is closed and so has no
+/// sessions.
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
     let hub = engine
         .hub_with_sessions(name)

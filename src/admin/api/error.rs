@@ -34,6 +34,8 @@ pub(super) enum AdminError {
     Busy,
     #[error("The hub is currently unavailable. Check /api/health and the log, and try again.")]
     Unavailable,
+    #[error("{0}")]
+    BackupFailed(String),
 }
 
 impl AdminError {
@@ -49,6 +51,7 @@ impl AdminError {
             }
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+            Self::BackupFailed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "backup_failed"),
         }
     }
 }
@@ -56,14 +59,11 @@ impl AdminError {
 impl IntoResponse for AdminError {
     fn into_response(self) -> Response {
         let (status, code) = self.status_and_code();
-        let mut response = (
-            status,
-            Json(ErrorBody {
-                code: code.to_owned(),
-                message: self.to_string(),
-            }),
-        )
-            .into_response();
+        let body = ErrorBody {
+            code: code.to_owned(),
+            message: self.to_string(),
+        };
+        let mut response = (status, Json(body)).into_response();
         if status == StatusCode::UNAUTHORIZED {
             response
                 .headers_mut()

@@ -6,6 +6,7 @@
 //! payloads.
 
 mod access;
+mod backup;
 mod connection;
 mod error;
 mod lists;
@@ -21,10 +22,13 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::middleware::{from_fn_with_state, map_response};
-use axum::routing::{any, get};
+use axum::routing::{any, get, post};
 
 use super::Health;
+use crate::engine::Engine;
+use crate::store::EmbeddedStore;
 use access::Access;
+pub(super) use access::Caller;
 use error::AdminError;
 use lists::Lists;
 use overview::Sampler;
@@ -36,13 +40,10 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
     let sampler = Arc::new(Sampler::new(health));
-    let rules_route = get(rules::changes)
-        .post(rules::changes)
-        .with_state(engine.clone());
     let subscription_route = get(subscription::show).with_state(engine.clone());
     let connection_route = get(connection::show)
         .delete(connection::close)
-        .with_state(engine);
+        .with_state(engine.clone());
     let api = Router::new()
         .route(
             "/admin/api/overview",
@@ -58,7 +59,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
             "/admin/api/hubs/{hub}/subscriptions/{name}",
             subscription_route,
         )
-        .route("/admin/api/rule-changes", rules_route)
+        .merge(rules_router(engine))
         .route(
             "/admin/api/{*other}",
             any(async || AdminError::NoSuchOperation),
@@ -66,9 +67,24 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
         .route_layer(from_fn_with_state(access, access::authorize))
         .with_state(lists);
-    (
-        api.merge(page::router())
-            .route_layer(map_response(page::add_security_headers)),
-        sampler.run(),
-    )
+    let router = api
+        .merge(page::router())
+        .route_layer(map_response(page::add_security_headers));
+    (router, sampler.run())
+}
+
+/// Returns the router of the control socket. It authorizes nobody, and expects a [`Caller`] among
+/// the extensions of each request.
+///
+/// Only this router has backups. They write to any path as the gateway's user, which the admin key
+/// does not allow.
+pub(super) fn control_router(engine: Engine, store: Arc<EmbeddedStore>) -> Router {
+    rules_router(engine).route("/admin/api/backups", post(backup::create).with_state(store))
+}
+
+fn rules_router<S>(engine: Engine) -> Router<S> {
+    let route = get(rules::changes).post(rules::changes);
+    Router::new()
+        .route("/admin/api/rule-changes", route)
+        .with_state(engine)
 }

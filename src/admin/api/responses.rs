@@ -1,9 +1,11 @@
 //! The JSON response bodies of the admin API. Clients choose user ids and group names, so these must be
 //! escaped before they are displayed.
 
+use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::DeliveryAudit;
+use crate::store::HubBackupOutcome;
 
 /// The response to `GET /admin/api/overview`.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -170,7 +172,7 @@ pub struct Subscription {
     pub workers: u64,
     /// The number of messages that have not been delivered yet.
     pub waiting: u64,
-    /// The number of *outstanding* messages: those that have been delivered, and are now leased, waiting for
+    /// The number of outstanding messages: those that have been delivered, and are now leased, waiting for
     /// their next attempt, or about to become dead letters.
     pub outstanding: u64,
     /// The number of outstanding messages that a worker has a lease on.
@@ -248,6 +250,53 @@ pub struct EndedSession {
     pub reason: String,
     /// The time since the session ended, in seconds.
     pub seconds_ago: u64,
+}
+
+/// The outcome for a hub whose rules differ from the configuration, or that could not be checked.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RulesOutcome {
+    /// The hub's name.
+    pub hub: String,
+    /// The settings that change, with their old and new values. Empty if the hub could not be checked.
+    pub changes: String,
+    /// A description of the data that the change deletes, if any.
+    pub deletes: Option<String>,
+    /// The reason why the hub could not be checked or changed, if any.
+    pub error: Option<String>,
+}
+
+/// The outcome of a backup for one hub.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum HubBackup {
+    /// The hub was backed up.
+    BackedUp {
+        /// The hub's name.
+        hub: String,
+        /// The number of its log records.
+        records: u64,
+    },
+    /// The hub was left out of the backup.
+    Skipped {
+        /// The hub's name.
+        hub: String,
+        /// Why it was left out.
+        reason: String,
+    },
+}
+
+impl HubBackup {
+    /// Describes what the store has done with `hub`.
+    pub fn new(hub: &HubName, outcome: HubBackupOutcome) -> Self {
+        let hub = hub.to_string();
+        match outcome {
+            HubBackupOutcome::Complete(records) => Self::BackedUp { hub, records },
+            HubBackupOutcome::Skipped(cause) => Self::Skipped {
+                hub,
+                reason: cause.to_string(),
+            },
+        }
+    }
 }
 
 /// The body of an error response.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ConnectInfo;
-use axum::http::Request;
+use axum::http::{Method, Request};
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use oncewire_protocol::hub::LIST_PAGE_MAX;
@@ -82,8 +82,14 @@ impl Fixture {
     }
 
     async fn get(&self, path: &str) -> Value {
-        let request =
-            Request::get(format!("/admin/api/{path}")).header("authorization", "Bearer key");
+        self.request(Method::GET, path).await
+    }
+
+    async fn request(&self, method: Method, path: &str) -> Value {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("/admin/api/{path}"))
+            .header("authorization", "Bearer key");
         let request = request.extension(ConnectInfo(SocketAddr::from(([127, 0, 0, 1], 1))));
         let response = self
             .router
@@ -203,4 +209,11 @@ async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
         "u101",
         "rare reasons are kept"
     );
+}
+
+#[tokio::test]
+async fn the_admin_key_does_not_allow_a_backup() {
+    let fixture = Fixture::new(0, 1).await;
+    let response = fixture.request(Method::POST, "backups?to=/nowhere").await;
+    assert_eq!(response["code"], "not_found");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use axum::http::header::AUTHORIZATION;
-use axum::http::{Method, Request};
+use axum::http::{Method, Request, Response};
 use bytes::Bytes;
 use clap::Args;
 use oncewire::admin::api::responses::ErrorBody;
@@ -63,11 +63,9 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
-        let admin_key = self.admin_key.clone();
-        let admin_listen = self.admin_listen;
         let overrides = Overrides {
-            admin_key,
-            admin_listen,
+            admin_key: self.admin_key.clone(),
+            admin_listen: self.admin_listen,
             defaults: self.defaults.defaults(),
             ..Overrides::default()
         };
@@ -84,8 +82,7 @@ pub struct AdminClient {
 
 impl AdminClient {
     /// Creates a client from the flags and the configuration file. Does not connect yet.
-    pub fn new(args: &AdminArgs) -> Result<Self, Failure> {
-        let config = args.load_config()?;
+    pub fn new(args: &AdminArgs, config: Config) -> Result<Self, Failure> {
         let url = match &args.url {
             Some(url) => url.clone(),
             None => format!("http://{}", admin_address(config.admin_listen))
@@ -119,20 +116,34 @@ impl AdminClient {
         if let Some(admin_key) = &self.admin_key {
             request = request.header(AUTHORIZATION, format!("Bearer {}", admin_key.expose()));
         }
-        let response = self.client.fetch(request.body(Bytes::new()).map_err(usage_failure)?, LIMITS).await.map_err(|error| {
-            Failure::Runtime(anyhow!("no response from {origin}: {error}. Start the gateway, or name its admin listener with --url"))
+        let request = request.body(Bytes::new()).map_err(usage_failure)?;
+        let response = self.client.fetch(request, LIMITS).await.map_err(|error| {
+            anyhow!(
+                "no response from {origin}: {error}. \
+                 Start the gateway, or name its admin listener with --url"
+            )
         })?;
-        serde_json::from_slice(response.body()).map_err(|_| match serde_json::from_slice(response.body()) {
-            Ok(ErrorBody { code, .. }) if code == "unauthorized" => Failure::Usage(
-                "the admin key is missing or wrong: set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config".to_owned(),
-            ),
-            Ok(ErrorBody { message, .. }) => Failure::Runtime(anyhow!("{origin} returned an error: {}", escape_controls(&message))),
-            Err(_) => Failure::Runtime(anyhow!(
-                "the response from {origin} ({}) is not from the admin API: --url needs the address of admin_listen, not the client address",
-                response.status()
-            )),
-        })
+        serde_json::from_slice(response.body()).map_err(|_| explain_failure(&origin, &response))
     }
+}
+
+/// Describes a response that is not the result of the operation.
+fn explain_failure(origin: &str, response: &Response<Bytes>) -> Failure {
+    let Ok(ErrorBody { code, message }) = serde_json::from_slice(response.body()) else {
+        return Failure::Runtime(anyhow!(
+            "the response from {origin} ({}) is not from the admin API: \
+             --url needs the address of admin_listen, not the client address",
+            response.status()
+        ));
+    };
+    if code == "unauthorized" {
+        return usage_failure(
+            "the admin key is missing or wrong: \
+             set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config",
+        );
+    }
+    let message = escape_controls(&message);
+    Failure::Runtime(anyhow!("{origin} returned an error: {message}"))
 }
 
 /// Returns the address at which this machine can reach an admin listener bound to `listen`. If `listen` is

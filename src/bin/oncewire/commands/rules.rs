@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use oncewire::admin::control::request_rules;
-use oncewire::admin::rules::RulesOutcome;
+use oncewire::admin::api::responses::RulesOutcome;
+use oncewire::admin::control;
 use oncewire::store::CONTROL_SOCKET;
 use oncewire_protocol::wire::HubName;
 
@@ -50,40 +50,32 @@ pub struct ApplyArgs {
 /// Changes the hubs' rules and prints the changes. With `--dry-run`, only prints them. Fails if a hub could
 /// not be checked or changed.
 pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
-    let outcomes = request(args)?;
+    let outcomes = block_on(request(args))?;
     if outcomes.is_empty() {
         return print("nothing to change: no hub's rules differ from the gateway's configuration");
     }
-    for RulesOutcome {
-        hub,
-        changes,
-        deletes,
-        error,
-    } in &outcomes
-    {
-        let state = match error {
-            Some(error) => &format!("failed: {error}"),
+    let mut failed_hubs = 0;
+    for outcome in &outcomes {
+        let state = match &outcome.error {
+            Some(error) => {
+                failed_hubs += 1;
+                &format!("failed: {error}")
+            }
             None if args.dry_run => "would change",
             None => "changed",
         };
-        print(&escape_controls(&format!("hub {hub}: {state}")))?;
-        let deletes = deletes.iter().map(|data| format!("deletes {data}"));
-        for line in changes
-            .split_terminator(", ")
-            .map(str::to_owned)
-            .chain(deletes)
-        {
-            print(&format!("  {}", escape_controls(&line)))?;
+        print(&escape_controls(&format!("hub {}: {state}", outcome.hub)))?;
+        for change in outcome.changes.split_terminator(", ") {
+            print(&format!("  {}", escape_controls(change)))?;
+        }
+        if let Some(data) = &outcome.deletes {
+            print(&format!("  deletes {}", escape_controls(data)))?;
         }
     }
-    match outcomes
-        .iter()
-        .filter(|outcome| outcome.error.is_some())
-        .count()
-    {
-        0 => Ok(()),
-        count => Err(anyhow!("hubs that failed: {count}").into()),
+    if failed_hubs > 0 {
+        return Err(anyhow!("hubs that failed: {failed_hubs}").into());
     }
+    Ok(())
 }
 
 /// Asks the gateway to change its hubs' rules or, with `--dry-run`, to list the changes. Returns an outcome
@@ -95,23 +87,23 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
 /// - Through the Unix socket on which a running gateway listens in its data directory, if `--data-dir` is
 ///   given or that socket exists.
 /// - Through the admin API at `admin_listen` or, if that is not set, at the admin address of `oncewire dev`.
-fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
+async fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =
         args.admin.url.is_some() || config.admin_listen.is_some() && config.admin_key.is_some();
     let data_dir = args.data_dir.as_ref().unwrap_or(&config.data_dir);
-    if !has_admin_api && (args.data_dir.is_some() || data_dir.join(CONTROL_SOCKET).exists()) {
-        return Ok(request_rules(data_dir, args.hub.as_ref(), args.dry_run)?);
-    }
     let method = if args.dry_run {
         Method::GET
     } else {
         Method::POST
     };
-    let query = Vec::from_iter(args.hub.as_ref().map(|hub| ("hub", hub.as_str())));
-    block_on(async {
-        AdminClient::new(&args.admin)?
-            .call(method, "rule-changes", &query)
-            .await
-    })
+    let mut query = Vec::new();
+    if let Some(hub) = &args.hub {
+        query.push(("hub", hub.as_str()));
+    }
+    if !has_admin_api && (args.data_dir.is_some() || data_dir.join(CONTROL_SOCKET).exists()) {
+        return Ok(control::call(data_dir, method, "rule-changes", &query).await?);
+    }
+    let client = AdminClient::new(&args.admin, config)?;
+    client.call(method, "rule-changes", &query).await
 }

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
+use axum::http::Method;
 use indicatif::{HumanBytes, HumanCount, ProgressBar};
-use oncewire::admin::control::{HubBackupResult, request_backup};
+use oncewire::admin::api::responses::HubBackup;
+use oncewire::admin::control;
 use oncewire::store::{
-    HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch,
-    remove_hub,
+    HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
 };
 use oncewire_protocol::hub::Hub;
 use oncewire_protocol::wire::HubName;
@@ -17,6 +18,7 @@ use super::fold::{FOLD_PASSES, fold_hub};
 use super::record_kinds::KindCounts;
 use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print};
+use crate::process::block_on;
 use crate::progress::{self, PolledBar};
 
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
@@ -103,36 +105,32 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     let destination = std::path::absolute(destination)?;
     let progress = PolledBar::for_backup(directory, &destination);
     let mut skipped_hubs = 0;
-    let mut report_hub = |hub: &str, outcome: HubBackupResult| {
+    let mut report_hub = |outcome: HubBackup| {
         let message = match outcome {
-            HubBackupResult::BackedUp(records) => {
-                format!("backed up, {} records", HumanCount(records))
+            HubBackup::BackedUp { hub, records } => {
+                format!("hub {hub}: backed up, {} records", HumanCount(records))
             }
-            HubBackupResult::Skipped(reason) => {
+            HubBackup::Skipped { hub, reason } => {
                 skipped_hubs += 1;
-                format!("skipped: {reason}")
+                format!("hub {hub}: skipped: {reason}")
             }
         };
         // A failure to print must not abort the backup.
-        let _ = progress
-            .bar
-            .suspend(|| print(&format!("hub {hub}: {message}")));
+        let _ = progress.bar.suspend(|| print(&message));
     };
     match OfflineStore::open(directory) {
         Ok(store) => {
-            store.back_up(&destination, |hub: &HubName, outcome| {
-                let result = match outcome {
-                    HubBackupOutcome::Complete(records) => HubBackupResult::BackedUp(records),
-                    HubBackupOutcome::Skipped(cause) => HubBackupResult::Skipped(cause.to_string()),
-                };
-                report_hub(hub.as_str(), result);
+            store.back_up(&destination, |hub, outcome| {
+                report_hub(HubBackup::new(hub, outcome))
             })?;
         }
         Err(StoreError {
             cause: StoreErrorCause::Locked(_),
             ..
         }) => {
-            request_backup(directory, &destination, &mut report_hub)?;
+            for outcome in request_backup(directory, &destination)? {
+                report_hub(outcome);
+            }
         }
         Err(error) => return Err(error.into()),
     }
@@ -144,6 +142,15 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
         "backed up to {}; starting from it begins a new epoch, and earlier sessions can't resume",
         destination.display()
     ))
+}
+
+/// Asks the gateway that uses `directory` for a backup, and waits until it is complete.
+fn request_backup(directory: &Path, destination: &Path) -> anyhow::Result<Vec<HubBackup>> {
+    let destination = destination
+        .to_str()
+        .context("the backup path is not valid UTF-8")?;
+    let query = [("to", destination)];
+    block_on(async { Ok(control::call(directory, Method::POST, "backups", &query).await?) })
 }
 
 /// Reads the files of the hub `hub_filter`, or of all hubs. Fails if any hub is damaged.
