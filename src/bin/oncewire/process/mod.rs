@@ -2,6 +2,7 @@
 
 pub mod lifecycle;
 pub mod signals;
+pub mod supervised;
 
 /// mimalloc needs less memory than the system allocator for the many small, long-lived objects of sessions.
 #[global_allocator]

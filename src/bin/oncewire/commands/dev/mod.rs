@@ -1,14 +1,10 @@
 //! `oncewire dev`: runs a gateway on loopback with a publicly known key, and restarts it if it is killed.
-//!
-//! The command runs as two processes. The *supervisor* is the one that the user starts. It runs the gateway
-//! in a child process, and starts a new child when that one is killed.
 
 mod greeting;
 mod supervisor;
 
 use std::net::SocketAddr;
 
-use anyhow::Context as _;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::auth::DEVELOPMENT_KEY;
@@ -19,11 +15,13 @@ use oncewire::config::{
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
 use oncewire_protocol::wire::HubName;
+use tokio::process::Command;
 
 use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
 use crate::args::{LoggingArgs, RuleArgs, StorageArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
+use crate::process::supervised::{self, SupervisorSocket};
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
@@ -103,7 +101,17 @@ pub fn run(args: &DevArgs) -> Result<(), Failure> {
     if args.supervised {
         return run_gateway(config, args);
     }
-    match supervisor::supervise(supervisor::child_command_builder()?)? {
+    let program = supervised::program()?;
+    let build_command = |addresses: &[String]| {
+        let mut command = Command::new(&program);
+        command.args(std::env::args_os().skip(1));
+        command.arg("--supervised");
+        for address in addresses {
+            command.args(["--previous-listener", address]);
+        }
+        command
+    };
+    match supervisor::supervise(build_command)? {
         0 => Ok(()),
         code => Err(Failure::ExitCode(code)),
     }
@@ -154,41 +162,49 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
 /// and does not print the greeting (the addresses and commands to try) again.
 fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
-    let supervisor = supervisor::SupervisorSocket::from_stdin().context("no supervisor")?;
+    let supervisor = SupervisorSocket::open()?;
+    exit_with_supervisor()?;
     for listener in &args.previous_listeners {
-        match listener.split_once('=') {
-            Some(("http", address)) => {
-                config.listen = Some(address.parse().map_err(usage_failure)?)
-            }
-            Some(("https", address)) => {
-                config.tls_listen = address.parse().map_err(usage_failure)?
-            }
-            Some(("admin", address)) => {
-                config.admin_listen = Some(address.parse().map_err(usage_failure)?)
-            }
+        let (name, address) = listener.split_once('=').unwrap_or_default();
+        let address = address.parse().map_err(usage_failure)?;
+        match name {
+            "http" => config.listen = Some(address),
+            "https" => config.tls_listen = address,
+            "admin" => config.admin_listen = Some(address),
             _ => {}
         }
     }
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
     let prepare = |gateway: Gateway| gateway.with_supervisor(true);
     lifecycle::run(config, None, prepare, |addresses, config| {
-        let mut listeners: Vec<_> = addresses
-            .iter()
-            .map(|(scheme, address)| format!("{scheme}={address}"))
-            .collect();
-        listeners.extend(
-            config
-                .admin_listen
-                .map(|address| format!("admin={address}")),
-        );
+        let mut listeners = Vec::new();
+        for (scheme, address) in addresses {
+            listeners.push(format!("{scheme}={address}"));
+        }
+        if let Some(address) = config.admin_listen {
+            listeners.push(format!("admin={address}"));
+        }
         // Notify the supervisor first. The greeting invites the user to kill this process, and the supervisor
         // needs these addresses to restart the gateway on the same ports.
-        supervisor
-            .send_ready(&listeners)
-            .context("the supervisor is gone")?;
+        supervisor.send(&listeners.join(" "))?;
         if args.previous_listeners.is_empty() {
             print(&greeting::format_greeting(addresses, config)?)?;
         }
         Ok(())
     })
+}
+
+/// Starts a thread that exits this process as soon as the supervisor is gone.
+fn exit_with_supervisor() -> anyhow::Result<()> {
+    let mut supervisor = SupervisorSocket::open()?;
+    std::thread::Builder::new()
+        .name("supervisor".to_owned())
+        .spawn(move || {
+            // The supervisor sends nothing, so this returns only when it is gone.
+            supervisor.receive();
+            tracing::error!("the supervisor is gone");
+            telemetry::shutdown();
+            std::process::exit(1);
+        })?;
+    Ok(())
 }

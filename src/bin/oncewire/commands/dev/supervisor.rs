@@ -1,31 +1,21 @@
-//! The supervisor of `oncewire dev`. It runs the gateway in a child process, and starts a new child when that
-//! one is killed.
+//! Restarts the gateway of `oncewire dev` when it is killed, and forwards SIGTERM and SIGINT to it.
 //!
-//! The supervisor forwards the *stop signals*, SIGTERM and SIGINT, to the child. The two are connected by a
-//! Unix socket passed as the child's standard input. Once the child is *ready* to serve clients, it sends its
-//! listen addresses over the socket. The supervisor passes them to the next child, so that a restart keeps
-//! the same ports. End of file on the socket tells the child that the supervisor is gone.
-//!
-//! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits by itself, the
-//! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the
-//! supervisor ends.
+//! Once the gateway is ready, it sends its listen addresses. The supervisor passes them to the next
+//! child, so that a restart keeps the same ports.
 
-use std::io::{self, Read as _, Write as _};
-use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::net::UnixStream;
+use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use oncewire::telemetry;
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::process::{Child, Command};
+use rustix::process::Signal;
+use tokio::process::Command;
 use tokio::time::{Instant, sleep_until};
 
 use crate::process::block_on;
 use crate::process::signals::StopSignals;
+use crate::process::supervised::GatewayProcess;
 
 /// Minimum interval between the starts of two child processes.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
@@ -55,22 +45,23 @@ pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
         loop {
             let started_at = Instant::now();
             let is_restart = !addresses.is_empty();
-            let mut child = ChildProcess::start(build_command(&addresses))?;
-            let (exit, ready_addresses) = child.wait(&mut signals, is_restart).await?;
-            failed_starts = if ready_addresses.is_some() {
-                0
-            } else {
-                failed_starts + 1
-            };
-            if !exit.is_killed() || exit.is_signal_forwarded {
-                return exit.exit_code();
+            let gateway = GatewayProcess::start(build_command(&addresses))?;
+            let exit = wait(gateway, &mut signals, is_restart).await?;
+            if exit.is_signal_forwarded || exit.status.signal() != Some(Signal::KILL.as_raw()) {
+                return exit.code();
+            }
+            match exit.addresses {
+                Some(ready_addresses) => {
+                    addresses = ready_addresses;
+                    failed_starts = 0;
+                }
+                None => failed_starts += 1,
             }
             if failed_starts == FAILED_STARTS_MAX {
                 bail!(
                     "the gateway was killed {FAILED_STARTS_MAX} times before it was ready; giving up"
                 );
             }
-            addresses = ready_addresses.unwrap_or(addresses);
             tokio::select! {
                 () = sleep_until(started_at + START_INTERVAL_MIN) => {}
                 _ = signals.next() => return Ok(0),
@@ -79,162 +70,61 @@ pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
     })
 }
 
-/// Returns a function that builds the child's command: this executable with the same arguments, plus
-/// `--supervised` and one `--previous-listener` per listen address.
-///
-/// # Errors
-/// Fails if the path of this executable cannot be determined.
-pub fn child_command_builder() -> Result<impl Fn(&[String]) -> Command> {
-    // Look up the path now. It is unavailable once the file is replaced, for example by a rebuild.
-    let program = std::env::current_exe().context("can't find the path of this executable")?;
-    Ok(move |addresses: &[String]| {
-        let mut command = Command::new(&program);
-        command
-            .args(std::env::args_os().skip(1))
-            .arg("--supervised");
-        for address in addresses {
-            command.args(["--previous-listener", address]);
+/// Forwards signals until the child ends. With `is_restart`, prints a notice once it is ready.
+async fn wait(
+    mut gateway: GatewayProcess,
+    signals: &mut StopSignals,
+    is_restart: bool,
+) -> Result<ChildExit> {
+    let mut is_signal_forwarded = false;
+    let mut addresses = None;
+    // The socket ends with the child.
+    loop {
+        tokio::select! {
+            line = gateway.receive() => {
+                let Some(line) = line else { break };
+                addresses = Some(line.split(' ').map(str::to_owned).collect());
+                if is_restart {
+                    let pid = gateway.process.id().unwrap_or_default();
+                    // Standard output may be closed.
+                    let _ = writeln!(io::stdout(), "gateway restarted: process {pid}");
+                }
+            }
+            signal = signals.next() => {
+                is_signal_forwarded = true;
+                gateway.signal(signal);
+            }
         }
-        command
+    }
+    Ok(ChildExit {
+        status: gateway.process.wait().await?,
+        is_signal_forwarded,
+        addresses,
     })
 }
 
 /// The outcome of a child process.
 struct ChildExit {
     status: ExitStatus,
-    /// True if a stop signal (SIGTERM or SIGINT) was forwarded to the child.
+    /// True if SIGTERM or SIGINT was forwarded to the child.
     is_signal_forwarded: bool,
+    /// The child's listen addresses, if it became ready.
+    addresses: Option<Vec<String>>,
 }
 
 impl ChildExit {
-    fn is_killed(&self) -> bool {
-        self.status.signal() == Some(Signal::KILL.as_raw())
-    }
-
-    /// Returns the exit code for the supervisor. Fails if the child died of a signal, other than a forwarded
-    /// stop signal.
-    fn exit_code(&self) -> Result<u8> {
-        let stop_signals = [Signal::TERM, Signal::INT].map(|signal| Some(signal.as_raw()));
-        match self.status.code() {
-            Some(code) => Ok(u8::try_from(code).unwrap_or(1)),
-            // The forwarded signal arrived before the child had installed its handlers.
-            None if self.is_signal_forwarded && stop_signals.contains(&self.status.signal()) => {
-                Ok(0)
-            }
-            None => bail!("the gateway process ended: {}", self.status),
+    /// Returns the exit code for the supervisor. Fails if the child died of a signal, other than a
+    /// forwarded one.
+    fn code(&self) -> Result<u8> {
+        if let Some(code) = self.status.code() {
+            return Ok(u8::try_from(code).unwrap_or(1));
         }
-    }
-}
-
-/// A handle to the child process. Dropping it kills the child.
-struct ChildProcess {
-    process: Child,
-    socket: Lines<BufReader<tokio::net::UnixStream>>,
-}
-
-impl ChildProcess {
-    fn start(mut command: Command) -> Result<Self> {
-        let (parent_end, child_end) = UnixStream::pair()?;
-        parent_end.set_nonblocking(true)?;
-        let process = command
-            .stdin(Stdio::from(OwnedFd::from(child_end)))
-            // Use a new process group, so that Ctrl-C reaches the child only through the supervisor, and not
-            // a second time from the terminal.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .context("can't start the gateway process")?;
-        let socket = BufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
-        Ok(Self { process, socket })
-    }
-
-    /// Forwards signals until the child ends. Returns its outcome, and its listen addresses if it became
-    /// ready. With `is_restart`, prints a notice once the child is ready.
-    async fn wait(
-        &mut self,
-        signals: &mut StopSignals,
-        is_restart: bool,
-    ) -> Result<(ChildExit, Option<Vec<String>>)> {
-        let mut is_signal_forwarded = false;
-        let mut ready_addresses = None;
-        let mut is_socket_read = false;
-        let status = loop {
-            tokio::select! {
-                // Read the socket first, so that a line sent just before the exit is not lost.
-                biased;
-                line = self.socket.next_line(), if !is_socket_read => {
-                    is_socket_read = true;
-                    ready_addresses = line.ok().flatten().map(|line| line.split(' ').map(str::to_owned).collect());
-                    if ready_addresses.is_some() && is_restart {
-                        self.print_restart_notice();
-                    }
-                }
-                signal = signals.next() => {
-                    is_signal_forwarded = true;
-                    self.forward_signal(signal);
-                }
-                status = self.process.wait() => break status?,
-            }
-        };
-        Ok((
-            ChildExit {
-                status,
-                is_signal_forwarded,
-            },
-            ready_addresses,
-        ))
-    }
-
-    fn print_restart_notice(&self) {
-        let pid = self.process.id().unwrap_or_default();
-        // Ignore errors, because standard output may be closed.
-        let _ = writeln!(io::stdout(), "gateway restarted: process {pid}");
-    }
-
-    /// Sends `signal` to the child, unless it has already exited.
-    fn forward_signal(&self, signal: Signal) {
-        if let Some(pid) = self
-            .process
-            .id()
-            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
-        {
-            let _ = kill_process(pid, signal);
+        let signal = self.status.signal().and_then(Signal::from_named_raw);
+        if self.is_signal_forwarded && matches!(signal, Some(Signal::TERM | Signal::INT)) {
+            // The signal arrived before the child had installed its handlers.
+            return Ok(0);
         }
-    }
-}
-
-/// The child's end of the socket to its supervisor.
-pub struct SupervisorSocket(UnixStream);
-
-impl SupervisorSocket {
-    /// Takes the socket from standard input, and starts a thread that exits this process as soon as the
-    /// supervisor is gone.
-    ///
-    /// # Errors
-    /// Fails if standard input is not a connected Unix socket.
-    pub fn from_stdin() -> io::Result<Self> {
-        let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        socket.peer_addr()?;
-        let mut reader = socket.try_clone()?;
-        std::thread::Builder::new()
-            .name("supervisor".to_owned())
-            .spawn(move || {
-                // The supervisor never writes, so this returns only when its end is closed.
-                let _ = reader.read(&mut [0]);
-                tracing::error!("the supervisor is gone");
-                telemetry::shutdown();
-                std::process::exit(1);
-            })?;
-        Ok(Self(socket))
-    }
-
-    /// Tells the supervisor that this process is ready, by sending its listen addresses. Each has the form
-    /// `NAME=ADDRESS:PORT`.
-    ///
-    /// # Errors
-    /// Fails if the supervisor is gone.
-    pub fn send_ready(&self, addresses: &[String]) -> io::Result<()> {
-        (&self.0).write_all(format!("{}\n", addresses.join(" ")).as_bytes())
+        bail!("the gateway process ended: {}", self.status)
     }
 }
 
