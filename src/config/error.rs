@@ -94,11 +94,6 @@ pub enum ConfigError {
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
-    /// `traces_url` is invalid.
-    #[error(
-        "traces_url must be an http or https URL without a user, query or fragment, such as http://127.0.0.1:4318"
-    )]
-    BadTracesUrl,
     /// The value of `message_id_metadata`, which names the metadata entry that holds a message's id, is not a
     /// valid name for such an entry.
     #[error(

@@ -94,10 +94,6 @@ fn every_key_can_be_set() {
         hub_shards = 3
         demo = true
         metrics = true
-        traces_url = "https://collector:4318"
-        traces_sample_one_in = 7
-        traces_authorization = "Bearer abc"
-        traces_tls_ca = "/etc/collector.pem"
         start_with_damaged_hubs = true
 
         [hubs."chat"]
@@ -168,10 +164,6 @@ fn every_key_can_be_set() {
         hub_shards: 3,
         demo: true,
         metrics: true,
-        traces_url: "https://collector:4318".parse().ok(),
-        traces_sample_one_in: 7,
-        traces_authorization: Some(Secret::new("Bearer abc")),
-        traces_tls_ca: Some("/etc/collector.pem".into()),
         start_with_damaged_hubs: true,
         is_key_public: false,
         hubs: BTreeMap::from([(

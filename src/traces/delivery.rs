@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::DeliveryObserver;
+use opentelemetry::trace::SpanBuilder;
 use tokio::sync::oneshot;
 
 use super::parent::SpanIds;
@@ -32,12 +33,10 @@ pub(super) fn trace_delivery(
     tokio::spawn(async move {
         let _permit = permit;
         let parent = deliver_span.as_parent();
-        if let Some(time) = end_span(deliver_span, transmitted_rx)
-            .await
-            .filter(|_| is_reliable)
-        {
-            let mut ack_span = tracer.child_span(parent, "sequence ack");
-            ack_span.started_at = time;
+        let transmitted_at = end_span(deliver_span, transmitted_rx).await;
+        if is_reliable && let Some(time) = transmitted_at {
+            let builder = SpanBuilder::from_name("sequence ack").with_start_time(time);
+            let ack_span = tracer.start(builder, &parent.to_context());
             end_span(ack_span, acknowledged_rx).await;
         }
     });
@@ -51,11 +50,14 @@ pub(super) fn trace_delivery(
 /// `STEP_TIMEOUT`, or the sender is dropped, ends the span with an error and returns `None`.
 async fn end_span(mut span: Span, time_rx: oneshot::Receiver<SystemTime>) -> Option<SystemTime> {
     match tokio::time::timeout(STEP_TIMEOUT, time_rx).await {
-        Ok(Ok(time)) => span.ended_at = Some(time),
+        Ok(Ok(time)) => {
+            span.succeed_at(time);
+            return Some(time);
+        }
         Ok(Err(_)) => span.error = Some("the session ended or moved, or the message expired"),
         Err(_) => span.error = Some("still waiting for the client"),
     }
-    span.ended_at
+    None
 }
 
 /// Sends the times at which a message is transmitted and acknowledged to the task that owns the delivery's

@@ -1,7 +1,7 @@
 //! Traces the sampled records of one hub from their append through the fold.
 //!
-//! The log stores no trace data. The trace id of a client's publish is a hash of its record's *key*, the
-//! `AppendKey` that identifies the record. So all shards and gateways sample the same publishes and derive
+//! The log stores no trace data. The trace id of a client's publish is a hash of its record's
+//! `AppendKey`. So all shards and gateways sample the same publishes and derive
 //! the same ids. A REST request has its own trace, whose id only the gateway that received the request knows.
 
 use std::num::NonZero;
@@ -12,7 +12,7 @@ use oncewire_protocol::hub::{FoldObserver, Observer};
 use oncewire_protocol::log::{AppendKey, Body, FailureCertainty, Record, SessionIdentity};
 use oncewire_protocol::session::DeliveryObserver;
 use oncewire_protocol::wire::HubName;
-use opentelemetry::trace::SpanKind;
+use opentelemetry::trace::{SpanBuilder, SpanKind};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
@@ -128,7 +128,8 @@ impl MessageTracer {
 
     /// Starts the root span of a client's publish, and returns a `TracedRecord` that holds it.
     fn start_publish_span(&self, ids: SpanIds, record: &Record) -> TracedRecord {
-        let mut span = self.tracer.root_span(ids, SpanKind::Server, "publish");
+        let builder = SpanBuilder::from_name("publish").with_kind(SpanKind::Server);
+        let mut span = self.tracer.root_span(ids, builder);
         span.error = NOT_READ_BACK;
         span.set_attribute("oncewire.hub", self.hub.to_string());
         span.set_attribute(
@@ -148,9 +149,10 @@ impl MessageTracer {
     /// Returns the ids of the root span if `record` is a client's publish and is sampled. `hash` is the hash
     /// of the record's key, and becomes the trace id.
     fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
-        self.tracer
-            .sample(hash)
-            .filter(|_| matches!(record.body, Body::Published(_)))
+        if !matches!(record.body, Body::Published(_)) {
+            return None;
+        }
+        self.tracer.sample(hash)
     }
 
     fn hash(&self, key: &AppendKey) -> u128 {

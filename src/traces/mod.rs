@@ -18,35 +18,51 @@ mod collector;
 mod delivery;
 mod messages;
 mod parent;
+mod queue;
 #[cfg(test)]
 mod tests;
 mod tracer;
 
 use std::sync::{Arc, OnceLock};
 
+use opentelemetry_sdk::trace::{Sampler, ShouldSample};
+
 pub use collector::CollectorError;
 pub use messages::MessageTracer;
 pub use opentelemetry::trace::SpanKind;
 pub use parent::SpanIds;
-pub use tracer::{QUEUED_SPANS_MAX, Span, Tracer};
+pub use queue::QUEUED_SPANS_MAX;
+pub use tracer::{Span, Tracer};
 
-use crate::config::Config;
+use crate::config::{Config, read_env_var};
 use crate::telemetry::Counters;
+use queue::ExportQueue;
+
+/// The share of traces that is sampled without `OTEL_TRACES_SAMPLER`. The SDK would sample all of
+/// them, which costs several spans for each message.
+const DEFAULT_SAMPLING_RATIO: f64 = 0.001;
 
 static TRACER: OnceLock<Tracer> = OnceLock::new();
 
-/// Starts tracing if a collector is configured, by `traces_url` or the standard `OTEL_*` variables. Call it
-/// inside the runtime, before the gateway starts serving.
+/// Starts tracing if the standard `OTEL_*` variables name a collector. Call it inside the runtime,
+/// before the gateway starts serving.
 ///
 /// # Errors
 /// Fails if the collector's settings are invalid. An unreachable collector is not an error.
 pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorError> {
     if let Some(exporter) = collector::exporter(config)? {
-        TRACER.get_or_init(|| {
-            Tracer::new(exporter, config.traces_sample_one_in, Arc::clone(counters))
-        });
+        let queue = ExportQueue::new(exporter, Arc::clone(counters));
+        TRACER.get_or_init(|| Tracer::new(queue, sampler()));
     }
     Ok(())
+}
+
+fn sampler() -> Box<dyn ShouldSample> {
+    if read_env_var("OTEL_TRACES_SAMPLER").is_some() {
+        // The SDK's default configuration reads the variables.
+        return opentelemetry_sdk::trace::Config::default().sampler;
+    }
+    Sampler::parent_based(Sampler::TraceIdRatioBased(DEFAULT_SAMPLING_RATIO)).into()
 }
 
 /// Checks that [`start`] would succeed, without starting anything. Call it inside a runtime.

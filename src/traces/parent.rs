@@ -1,57 +1,46 @@
 //! Span context, propagated within a task or through the `traceparent` header (W3C Trace Context).
 
-use axum::http::{HeaderMap, HeaderValue};
-
-const HEADER: &str = "traceparent";
+use axum::http::HeaderMap;
+use opentelemetry::Context;
+use opentelemetry::propagation::TextMapPropagator as _;
+use opentelemetry::trace::{
+    SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState,
+};
+use opentelemetry_http::HeaderInjector;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 
 tokio::task_local! {
     /// The span of the request that this task is handling, or `None` if the request is not sampled.
     static CURRENT: Option<SpanIds>;
 }
 
-/// A span's trace id and span id, used to create child spans.
+/// The ids of a sampled span, for creating child spans. Unlike a [`Context`], they are `Copy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpanIds {
-    pub(super) trace_id: u128,
-    pub(super) span_id: u64,
+    pub(super) trace_id: TraceId,
+    pub(super) span_id: SpanId,
 }
 
 impl SpanIds {
-    /// Parses the `traceparent` header into the ids of the remote caller's span, and a flag that is true if
-    /// that caller samples the trace. Returns `None` if the header is missing or invalid.
-    pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Self, bool)> {
-        let mut fields = headers.get(HEADER)?.to_str().ok()?.split('-');
-        let mut next_hex_field = |digits: usize| {
-            let is_hex = |field: &&str| {
-                field
-                    .bytes()
-                    .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-            };
-            u128::from_str_radix(
-                fields
-                    .next()
-                    .filter(|field| field.len() == digits)
-                    .filter(is_hex)?,
-                16,
-            )
-            .ok()
-        };
-        let version = next_hex_field(2)?;
-        let trace_id = next_hex_field(32)?;
-        let span_id = next_hex_field(16)? as u64;
-        let flags = next_hex_field(2)?;
-        // Header versions after 0 may have more fields. Version 0xff is invalid.
-        let is_valid_version = version != 0xff && (version > 0 || fields.next().is_none());
-        (is_valid_version && trace_id != 0 && span_id != 0)
-            .then_some((Self { trace_id, span_id }, flags & 1 == 1))
+    /// Returns a context whose active span is this one.
+    pub(super) fn to_context(self) -> Context {
+        let is_remote = false;
+        let span = SpanContext::new(
+            self.trace_id,
+            self.span_id,
+            TraceFlags::SAMPLED,
+            is_remote,
+            TraceState::NONE,
+        );
+        Context::new().with_remote_span_context(span)
     }
 
-    /// Sets the `traceparent` header to this span, marked as sampled.
+    /// Sets the `traceparent` header to this span.
     pub fn write_header(self, headers: &mut HeaderMap) {
-        let value = format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id);
-        if let Ok(value) = HeaderValue::try_from(value) {
-            headers.insert(HEADER, value);
-        }
+        TraceContextPropagator::new()
+            .inject_context(&self.to_context(), &mut HeaderInjector(headers));
+        // The propagator writes this header although it is empty.
+        headers.remove("tracestate");
     }
 
     /// Runs `future` so that [`SpanIds::current`] returns `parent` inside it.

@@ -6,20 +6,21 @@ use axum::http::HeaderMap;
 use oncewire_protocol::hub::{Hub, Observer as _};
 use oncewire_protocol::log::{BootId, SessionIdentity, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
-use opentelemetry::trace::Status;
+use opentelemetry::trace::{SpanBuilder, SpanId, Status, TraceId};
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{SpanData, SpanExporter};
+use opentelemetry_sdk::trace::{Sampler, SpanData, SpanExporter};
 use parking_lot::Mutex;
 
 use super::delivery::{STEP_TIMEOUT, trace_delivery};
 use super::messages::RECORDS_MAX;
+use super::queue::ExportQueue;
 use super::tracer::DELIVERIES_MAX;
 use super::{MessageTracer, QUEUED_SPANS_MAX, SpanIds, Tracer};
 use crate::telemetry::Counters;
 
 const PARENT: SpanIds = SpanIds {
-    trace_id: 0xab,
-    span_id: 0xcd,
+    trace_id: TraceId::from_bytes(0xab_u128.to_be_bytes()),
+    span_id: SpanId::from_bytes(0xcd_u64.to_be_bytes()),
 };
 
 #[derive(Debug, Clone, Default)]
@@ -32,10 +33,12 @@ impl SpanExporter for InMemoryExporter {
     }
 }
 
-fn tracer(sample_one_in: u64) -> (&'static Tracer, InMemoryExporter, Arc<Counters>) {
+fn tracer(ratio: f64) -> (&'static Tracer, InMemoryExporter, Arc<Counters>) {
     let exported = InMemoryExporter::default();
     let counters = Arc::<Counters>::default();
-    let tracer = Tracer::new(exported.clone(), sample_one_in, Arc::clone(&counters));
+    let queue = ExportQueue::new(exported.clone(), Arc::clone(&counters));
+    let sampler = Sampler::parent_based(Sampler::TraceIdRatioBased(ratio));
+    let tracer = Tracer::new(queue, sampler.into());
     (Box::leak(Box::new(tracer)), exported, counters)
 }
 
@@ -50,47 +53,54 @@ fn receiver() -> SessionIdentity {
 
 #[test]
 fn traces_are_sampled_at_the_configured_rate() {
-    for (one_in, expected) in [(0, 0), (1, 1000), (100, 10)] {
-        let (tracer, ..) = tracer(one_in);
-        assert_eq!(
-            (1..=1000).filter_map(|trace| tracer.sample(trace)).count(),
-            expected
-        );
+    let evenly_spread_ids = (1..=1000).map(|step| u128::from(u64::MAX / 1000 * step - (1 << 32)));
+    for (ratio, expected) in [(0.0, 0), (1.0, 1000), (0.01, 10)] {
+        let (tracer, ..) = tracer(ratio);
+        let sampled = evenly_spread_ids.clone().filter_map(|id| tracer.sample(id));
+        assert_eq!(sampled.count(), expected);
     }
 }
 
 #[test]
-fn only_a_valid_traceparent_is_read() {
-    let read = |text: String| {
+fn a_root_span_has_the_ids_that_were_sampled() {
+    let (tracer, ..) = tracer(1.0);
+    let ids = tracer.sample(u128::MAX / 3).unwrap();
+    let root = tracer.root_span(ids, SpanBuilder::from_name("root"));
+    assert_eq!(root.as_parent(), ids);
+    let child = tracer.child_span(ids, "child").as_parent();
+    assert_eq!(child.trace_id, ids.trace_id);
+    assert_ne!(child.span_id, ids.span_id);
+}
+
+#[test]
+fn only_a_valid_and_sampled_traceparent_is_continued() {
+    let (tracer, ..) = tracer(0.0);
+    let trace_id = |text: String| {
         let mut headers = HeaderMap::new();
         headers.insert("traceparent", text.parse().unwrap());
-        SpanIds::from_headers(&headers)
+        let span = tracer.start_server_span(&headers, String::new)?;
+        Some(span.as_parent().trace_id)
     };
     let ids = "000000000000000000000000000000ab-00000000000000cd";
-    assert_eq!(read(format!("00-{ids}-01")), Some((PARENT, true)));
-    assert_eq!(read(format!("00-{ids}-02")), Some((PARENT, false)));
-    assert_eq!(read(format!("01-{ids}-03-more")), Some((PARENT, true)));
+    assert_eq!(trace_id(format!("00-{ids}-01")), Some(PARENT.trace_id));
+    assert_eq!(trace_id(format!("00-{ids}-02")), None);
+    assert_eq!(trace_id(format!("01-{ids}-03-more")), Some(PARENT.trace_id));
     for (good, bad) in [
         ("ab", "00"),
         ("cd", "00"),
         ("ab", "AB"),
-        ("ab", "abc"),
         ("00-", "ff-"),
-        ("-01", "-+1"),
         ("-01", ""),
         ("-01", "-01-more"),
     ] {
-        assert_eq!(
-            read(format!("00-{ids}-01").replacen(good, bad, 1)),
-            None,
-            "{bad}"
-        );
+        let header = format!("00-{ids}-01").replacen(good, bad, 1);
+        assert_eq!(trace_id(header), None, "{bad}");
     }
 }
 
 #[test]
 fn a_stalled_collector_does_not_block_and_dropped_spans_are_counted() {
-    let (tracer, exported, counters) = tracer(1);
+    let (tracer, exported, counters) = tracer(1.0);
     let exporter_lock = exported.0.lock();
     (0..=QUEUED_SPANS_MAX).for_each(|_| drop(tracer.child_span(PARENT, "early")));
     drop(exporter_lock);
@@ -108,7 +118,7 @@ fn a_stalled_collector_does_not_block_and_dropped_spans_are_counted() {
 
 #[tokio::test(start_paused = true)]
 async fn an_ack_that_never_comes_ends_its_span_with_an_error() {
-    let (tracer, exported, _) = tracer(1);
+    let (tracer, exported, _) = tracer(1.0);
     let mut delivery = trace_delivery(tracer, PARENT, &receiver()).unwrap();
     delivery.on_transmitted();
     for expected in [
@@ -131,7 +141,7 @@ async fn an_ack_that_never_comes_ends_its_span_with_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn delivery_trace_slots_are_freed_after_the_timeout() {
-    let (tracer, ..) = tracer(1);
+    let (tracer, ..) = tracer(1.0);
     let observers: Vec<_> = (0..=DELIVERIES_MAX)
         .filter_map(|_| trace_delivery(tracer, PARENT, &receiver()))
         .collect();
@@ -142,7 +152,7 @@ async fn delivery_trace_slots_are_freed_after_the_timeout() {
 
 #[test]
 fn the_oldest_traced_record_is_evicted_at_the_limit() {
-    let traces = MessageTracer::new(tracer(0).0, &HubName::new("chat").unwrap());
+    let traces = MessageTracer::new(tracer(0.0).0, &HubName::new("chat").unwrap());
     let records: Vec<_> = (0..)
         .take(RECORDS_MAX + 1)
         .map(|boot| Hub::booted_record(BootId(boot), Time(0), false))

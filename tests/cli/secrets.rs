@@ -174,7 +174,7 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     let file = directory.path().join("oncewire.toml");
     fs::write(
         &file,
-        "traces_url = 'http://127.0.0.1:1'\ntraces_authorization = 'hunter2'",
+        "secondary_access_key = 'hunter2-0123456789abcdef-0123456789abcdef'",
     )
     .unwrap();
     let arguments = [
@@ -189,7 +189,7 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     gateway.line();
     fs::write(
         file.with_extension("new"),
-        format!("traces_url = '{}'", VALUES[0]),
+        format!("public_urls = ['{}']", VALUES[0]),
     )
     .unwrap();
     fs::rename(file.with_extension("new"), &file).unwrap();
@@ -198,5 +198,5 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
         .lines()
         .map(Result::unwrap);
     let mut log = log.inspect(|line| assert_hidden(line, "a reload"));
-    assert!(log.any(|line| line.contains("the old one stays") && line.contains("traces_url")));
+    assert!(log.any(|line| line.contains("the old one stays") && line.contains("public_urls")));
 }

@@ -1,14 +1,15 @@
 //! Metrics and traces of a message that crosses gateways.
 
-use super::nodes::{Cluster, publish_no_echo};
+use super::nodes::{Cluster, Node, publish_no_echo};
 use crate::support::*;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_message_is_one_trace_and_each_gateway_counts_its_own_part() {
     let collector = Collector::start().await;
-    let cluster = Cluster::with(&collector.settings(1));
-    let (a, b) = cluster.pair().await;
+    let cluster = Cluster::start();
+    let start = async |name| Node::start(cluster.serve(name).envs(collector.variables("1"))).await;
+    let (a, b) = tokio::join!(start("a"), start("b"));
     let mut ann = a.reliable("ann").await;
     let mut bob = b.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "across")).await;

@@ -113,13 +113,14 @@ fn event() -> Value {
 async fn events_and_traces_go_through_http_proxy() {
     let server = Collector::start().await;
     let proxy = ForwardProxy::start(server.address).await;
-    let traces = server
-        .settings(1)
-        .replace(&server.address.to_string(), "collector.invalid");
-    let config = traces + &handler_config("http://app.invalid");
-    let gateway =
-        LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", "none")], &config)
-            .await;
+    let mut variables = server.variables("1");
+    variables.extend([
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector.invalid"),
+        ("HTTP_PROXY", &proxy.url),
+        ("NO_PROXY", "none"),
+    ]);
+    let config = handler_config("http://app.invalid");
+    let gateway = LoggedGateway::start_with_env(&variables, &config).await;
     gateway
         .session(RELIABLE, &Token::user("ann"))
         .await
@@ -214,11 +215,7 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
 #[test]
 fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(
-        &file,
-        format!("access_key = '{ACCESS_KEY}'\ntraces_url = 'http://collector'"),
-    )
-    .unwrap();
+    std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'")).unwrap();
     for url in [
         "http://ann:s3cret@proxy:port",
         "socks5://ann:s3cret@proxy:1080",
@@ -226,6 +223,7 @@ fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
     ] {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
         command
+            .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector")
             .env("HTTPS_PROXY", url)
             .args(["config", "check"])
             .arg(file.path());

@@ -36,7 +36,7 @@ fn assert_no_sensitive_data(collector: &Collector) {
 #[tokio::test]
 async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
     let collector = Collector::start().await;
-    let told = LoggedGateway::start(&format!("hub_shards = 3\n{}", collector.settings(1))).await;
+    let told = LoggedGateway::start_with_env(&collector.variables("1"), "hub_shards = 3").await;
     let mut bob = told
         .session(RELIABLE, &Token::user("s3cret").group("s3cret"))
         .await;
@@ -70,10 +70,10 @@ async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
 #[tokio::test]
 async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
     // The header overrides the gateway's sampling rate in both directions.
-    for one_in in [0, 1] {
+    for ratio in ["0", "1"] {
         let collector = Collector::start().await;
         let told =
-            LoggedGateway::start(&format!("hub_shards = 3\n{}", collector.settings(one_in))).await;
+            LoggedGateway::start_with_env(&collector.variables(ratio), "hub_shards = 3").await;
         let mut bob = told.session(RELIABLE, &Token::user("s3cret")).await;
         let send = |flags: &str| {
             signed_at(
@@ -112,14 +112,16 @@ async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
 
 #[tokio::test]
 async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_rest() {
-    for one_in in [0, 1] {
+    for ratio in ["0", "1"] {
         let collector = Collector::start().await;
-        let told = LoggedGateway::start(&format!(
-            "{}[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/events?code=s3cret'\n\
+        let told = LoggedGateway::start_with_env(
+            &collector.variables(ratio),
+            &format!(
+                "[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/events?code=s3cret'\n\
              user_event_pattern = '*'\nabuse_protection = false\n",
-            collector.settings(one_in),
-            collector.address
-        ))
+                collector.address
+            ),
+        )
         .await;
         let mut ann = told.session(RELIABLE, &Token::user("s3cret")).await;
         ann.request_ok(
@@ -133,7 +135,7 @@ async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_r
         ann.cut();
         let lines = told.stop().await;
         let header = collector.events.lock()[0].get("traceparent").cloned();
-        assert_eq!(header.is_some(), one_in == 1);
+        assert_eq!(header.is_some(), ratio == "1");
         // On a stalled machine, the gateway may stop before the last spans are exported.
         if let Some(header) = header.filter(|_| lines.find_all("WARN", "the last spans").is_empty())
         {
@@ -154,7 +156,7 @@ async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_r
 #[tokio::test]
 async fn traced_receivers_per_message_and_traced_messages_per_receiver_are_limited() {
     let collector = Collector::start().await;
-    let told = LoggedGateway::start(&format!("hub_shards = 1\n{}", collector.settings(1))).await;
+    let told = LoggedGateway::start_with_env(&collector.variables("1"), "hub_shards = 1").await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     let mut many = Vec::new();
     for _ in 0..=OBSERVED_RECEIVERS_MAX {
@@ -192,9 +194,9 @@ async fn traced_receivers_per_message_and_traced_messages_per_receiver_are_limit
 #[tokio::test]
 async fn a_failed_append_ends_its_trace_with_an_error() {
     let collector = Collector::start().await;
-    let failing =
-        async |arguments: &[&str]| GatewayProcess::start_failing("definite:1", arguments).await;
-    let told = LoggedGateway::start_by(&collector.settings(1), failing).await;
+    let mut variables = collector.variables("1");
+    variables.push(("ONCEWIRE_TEST_FAIL_APPENDS", "definite:1"));
+    let told = LoggedGateway::start_with_env(&variables, "").await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     ann.request_refused(publish("g", 1, "x"), "InternalServerError")
         .await;
@@ -216,11 +218,9 @@ async fn a_failed_append_ends_its_trace_with_an_error() {
 #[tokio::test]
 async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
     let collector = Collector::start().await;
-    let told = LoggedGateway::start(&format!(
-        "hub_shards = 1\n{}",
-        collector.settings(1).replace("s3cret", "wrong")
-    ))
-    .await;
+    let mut variables = collector.variables("1");
+    variables.push(("OTEL_EXPORTER_OTLP_HEADERS", "authorization=wrong"));
+    let told = LoggedGateway::start_with_env(&variables, "hub_shards = 1").await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     for round in 1..=2 {
         ann.request_ok(publish("g", round, "x")).await;
@@ -237,10 +237,10 @@ async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
     );
 }
 
-/// Starts a gateway with these environment variables, and publishes one message.
-async fn publish_with_env(variables: &[(&str, &str)], config: &str) -> LoggedGateway {
-    let gateway =
-        LoggedGateway::start_with_env(variables, &format!("hub_shards = 1\n{config}")).await;
+/// Starts a gateway with these environment variables that samples all traces, and publishes one message.
+async fn publish_with_env(variables: &[(&str, &str)]) -> LoggedGateway {
+    let variables = [variables, &[("OTEL_TRACES_SAMPLER", "always_on")]].concat();
+    let gateway = LoggedGateway::start_with_env(&variables, "hub_shards = 1").await;
     let mut ann = gateway.session(RELIABLE, &Token::user("ann")).await;
     ann.request_ok(publish("g", 1, "x")).await;
     ann.cut();
@@ -278,7 +278,7 @@ async fn the_standard_otel_variables_configure_the_export() {
                 "service.name=ignored,region=north",
             ),
         ];
-        let _gateway = publish_with_env(&variables, "traces_sample_one_in = 1").await;
+        let _gateway = publish_with_env(&variables).await;
         collector.wait_for(1, "publish").await;
         for (key, value) in [("service.name", "chat-gateway"), ("region", "north")] {
             assert_eq!(
@@ -290,17 +290,9 @@ async fn the_standard_otel_variables_configure_the_export() {
 }
 
 #[tokio::test]
-async fn the_configuration_overrides_the_otel_variables() {
+async fn the_service_is_named_oncewire_by_default() {
     let collector = Collector::start().await;
-    let variables = [
-        (
-            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-            "http://127.0.0.1:1/v1/traces",
-        ),
-        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=wrong"),
-        ("OTEL_SDK_DISABLED", "true"),
-    ];
-    let _gateway = publish_with_env(&variables, &collector.settings(1)).await;
+    let _gateway = publish_with_env(&collector.variables("1")).await;
     collector.wait_for(1, "publish").await;
     assert_eq!(
         resource_attribute(&collector, "service.name"),
@@ -327,10 +319,7 @@ async fn a_disabled_sdk_or_exporter_overrides_an_endpoint_in_the_environment() {
             off,
         ];
         // A stop exports all finished spans.
-        publish_with_env(&variables, "traces_sample_one_in = 1")
-            .await
-            .stop()
-            .await;
+        publish_with_env(&variables).await.stop().await;
         assert!(collector.exports.lock().is_empty());
     }
 }
@@ -345,7 +334,7 @@ async fn the_otel_timeout_applies_to_a_collector_that_never_responds() {
         ),
         ("OTEL_EXPORTER_OTLP_TIMEOUT", "250"),
     ];
-    let gateway = publish_with_env(&variables, "traces_sample_one_in = 1").await;
+    let gateway = publish_with_env(&variables).await;
     gateway
         .wait_for_metric("oncewire_spans_total{result=\"export_failed\"} 3")
         .await;
@@ -357,27 +346,18 @@ async fn the_otel_timeout_applies_to_a_collector_that_never_responds() {
 
 #[test]
 fn settings_that_can_never_work_are_refused_by_name() {
-    for (settings, named) in [
-        ("traces_url = 'collector:4318'", "traces_url must be"),
+    for (endpoint, named) in [
+        ("collector:4318", "OTEL_EXPORTER_OTLP_ENDPOINT must be"),
         (
-            "traces_url = 'https://ann:s3cret@collector'",
-            "traces_url must be",
+            "https://ann:s3cret@collector",
+            "OTEL_EXPORTER_OTLP_ENDPOINT must be",
         ),
-        (
-            "traces_url = 'https://collector'\ntraces_tls_ca = 'missing.pem'",
-            "traces_tls_ca",
-        ),
-        (
-            "traces_url = 'http://collector'\ntraces_authorization = \"s3cret\\nx\"",
-            "traces_authorization",
-        ),
+        ("https://collector", "OTEL_EXPORTER_OTLP_CERTIFICATE"),
     ] {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'\n{settings}")).unwrap();
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        let output = command
-            .args(["config", "check"])
-            .arg(file.path())
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"))
+            .args(["config", "check", "--access-key", ACCESS_KEY])
+            .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
+            .env("OTEL_EXPORTER_OTLP_CERTIFICATE", "missing.pem")
             .output()
             .unwrap();
         let said = String::from_utf8(output.stderr).unwrap();

@@ -20,6 +20,7 @@ const AUTHORIZATION: &str = "Bearer s3cret";
 
 pub struct Collector {
     pub address: SocketAddr,
+    url: String,
     /// The body of each export.
     pub exports: Arc<Mutex<Vec<Bytes>>>,
     /// The headers of each event.
@@ -29,8 +30,10 @@ pub struct Collector {
 impl Collector {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
         let collector = Self {
-            address: listener.local_addr().unwrap(),
+            address,
+            url: format!("http://{address}"),
             exports: Arc::default(),
             events: Arc::default(),
         };
@@ -52,12 +55,17 @@ impl Collector {
         collector
     }
 
-    /// Returns the configuration lines that export traces to this collector.
-    pub fn settings(&self, one_in: u64) -> String {
-        format!(
-            "traces_url = 'http://{}'\ntraces_sample_one_in = {one_in}\ntraces_authorization = '{AUTHORIZATION}'\n",
-            self.address
-        )
+    /// Returns the environment variables that export `ratio` of all traces to this collector.
+    pub fn variables(&self, ratio: &'static str) -> Vec<(&'static str, &str)> {
+        vec![
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &self.url),
+            (
+                "OTEL_EXPORTER_OTLP_HEADERS",
+                "authorization=Bearer%20s3cret",
+            ),
+            ("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"),
+            ("OTEL_TRACES_SAMPLER_ARG", ratio),
+        ]
     }
 
     /// Returns the spans named `name` received so far.

@@ -445,24 +445,6 @@ config_tables! {
         /// restrict the path.
         metrics: bool = false;
 
-        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. If
-        /// unset, `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT` is used. Without any,
-        /// tracing is off.
-        #[schemars(with = "Option<String>")]
-        traces_url: Option<Url> = None, example: "http://127.0.0.1:4318";
-
-        /// The sampling rate: one in this many publishes, REST requests and handler calls is traced, or none
-        /// if it is 0. A REST request with a `traceparent` header follows that header instead. Use the same
-        /// value on all gateways of a cluster.
-        traces_sample_one_in: u64 = 1000;
-
-        /// The `Authorization` header for the collector.
-        traces_authorization: Option<Secret> = None, example: "{env:TRACES_AUTHORIZATION}";
-
-        /// PEM file with the certificate authorities for an HTTPS collector. Defaults to the system's
-        /// authorities.
-        traces_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/collector-ca.pem";
-
         /// Reports the gateway as healthy even if some hubs cannot start because their stored data is
         /// damaged. Otherwise the health check returns 503 while there are such hubs. In both cases, the
         /// other hubs are served. Requests for a damaged hub get 503, its files stay untouched, and its name

@@ -48,9 +48,6 @@ impl Config {
         }
         self.check_admin_key()?;
         self.check_cluster()?;
-        if !self.traces_url.as_ref().is_none_or(is_base_url) {
-            return Err(ConfigError::BadTracesUrl);
-        }
         for hub in self.hubs.keys() {
             HubName::new(hub).map_err(|error| ConfigError::BadHubName {
                 hub: hub.clone(),

@@ -221,9 +221,7 @@ test("keys, events and traces go through Squid, except to loopback and to the ho
   });
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
   const { port } = server.address();
-  const settings = (login, app, collector) => `
-    traces_url = "http://${collector}:${port}"
-    traces_sample_one_in = 1
+  const settings = (login, app) => `
     ${issuer.toml(`discovery_url = "${issuer.url.replace("127.0.0.1", login)}${DISCOVERY}"`)}
     [[oidc]]
     issuer = "plain"
@@ -233,7 +231,10 @@ test("keys, events and traces go through Squid, except to loopback and to the ho
     url_template = "http://${app}:${port}/events"
     user_event_pattern = "*"
     abuse_protection = false`;
-  const start = (hosts, NO_PROXY) => Gateway.start(t, { toml: settings(...hosts), env: { HTTP_PROXY: proxy, HTTPS_PROXY: proxy, NO_PROXY } });
+  const start = ([login, app, collector], NO_PROXY) => {
+    const traces = { OTEL_EXPORTER_OTLP_ENDPOINT: `http://${collector}:${port}`, OTEL_TRACES_SAMPLER: "always_on" };
+    return Gateway.start(t, { toml: settings(login, app), env: { ...traces, HTTP_PROXY: proxy, HTTPS_PROXY: proxy, NO_PROXY } });
+  };
   const remote = ["login.test", "app.test", "collector.test"];
 
   for (const hosts of [remote, ["127.0.0.1", "localhost", "127.0.0.1"]]) {
