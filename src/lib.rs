@@ -11,7 +11,6 @@
 //! A *hub* is an independent namespace of clients and groups. A *session* is the state of one client, which
 //! can outlive its connection. **Each hub is one ordered log, and a session is a fold over that log**: a
 //! change is first appended as a record, and the session's state results from applying the records in order.
-//! A hub's sessions are divided among *shards*, each of which reads the whole log.
 //!
 //! The `oncewire_protocol` crate implements this logic without I/O. Its front page lists the invariants R1 to
 //! R15, which comments cite by number. This crate adds networking, storage and the clock. To run a gateway,
@@ -23,7 +22,7 @@
 //! |---|---|
 //! | [`gateway`] | Assembles the other modules into a running gateway. |
 //! | [`edge`] | Accepts connections, upgrades them to WebSocket, and reads and writes frames. |
-//! | [`engine`] | Starts and stops hubs, runs each shard as a task, and connects it to the store and the sockets. |
+//! | [`engine`] | Starts and stops hubs, runs each as a task, and connects it to the store and the sockets. |
 //! | [`store`] | Stores each hub's log and checkpoints in memory, on local disk or in NATS JetStream. |
 //! | [`rest`] | Serves the REST API that applications use to send messages and manage connections and groups. |
 //! | [`events`] | Sends events to the application's event handlers (CloudEvents webhooks), with retries. |
@@ -54,13 +53,13 @@
 //! in `oncewire_protocol`.
 //!
 //! 1. `edge::socket::reader` reads WebSocket frames, and `driver::socket::reader` decodes them into requests.
-//! 2. `engine::AttachedSocket` queues the request for the session's shard. The request counts against the
-//!    socket's limit on pending requests until it is resolved.
+//! 2. `engine::AttachedSocket` queues the request for its hub. The request counts against the socket's limit
+//!    on pending requests until it is resolved.
 //! 3. `hub` and `session` check the permission, the ack id and the limits. They either refuse the request
 //!    (R4) or propose a record.
 //! 4. `driver::HubDriver` combines the records proposed in one iteration of its loop into a single append.
 //! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
-//!    before that (R3). Every shard then reads the record back in log order.
+//!    before that (R3). The hub then reads the record back in log order.
 //! 6. `hub::apply::state` validates the record. A duplicate left by a retried append is ignored (R8).
 //! 7. `hub::apply` adds the message to the *outbox* (the queue of outgoing messages) of each group member.
 //!    The members share one copy, and each outbox assigns its session's next sequence id.

@@ -252,7 +252,7 @@ fn files_have_no_import_cycles() {
 }
 
 #[test]
-fn only_the_listed_files_implement_shard() {
+fn only_the_listed_files_implement_hub() {
     let mut files = rust_files("protocol/src");
     files.retain(|(file, text)| {
         production_lines(file, text)

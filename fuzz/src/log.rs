@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::{
-    Hub, HubConfig, Input, OpenId, Output, ResumeOptions, ResumeRequest, ShardId,
-};
+use oncewire_protocol::hub::{Hub, HubConfig, Input, OpenId, Output, ResumeOptions, ResumeRequest};
 use oncewire_protocol::log::{
     Body, BootId, FailureCertainty, Offset, Record, Time, TransactionItem,
 };
@@ -113,7 +111,7 @@ fn is_valid(payload: &Payload, metadata: &Metadata) -> bool {
 
 fn fold(batches: &[&[(Offset, Arc<Record>)]], now: Time) -> Hub {
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
-    let mut hub = Hub::new(settings(), ShardId::UNSHARDED, BOOT, budget);
+    let mut hub = Hub::new(settings(), BOOT, budget);
     for portion in batches {
         hub.handle(now, Input::Records(portion.to_vec()));
         while hub.has_pending_records() {

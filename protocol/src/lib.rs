@@ -15,8 +15,8 @@
 //! * [`filter`]: the filter language, evaluated against one session.
 //! * [`log`]: records, checkpoints and their stable encoding, independent of where they are stored.
 //! * [`session`]: the state of one session.
-//! * [`hub`]: one shard of a hub, with its sessions, group and user indexes, and timers.
-//! * [`driver`]: sequences the appends, reads and checkpoints of a shard, and the reads and writes of a
+//! * [`hub`]: a hub's state machine, with its sessions, group and user indexes, and timers.
+//! * [`driver`]: sequences the appends, reads and checkpoints of a hub, and the reads and writes of a
 //!   socket.
 //! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated.
 //! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
@@ -26,8 +26,7 @@
 //!
 //! # Terms
 //!
-//! * A *hub* is a namespace of sessions and groups, with its own log. A *shard* is a partition of a hub's
-//!   sessions. Every shard reads the whole log.
+//! * A *hub* is a namespace of sessions and groups, with its own log.
 //! * The *fold* computes state by applying the log's records in order. A *checkpoint* is a stored snapshot of
 //!   that state.
 //! * A *session* is the server-side state of one client. A reliable session outlives its socket: the client
@@ -77,9 +76,9 @@
 //!   that a worker settles.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
-//! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide
-//! state never depends on a session, the number of shards or local configuration. An ignored record leaves no
-//! request id, message id or ack id behind.
+//! other sessions only on hub-wide state, so that all gateways reach the same result. Hub-wide state never
+//! depends on a session or on local configuration. An ignored record leaves no request id, message id or ack
+//! id behind.
 //!
 //! A gateway's fold may lag behind the log. So the gateway refuses a request for good only if later records
 //! can't change the answer. If they can, it appends the request, and answers with the fold's verdict.
@@ -130,9 +129,9 @@
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a *principal*: the session's user, or else the client's address. Above the budget, the
-//! principal that uses the most is refused and evicted first, across all hubs and shards. Hub-wide state and
-//! the history of groups have shares on top of the budget, so they never cause an eviction. A *share* is a
-//! separate allowance of memory for one kind of state.
+//! principal that uses the most is refused and evicted first, across all hubs. Hub-wide state and the history
+//! of groups have shares on top of the budget, so they never cause an eviction. A *share* is a separate
+//! allowance of memory for one kind of state.
 //!
 //! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, and the append is
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),

@@ -105,7 +105,7 @@ pub enum ConfigError {
     },
     /// The configured history could need more memory than is set aside for history.
     #[error(
-        "history_bytes_max allows {needed_bytes} bytes of history in all hubs and shards, but the limit is \
+        "history_bytes_max allows {needed_bytes} bytes of history in all hubs, but the limit is \
          {bytes_max}, half of message_memory_bytes_max: lower the first key, or raise the second"
     )]
     HistoryMemory {

@@ -91,7 +91,6 @@ fn every_key_can_be_set() {
         idempotency = "off"
         idempotency_window_seconds = 98
         idempotency_requests_max = 99
-        hub_shards = 3
         demo = true
         metrics = true
         start_with_damaged_hubs = true
@@ -161,7 +160,6 @@ fn every_key_can_be_set() {
         idempotency: Idempotency::Off,
         idempotency_window_seconds: 98,
         idempotency_requests_max: 99,
-        hub_shards: 3,
         demo: true,
         metrics: true,
         start_with_damaged_hubs: true,
@@ -372,7 +370,6 @@ fn numbers_out_of_range_are_refused_by_key() {
         ("pending_request_bytes_max", 1, 1 << 30),
         ("pending_reply_bytes_max", 1, 64 << 20),
         ("groups_per_session_max", 1, 1_000_000),
-        ("hub_shards", 1, 64),
         ("hub_log_bytes_max", 1 << 20, 1 << 40),
         ("isolation_close_seconds", 12, 604_800),
         ("idempotency_window_seconds", 60, 604_800),

@@ -60,7 +60,7 @@ pub enum ConfigWarning {
     /// `message_id_messages_max` lets the hubs remember more message ids than fit in the memory allowed for
     /// them.
     #[error(
-        "message_id_messages_max allows {needed_bytes} bytes of ids in all hubs and shards, but new ids are refused at \
+        "message_id_messages_max allows {needed_bytes} bytes of ids in all hubs, but new ids are refused at \
          {bytes_max}: lower it, or raise message_memory_bytes_max"
     )]
     MessageIdMemory {
@@ -200,7 +200,7 @@ impl Config {
             .into_iter()
             .filter_map(|(_, rules)| rules.message_ids);
         let ids: usize = limits.map(|ids| ids.messages_max as usize).sum();
-        let needed_bytes = ids.saturating_mul(MESSAGE_ID_BYTES * usize::from(self.hub_shards));
+        let needed_bytes = ids.saturating_mul(MESSAGE_ID_BYTES);
         let budget =
             MemoryBudget::new(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX));
         let bytes_max = budget.message_id_bytes_max();

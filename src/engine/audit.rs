@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
-use oncewire_protocol::log::{DeliveryCounts, Offset};
+use oncewire_protocol::log::DeliveryCounts;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +18,7 @@ use super::{CommandError, Engine, HubHandle};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum interval between warnings about one hub.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The pause between two of the batches in which a shard's sessions are audited. It lets the shard serve its
+/// The pause between two of the batches in which a hub's sessions are audited. It lets the hub serve its
 /// clients.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
 
@@ -38,35 +38,27 @@ pub struct DeliveryAudit {
 }
 
 impl DeliveryAudit {
-    /// Audits the shards of a hub that is not being served, without pausing.
-    pub fn of_shards(shards: &[Hub]) -> Self {
-        let mut audit = Self::sum(shards.iter().map(Self::of_hub_state));
-        audit.subscription_imbalance = shards.first().map_or(0, subscription_imbalance);
-        for shard in shards {
-            let mut next_cursor = Some(0);
-            while let Some(cursor) = next_cursor {
-                let counts;
-                (counts, next_cursor) = shard.audit_sessions(cursor);
-                audit.sessions += counts;
-            }
+    /// Audits a hub that is not being served, without pausing.
+    pub fn of_hub(hub: &Hub) -> Self {
+        let mut audit = Self::of_hub_state(hub);
+        audit.subscription_imbalance = subscription_imbalance(hub);
+        let mut next_cursor = Some(0);
+        while let Some(cursor) = next_cursor {
+            let (counts, next) = hub.audit_sessions(cursor);
+            audit.sessions += counts;
+            next_cursor = next;
         }
         audit
     }
 
-    /// Returns the amounts that a shard adds to the hub's `published` and `suppressed` counts.
-    fn of_hub_state(hub: &Hub) -> (u64, u64) {
+    /// Returns an audit with only `published` and `suppressed`.
+    fn of_hub_state(hub: &Hub) -> Self {
         let counts = hub.audit_hub();
-        (counts.published, counts.suppressed)
-    }
-
-    /// Adds up the shards' results of `of_hub_state`.
-    fn sum(shard_counts: impl IntoIterator<Item = (u64, u64)>) -> Self {
-        let mut audit = Self::default();
-        for (published, suppressed) in shard_counts {
-            audit.published += published;
-            audit.suppressed += suppressed;
+        Self {
+            published: counts.published,
+            suppressed: counts.suppressed,
+            ..Self::default()
         }
-        audit
     }
 
     /// Returns the number of messages by which the counts of the audited sessions and subscriptions do not
@@ -95,10 +87,9 @@ impl DeliveryAudit {
     }
 }
 
-/// Adds up the imbalances of a hub's subscriptions. All shards have the same subscriptions.
-fn subscription_imbalance(shard: &Hub) -> u64 {
-    shard
-        .subscriptions(None, usize::MAX)
+/// Adds up the imbalances of a hub's subscriptions.
+fn subscription_imbalance(hub: &Hub) -> u64 {
+    hub.subscriptions(None, usize::MAX)
         .iter()
         .map(SubscriptionStatus::imbalance)
         .sum()
@@ -126,25 +117,11 @@ impl HubHandle {
         session: Option<ConnectionId>,
     ) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
-        // One shard may have acknowledged a client's request whose record the other shards have not applied
-        // yet. A query waits until its shard has applied the log up to `query_min_offset`. So raise that to
-        // the offset of the shard that is furthest ahead, and the queries below see the request in every
-        // shard.
-        for Offset(applied) in self
-            .query_all_shards(Hub::applied_offset)
-            .await?
-            .into_iter()
-            .flatten()
-        {
-            self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
-        }
         let Some(id) = session else {
             return self.audit_local_fold().await;
         };
-        let audit = self.audit_hub_state().await?;
-        let sessions = self
-            .query_shard(self.shard_of(&id), move |shard| shard.audit_session(&id))
-            .await?;
+        let audit = self.query(DeliveryAudit::of_hub_state).await?;
+        let sessions = self.query(move |hub| hub.audit_session(&id)).await?;
         Ok(DeliveryAudit {
             sessions: sessions.ok_or(CommandError::UnknownConnection)?,
             ..audit
@@ -157,21 +134,15 @@ impl HubHandle {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn audit_local_fold(&self) -> Result<DeliveryAudit, CommandError> {
-        let mut audit = self.audit_hub_state().await?;
-        audit.subscription_imbalance = self
-            .query_shard(&self.0.shards[0], subscription_imbalance)
-            .await?;
-        for shard in &self.0.shards {
-            let mut cursor = 0;
-            loop {
-                let (counts, next) = self
-                    .query_shard(shard, move |shard| shard.audit_sessions(cursor))
-                    .await?;
-                audit.sessions += counts;
-                let Some(next) = next else { break };
-                cursor = next;
-                sleep(BATCH_PAUSE).await;
-            }
+        let mut audit = self.query(DeliveryAudit::of_hub_state).await?;
+        audit.subscription_imbalance = self.query(subscription_imbalance).await?;
+        let mut cursor = 0;
+        loop {
+            let (counts, next) = self.query(move |hub| hub.audit_sessions(cursor)).await?;
+            audit.sessions += counts;
+            let Some(next) = next else { break };
+            cursor = next;
+            sleep(BATCH_PAUSE).await;
         }
         self.0
             .counts
@@ -179,12 +150,6 @@ impl HubHandle {
             .audit_imbalance
             .store(audit.imbalance(), Ordering::Relaxed);
         Ok(audit)
-    }
-
-    /// Returns an audit with only the hub-wide counts, `published` and `suppressed`.
-    async fn audit_hub_state(&self) -> Result<DeliveryAudit, CommandError> {
-        let shard_counts = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
-        Ok(DeliveryAudit::sum(shard_counts))
     }
 }
 

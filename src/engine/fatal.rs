@@ -1,4 +1,5 @@
-//! Fatal errors that end the process: store failures, shard failures, and the loss of cluster membership.
+//! Fatal errors that end the process: store failures, failures of a hub's task, and the loss of cluster
+//! membership.
 
 use oncewire_protocol::log::{FailureCertainty, NodeName};
 use oncewire_protocol::wire::HubName;

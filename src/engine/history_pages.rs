@@ -29,7 +29,7 @@ impl Engine {
         start: PageStart,
         messages_max: usize,
     ) -> Result<HistoryPage, ReadHistoryError> {
-        hub.catch_up_with_publishes()
+        hub.catch_up()
             .await
             .map_err(|_| ReadHistoryError::Unavailable)?;
         let mut reader =
@@ -38,10 +38,10 @@ impl Engine {
         // concurrent scans also limits the number of unfinished pages in memory.
         let mut permit = None;
         loop {
-            let plan = move |shard: &Hub| (shard.plan_page(&mut reader), reader);
+            let plan = move |hub: &Hub| (hub.plan_page(&mut reader), reader);
             let scan_start;
             (scan_start, reader) = hub
-                .query_shard(&hub.0.shards[0], plan)
+                .query(plan)
                 .await
                 .map_err(|_| ReadHistoryError::Unavailable)?;
             let Some(from) = scan_start.map_err(ReadHistoryError::Page)? else {

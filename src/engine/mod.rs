@@ -1,14 +1,14 @@
-//! Runs hub shards: appends the records they propose, feeds them the log, fires their timers and wakes socket
+//! Runs hubs: appends the records they propose, feeds them the log, fires their timers and wakes socket
 //! writers.
 //!
-//! Each shard is owned by one task. The protocol crate's
+//! Each hub is owned by one task. The protocol crate's
 //! [`HubDriver`](oncewire_protocol::driver::HubDriver) decides what happens and in which order, and the
-//! task provides I/O and timers. Other tasks reach a shard through its inbox. The only session state that is
+//! task provides I/O and timers. Other tasks reach a hub through its inbox. The only session state that is
 //! shared with them is the outbox, which the socket's writer reads from.
 //!
 //! * `hubs/` keeps the registry of hubs, and starts, closes and removes them.
 //! * `handle/` is the interface to a running hub: sessions, commands and queries.
-//! * `task/` is the task of one shard.
+//! * `task/` is the task of one hub.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's rules in line with the configuration.
@@ -72,7 +72,7 @@ use std::time::Duration;
 use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::session::{
-    MemoryBudget, OutboxLimits, RequestLimits, SessionLimits, UserSessions, is_within_group_limits,
+    MemoryBudget, OutboxLimits, RequestLimits, is_within_group_limits,
 };
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
@@ -323,11 +323,8 @@ pub fn hub_config(config: &Config, name: &HubName) -> HubConfig {
         retention_after_close_seconds: saturating_u32(
             hub_config.session_retention_after_close_seconds,
         ),
-        sessions: SessionLimits {
-            sessions_max: config.sessions_max.unwrap_or(usize::MAX),
-            per_user: config.sessions_per_user_max.map(UserSessions::new),
-            user_rates: Arc::default(),
-        },
+        sessions_max: config.sessions_max.unwrap_or(usize::MAX),
+        sessions_per_user_max: config.sessions_per_user_max,
         groups_per_session_max: config.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
         response_bytes_max,

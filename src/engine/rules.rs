@@ -142,12 +142,12 @@ impl Engine {
             .await;
     }
 
-    /// Waits until all shards of a starting hub have the rules that it must be served with.
+    /// Waits until a starting hub has the rules that it must be served with.
     ///
     /// The hub's leader appends the rules. If the leader fails meanwhile, the next one does. The
     /// wait ends early in these cases:
     ///
-    /// * The gateway is shutting down, or the hub's shard 0 has stopped.
+    /// * The gateway is shutting down, or the hub's task has stopped.
     /// * Storage is full, and either an attempt has failed with `Unavailable` or `FULL_STORAGE_TIMEOUT` has
     ///   passed. Waiting longer would not help, because only a running hub can free space.
     ///
@@ -160,7 +160,7 @@ impl Engine {
             let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
             if is_stuck && self.is_storage_full()
                 || self.is_shutting_down()
-                || hub.0.shards[0].is_closed()
+                || hub.0.inbox.is_closed()
             {
                 hub.0.awaits_rules.store(true, Ordering::Release);
                 self.0.rules_need_retry.store(true, Ordering::Relaxed);
@@ -324,8 +324,8 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        let count = |shard: &Hub| (shard.message_id_count(), shard.history_size().messages);
-        let (ids, messages) = hub.query_shard(&hub.0.shards[0], count).await?;
+        let count = |hub: &Hub| (hub.message_id_count(), hub.history_size().messages);
+        let (ids, messages) = hub.query(count).await?;
         let deletes = describe_deletions(&status.rules, &rules, ids, messages);
         let changes = describe_rule_changes(&status.rules, &rules);
         Ok(Some(RulesChange {
@@ -396,12 +396,9 @@ impl Engine {
 }
 
 impl HubHandle {
-    /// Returns the rules of the shard that is furthest behind.
+    /// Returns the hub's rules.
     async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
-        let statuses = self.query_all_shards(Hub::rules_status).await?.into_iter();
-        statuses
-            .min_by_key(|status| status.configured_offset)
-            .ok_or(CommandError::Unavailable)
+        self.query(Hub::rules_status).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads old records of a hub's log, for pages of history and for subscriptions. A scan runs outside the
-//! shards, so that it does not delay the hub (R15). An error fails only that scan, whereas a shard that can't
-//! read its log ends the process.
+//! hub's task, so that it does not delay the hub (R15). An error fails only that scan, whereas a hub that
+//! can't read its log ends the process.
 
 use std::time::{Duration, Instant};
 

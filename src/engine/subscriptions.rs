@@ -1,8 +1,8 @@
 //! Queries about durable subscriptions, and *pulls*: requests that wait for a subscription's messages.
 //!
-//! A hub's shard 0 runs the pulls and their timers. When a pull's wait ends, a record that leases messages to
-//! it may still be in flight. So the shard answers only once the log shows whether the pull got messages, and
-//! no message is leased to a pull that got an empty answer.
+//! The hub runs the pulls and their timers. When a pull's wait ends, a record that leases messages to it may
+//! still be in flight. So the hub answers only once the log shows whether the pull got messages, and no
+//! message is leased to a pull that got an empty answer.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Engine {
             return Err(CommandError::Subscription(SubscriptionError::NotFound).into());
         }
         let id = CommandId(hub.next_id());
-        let shard = &hub.0.shards[0];
+        let inbox = &hub.0.inbox;
         let request = PullRequest {
             id,
             subscription,
@@ -97,11 +97,11 @@ impl Engine {
             wait_ms: wait.as_millis() as u64,
         };
         let (reply, mut reply_rx) = oneshot::channel();
-        shard
+        inbox
             .send(HubMessage::Pull(Box::new(request), reply))
             .await
             .map_err(|_| CommandError::Unavailable)?;
-        let mut guard = CancelPullOnDrop(Some((shard, id)));
+        let mut guard = CancelPullOnDrop(Some((inbox, id)));
         let outcome = match drain_token.run_until_cancelled(&mut reply_rx).await {
             Some(outcome) => {
                 guard.0 = None;
@@ -134,10 +134,7 @@ impl Engine {
                 .ok()
                 .flatten()
                 .filter(HubHandle::has_subscriptions)?;
-            let subscriptions = hub
-                .query_shard(&hub.0.shards[0], all_subscriptions)
-                .await
-                .ok()?;
+            let subscriptions = hub.query(all_subscriptions).await.ok()?;
             Some((name, hub.epoch(), subscriptions))
         };
         join_all(self.hub_names().into_iter().map(of_hub))
@@ -158,7 +155,7 @@ impl HubHandle {
         &self,
         name: &SubscriptionName,
     ) -> Result<Option<SubscriptionStatus>, CommandError> {
-        self.catch_up_with_publishes().await?;
+        self.catch_up().await?;
         self.local_subscription(name).await
     }
 
@@ -167,28 +164,27 @@ impl HubHandle {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionStatus>, CommandError> {
-        self.catch_up_with_publishes().await?;
-        self.query_shard(&self.0.shards[0], all_subscriptions).await
+        self.catch_up().await?;
+        self.query(all_subscriptions).await
     }
 
-    /// Like `subscription`, but does not wait for records that shard 0 has yet to apply.
+    /// Like `subscription`, but does not wait for records that the hub has yet to apply.
     async fn local_subscription(
         &self,
         name: &SubscriptionName,
     ) -> Result<Option<SubscriptionStatus>, CommandError> {
         let name = name.clone();
-        self.query_shard(&self.0.shards[0], move |shard| shard.subscription(&name))
-            .await
+        self.query(move |hub| hub.subscription(&name)).await
     }
 
-    /// Returns true if the hub had subscriptions at the end of shard 0's last turn.
+    /// Returns true if the hub had subscriptions at the end of its last turn.
     pub(super) fn has_subscriptions(&self) -> bool {
         self.0.counts.has_subscriptions.load(Ordering::Relaxed)
     }
 }
 
-fn all_subscriptions(shard: &Hub) -> Vec<SubscriptionStatus> {
-    shard.subscriptions(None, usize::MAX)
+fn all_subscriptions(hub: &Hub) -> Vec<SubscriptionStatus> {
+    hub.subscriptions(None, usize::MAX)
 }
 
 /// Cancels the pull that it contains, if any, so that no message is leased to a caller that has gone.
@@ -196,8 +192,8 @@ struct CancelPullOnDrop<'a>(Option<(&'a Inbox, CommandId)>);
 
 impl Drop for CancelPullOnDrop<'_> {
     fn drop(&mut self) {
-        if let Some((shard, id)) = self.0 {
-            send_from_drop(shard, Input::CancelPull(id));
+        if let Some((inbox, id)) = self.0 {
+            send_from_drop(inbox, Input::CancelPull(id));
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! This module routes events to handlers, builds requests, parses responses, and implements retries, timeouts
 //! and abuse protection (asking a handler for permission before sending it events). It has no access to
-//! shards, sockets or records: each event carries all its data, and the result is returned to the caller. The
+//! hubs, sockets or records: each event carries all its data, and the result is returned to the caller. The
 //! protocol crate ensures that a result takes effect only once. A handler may receive an event more than
 //! once, always with the same id in the `ce-id` header.
 //!

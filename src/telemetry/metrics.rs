@@ -100,11 +100,11 @@ metrics! {
     rolled_back: Counter = Counter::default() => "sessions_rolled_back",
     /// Ack floor updates (sequence acks) written to a log in dedicated records.
     ack_floor_updates: Counter = Counter::default() => "ack_floor_updates",
-    /// Time from the start of an append until its shard receives the result.
+    /// Time from the start of an append until its hub receives the result.
     append_seconds: Histogram = duration_histogram() => "append_duration_seconds",
-    /// A shard's records in flight to the log, sampled at each append and including it.
+    /// A hub's records in flight to the log, sampled at each append and including it.
     append_queue: Histogram = Histogram::new(exponential_buckets(1.0, 4.0, 9)) => "append_queue_records",
-    /// Age of the first record of each batch when a shard reads it from the log.
+    /// Age of the first record of each batch when a hub reads it from the log.
     apply_lag_seconds: Histogram = duration_histogram() => "apply_lag_seconds",
     /// Duration of each checkpoint write. One checkpoint can take several writes.
     checkpoint_seconds: Histogram = duration_histogram() => "checkpoint_write_duration_seconds",

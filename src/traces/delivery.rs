@@ -16,7 +16,7 @@ use super::tracer::{Span, Tracer};
 /// the waiting span ends with an error. The delivery itself is not affected.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts tracing a delivery under `fold_span`, the span in which the shard applies the message's record.
+/// Starts tracing a delivery under `fold_span`, the span in which the hub applies the message's record.
 /// Only a reliable session gets a span for the sequence ack. Returns `None` if the tracer's limit on
 /// concurrently traced deliveries is reached.
 pub(super) fn trace_delivery(

@@ -1,7 +1,7 @@
 //! Traces the sampled records of one hub from their append through the fold.
 //!
 //! The log stores no trace data. The trace id of a client's publish is a hash of its record's
-//! `AppendKey`. So all shards and gateways sample the same publishes and derive
+//! `AppendKey`. So all gateways sample the same publishes and derive
 //! the same ids. A REST request has its own trace, whose id only the gateway that received the request knows.
 
 use std::num::NonZero;
@@ -28,7 +28,7 @@ pub(super) const RECORDS_MAX: usize = 1024;
 /// span that ends before that reports it.
 const NOT_READ_BACK: Option<&str> = Some("the record was not read back from the log");
 
-/// The message tracer of one hub, shared by its shards. Cheap to clone.
+/// The message tracer of one hub. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct MessageTracer {
     tracer: &'static Tracer,
@@ -45,11 +45,11 @@ pub struct MessageTracer {
 struct TracedRecord {
     /// The parent of the record's append and fold spans: a client's publish or a REST request.
     parent: SpanIds,
-    /// The root span of a client's publish. Open until the publisher's shard has folded the record, or the
+    /// The root span of a client's publish. Open until the publisher's gateway has folded the record, or the
     /// append has definitely failed. `None` after that, and for the record of a REST request.
     publish: Option<Span>,
-    /// The append span. Open from the start of the append until the first shard folds the record, or the
-    /// append fails. `None` at all other times.
+    /// The append span. Open from the start of the append until the hub folds the record, or the append
+    /// fails. `None` at all other times.
     append: Option<Span>,
 }
 
@@ -156,7 +156,7 @@ impl MessageTracer {
     }
 
     fn hash(&self, key: &AppendKey) -> u128 {
-        let numbers = [key.boot.0, key.shard.into(), key.counter.into()];
+        let numbers = [key.boot.0, key.counter.into()];
         xxh3_128_with_seed(
             numbers.map(|number| number.to_le_bytes()).as_flattened(),
             self.seed,
@@ -197,7 +197,7 @@ fn take_span(slot: &mut Option<Span>, error: Option<&'static str>) -> Option<Spa
     slot.take()
 }
 
-/// The span of one shard's fold of a record. It is the parent of the record's `deliver` spans.
+/// The span of one gateway's fold of a record. It is the parent of the record's `deliver` spans.
 struct FoldSpan {
     tracer: &'static Tracer,
     span: Span,

@@ -6,7 +6,7 @@
 //! ```text
 //! publish, or rest send (the root span: a client's publish, or a send through the REST API)
 //! +- append
-//! +- fold               one for each shard, on each gateway
+//! +- fold               one on each gateway
 //!    +- deliver         for a few receivers
 //!       +- sequence ack
 //! ```

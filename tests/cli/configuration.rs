@@ -65,7 +65,7 @@ fn check_refuses_what_a_start_refuses() {
 #[test]
 fn show_names_the_source_of_each_value_and_no_secret() {
     let directory = directory_with(
-        "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhub_shards = 1\nnats_password = 'hidden'\n\
+        "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhubs_max = 1\nnats_password = 'hidden'\n\
          [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
     );
     let mut show = oncewire_in(
@@ -93,7 +93,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"log = "debug" # flag --log"#,
         "retry_guard_seconds = 10 # flag --retry-guard",
         "demo = true # file",
-        "hub_shards = 1 # file",
+        "hubs_max = 1 # file",
         r#"durability = "sync" # default"#,
         "# sessions_max is not set",
         r#"hubs.chat.event_handlers[0].url_template = "https://a/{file:key}?***" # file"#,
@@ -251,10 +251,10 @@ fn a_reload_changes_origins_and_the_log_and_names_what_needs_a_restart() {
     };
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("101", false));
     gateway.reload(
-        "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhub_shards = 2",
+        "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhubs_max = 2",
     );
     gateway.wait_for_log(&["oncewire::audit", "reload", "allowed_origins, log"]);
-    gateway.wait_for_log(&["WARN", "need a restart", "\"hub_shards\""]);
+    gateway.wait_for_log(&["WARN", "need a restart", "\"hubs_max\""]);
     gateway.wait_for_log(&["configuration reloaded", "\"allowed_origins, log\""]);
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("403", true));
     gateway.wait_for_log(&["DEBUG", "origin"]);

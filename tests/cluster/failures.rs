@@ -12,7 +12,7 @@ use crate::support::*;
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
-    let cluster = Cluster::with("hub_shards = 2");
+    let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
     let _away = a.reliable("cy").await;

@@ -14,7 +14,7 @@ use crate::support::*;
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
-    let cluster = Cluster::with("hub_shards = 3");
+    let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
     let mut bob = b.reliable("bob").await;
@@ -40,7 +40,7 @@ async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_gateway() {
-    let cluster = Cluster::with("hub_shards = 3\nsessions_per_user_max = 3");
+    let cluster = Cluster::with("sessions_per_user_max = 3");
     let (a, b) = cluster.pair().await;
     let mut kept = a.reliable("ann").await;
     let mut reloaded = Vec::new();

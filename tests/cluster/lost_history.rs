@@ -48,7 +48,7 @@ async fn expect_back_in_service(node: &Node, old: &Identity) {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_new_epoch() {
-    let cluster = Cluster::with("hub_shards = 2");
+    let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
     let ann = a.reliable("ann").await;
     let bob = b.reliable("bob").await;

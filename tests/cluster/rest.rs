@@ -91,7 +91,7 @@ async fn what_is_written_at_one_gateway_is_read_at_the_next() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
-    let cluster = Cluster::with("hub_shards = 2");
+    let cluster = Cluster::start();
     let (a, (b, link)) = tokio::join!(cluster.node("a"), cluster.node_behind_proxy("b"));
     let _others = (a.reliable("bob").await, b.reliable("cy").await);
     link.stall(Direction::ServerToClient);
@@ -130,7 +130,7 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
-    let cluster = Cluster::with("hub_shards = 2");
+    let cluster = Cluster::start();
     let (a, (b, link), c) = tokio::join!(
         cluster.node("a"),
         cluster.node_behind_proxy("b"),
@@ -195,7 +195,7 @@ async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_the_audit() {
-    let cluster = Cluster::with("hub_shards = 2\nmessage_id_metadata = 'id'");
+    let cluster = Cluster::with("message_id_metadata = 'id'");
     let nodes: [Node; 3] =
         tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
     let mut ann = nodes[0].reliable("ann").await;

@@ -278,7 +278,7 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server"]
 async fn a_start_that_came_too_late_is_retried() {
-    let cluster = Cluster::with("node_name = 'a'\nhub_shards = 2");
+    let cluster = Cluster::with("node_name = 'a'");
     // The engine folds the hub's log, then waits for its first heartbeat. Meanwhile another gateway takes its
     // name and releases it.
     let late = engine_in_this_process(&cluster, CheckpointConfig::default()).await;

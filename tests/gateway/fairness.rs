@@ -7,7 +7,7 @@ use crate::support::*;
 /// Starts a gateway with a memory budget of 8 MiB, behind a trusted proxy.
 async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
     GatewayProcess::with_settings(
-        "message_memory_bytes_max = 8388608\nhub_shards = 2\n\
+        "message_memory_bytes_max = 8388608\n\
          trusted_proxies = ['127.0.0.1']\nclient_address_from = 'x-forwarded-for'\n",
     )
     .await

@@ -15,11 +15,9 @@ async fn expect(address: SocketAddr, lines: &str) {
 }
 
 #[tokio::test]
-async fn traffic_is_counted_once_with_any_number_of_shards() {
-    let told = LoggedGateway::start(
-        "hub_shards = 3\noutbox_messages_max = 100\nsession_retention_seconds = 600",
-    )
-    .await;
+async fn traffic_is_counted_once() {
+    let told =
+        LoggedGateway::start("outbox_messages_max = 100\nsession_retention_seconds = 600").await;
     let address = told.address();
     let mut ann = told.session(JSON, &Token::user("ann")).await;
     let mut bob = told.session(RELIABLE, &Token::bare().group("g")).await;

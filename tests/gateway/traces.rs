@@ -36,7 +36,7 @@ fn assert_no_sensitive_data(collector: &Collector) {
 #[tokio::test]
 async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
     let collector = Collector::start().await;
-    let told = LoggedGateway::start_with_env(&collector.variables("1"), "hub_shards = 3").await;
+    let told = LoggedGateway::start_with_env(&collector.variables("1"), "").await;
     let mut bob = told
         .session(RELIABLE, &Token::user("s3cret").group("s3cret"))
         .await;
@@ -72,8 +72,7 @@ async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
     // The header overrides the gateway's sampling rate in both directions.
     for ratio in ["0", "1"] {
         let collector = Collector::start().await;
-        let told =
-            LoggedGateway::start_with_env(&collector.variables(ratio), "hub_shards = 3").await;
+        let told = LoggedGateway::start_with_env(&collector.variables(ratio), "").await;
         let mut bob = told.session(RELIABLE, &Token::user("s3cret")).await;
         let send = |flags: &str| {
             signed_at(
@@ -156,7 +155,7 @@ async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_r
 #[tokio::test]
 async fn traced_receivers_per_message_and_traced_messages_per_receiver_are_limited() {
     let collector = Collector::start().await;
-    let told = LoggedGateway::start_with_env(&collector.variables("1"), "hub_shards = 1").await;
+    let told = LoggedGateway::start_with_env(&collector.variables("1"), "").await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     let mut many = Vec::new();
     for _ in 0..=OBSERVED_RECEIVERS_MAX {
@@ -220,7 +219,7 @@ async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
     let collector = Collector::start().await;
     let mut variables = collector.variables("1");
     variables.push(("OTEL_EXPORTER_OTLP_HEADERS", "authorization=wrong"));
-    let told = LoggedGateway::start_with_env(&variables, "hub_shards = 1").await;
+    let told = LoggedGateway::start_with_env(&variables, "").await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     for round in 1..=2 {
         ann.request_ok(publish("g", round, "x")).await;
@@ -240,7 +239,7 @@ async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
 /// Starts a gateway with these environment variables that samples all traces, and publishes one message.
 async fn publish_with_env(variables: &[(&str, &str)]) -> LoggedGateway {
     let variables = [variables, &[("OTEL_TRACES_SAMPLER", "always_on")]].concat();
-    let gateway = LoggedGateway::start_with_env(&variables, "hub_shards = 1").await;
+    let gateway = LoggedGateway::start_with_env(&variables, "").await;
     let mut ann = gateway.session(RELIABLE, &Token::user("ann")).await;
     ann.request_ok(publish("g", 1, "x")).await;
     ann.cut();

@@ -32,11 +32,6 @@ impl Gateway {
         Self::with(|_| {}).await
     }
 
-    /// Starts a gateway with four shards per hub.
-    pub async fn sharded() -> Self {
-        Self::with(|config| config.hub_shards = 4).await
-    }
-
     /// Starts a gateway with settings modified by `change`.
     pub async fn with(change: impl FnOnce(&mut Config)) -> Self {
         Self::with_store(Arc::new(MemoryStore::default()), change).await

@@ -167,7 +167,7 @@ pub fn run(args: &HistoryArgs) -> Result<()> {
     })
 }
 
-/// Returns the configuration of a gateway with one shard, and memory for the largest history.
+/// Returns the configuration of a gateway with memory for the largest history.
 fn settings(has_history: bool) -> String {
     let history = format!(
         "[hubs.{HUB}]\nhistory_bytes_max = {}\n[[hubs.{HUB}.history]]\ngroups = \"**\"\n\
@@ -175,7 +175,7 @@ fn settings(has_history: bool) -> String {
         512 << 20
     );
     format!(
-        "hub_shards = 1\nmessage_memory_bytes_max = {}\n{}",
+        "message_memory_bytes_max = {}\n{}",
         1_u64 << 30,
         if has_history { &history } else { "" }
     )

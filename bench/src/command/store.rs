@@ -243,7 +243,7 @@ fn measure_disk(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
     measured
 }
 
-/// Measures a store from a single task, as a shard uses it. The task reads the log, and all publishers that
+/// Measures a store from a single task, as a hub uses it. The task reads the log, and all publishers that
 /// were acknowledged append again in one call.
 fn measure_store(args: &StoreArgs, in_flight: u32, store: &dyn Store) -> Result<Measurement> {
     let runtime = tokio::runtime::Builder::new_current_thread()

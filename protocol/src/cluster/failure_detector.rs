@@ -27,9 +27,9 @@ pub struct HubFailureDetector {
     heartbeats: u64,
     /// Suspected boots, each with the heartbeat count at which the suspicion started.
     suspects: BTreeMap<BootId, u64>,
-    /// The releases that this gateway waits for, each with the number of heartbeats waited so far. The key is
-    /// the session's owner, and the offset of the `Attached` record that moved the session here.
-    pending_releases: BTreeMap<(BootId, Offset), u64>,
+    /// The release that this gateway has waited for longest, with the number of heartbeats waited so far. It
+    /// is given as in `check`.
+    pending_release: Option<((BootId, Offset), u64)>,
     /// The boots that `check` has already returned and that are still in its `live_boots` argument.
     declared_gone: BTreeSet<BootId>,
 }
@@ -40,20 +40,20 @@ impl HubFailureDetector {
     /// could count as stuck only because the log has stalled, or because this gateway has not read the
     /// release yet.
     pub fn has_pending_release(&self) -> bool {
-        !self.pending_releases.is_empty()
+        self.pending_release.is_some()
     }
 
     /// Checks the hub and returns the boots to declare gone, with the reason for each. A boot is returned
     /// only once. Call it about once a second.
     ///
     /// `live_boots` lists, in start order, the boots that have joined the hub's log and are not gone.
-    /// `pending_releases` lists the owners that have yet to release a session that has moved to this gateway,
-    /// each with the offset of the `Attached` record that moved it.
+    /// `pending_release` is the owner that has taken longest to release a session that has moved to this
+    /// gateway, with the offset of the `Attached` record that moved it.
     pub fn check(
         &mut self,
         liveness: &mut Liveness,
         live_boots: &[BootId],
-        pending_releases: &[(BootId, Offset)],
+        pending_release: Option<(BootId, Offset)>,
     ) -> Vec<(BootId, Suspicion)> {
         let own_boot = liveness.own_boot();
         let heartbeats = liveness.heartbeats();
@@ -73,21 +73,19 @@ impl HubFailureDetector {
         to_declare
             .retain(|(boot, _)| heartbeats >= self.suspects[boot] + rank * HEARTBEATS_PER_RANK);
 
-        let increment = u64::from(heartbeats > self.heartbeats);
-        let heartbeats_waited = |release| {
-            self.pending_releases
-                .get(release)
-                .map_or(0, |count| count + increment)
-        };
-        self.pending_releases = pending_releases
-            .iter()
-            .map(|release| (*release, heartbeats_waited(release)))
-            .collect();
-        let stuck_releases = self
-            .pending_releases
-            .iter()
-            .filter(|(_, count)| **count >= STUCK_HEARTBEATS);
-        to_declare.extend(stuck_releases.map(|((owner, _), _)| (*owner, Suspicion::Stuck)));
+        let earlier = self.pending_release.take();
+        if let Some(release @ (owner, _)) = pending_release {
+            let waited = match earlier {
+                Some((same, waited)) if same == release => {
+                    waited + u64::from(heartbeats > self.heartbeats)
+                }
+                _ => 0,
+            };
+            self.pending_release = Some((release, waited));
+            if waited >= STUCK_HEARTBEATS {
+                to_declare.push((owner, Suspicion::Stuck));
+            }
+        }
 
         self.heartbeats = heartbeats;
         self.declared_gone.retain(|boot| live_boots.contains(boot));

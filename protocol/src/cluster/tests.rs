@@ -160,7 +160,7 @@ impl World {
         }
         let node = &mut self.nodes[index];
         node.next_probe = self.now + PROBE_INTERVAL_MS;
-        for (boot, suspicion) in node.detector.check(&mut node.liveness, &self.live, &[]) {
+        for (boot, suspicion) in node.detector.check(&mut node.liveness, &self.live, None) {
             self.live.retain(|live| *live != boot);
             self.declared.push((index, boot.0 as usize, suspicion));
         }
@@ -264,11 +264,7 @@ fn declarations(
                 .for_each(|boot| liveness.apply_heartbeat(Time(0), BootId(*boot), number));
         }
         let pending_release = pending_release(round).map(|attached| (BootId(0), attached));
-        let gone = detector.check(
-            &mut liveness,
-            &[0, 1, 2, 3].map(BootId),
-            pending_release.as_slice(),
-        );
+        let gone = detector.check(&mut liveness, &[0, 1, 2, 3].map(BootId), pending_release);
         declarations.extend(
             gone.into_iter()
                 .map(|(boot, suspicion)| (round, boot, suspicion)),

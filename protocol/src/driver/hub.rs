@@ -117,8 +117,8 @@ pub struct ReplaySummary {
 /// An action or event for the code that runs a hub.
 #[derive(Debug)]
 pub enum HubOutput {
-    /// The existing log has been replayed. Once all of the hub's shards report this, the caller starts the
-    /// hub's clock, no earlier than the latest `ReplaySummary::time`, and appends this boot's start record.
+    /// The existing log has been replayed. The caller now starts the hub's clock, no earlier than
+    /// `ReplaySummary::time`, and appends this boot's start record.
     Replayed(ReplaySummary),
     /// The hub now accepts sockets.
     Live,
@@ -152,8 +152,7 @@ pub enum HubOutput {
     /// `observed_end`, the end of the log as this boot saw it before the append. The fold ignores the record
     /// if, after that offset, a boot with the same gateway name joined the log or was declared gone.
     ///
-    /// Every hub of the hub reports this. The caller must append a new start record with an up-to-date
-    /// `observed_end`.
+    /// The caller must append a new start record with an up-to-date `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     DeclaredGone,
@@ -419,7 +418,7 @@ impl HubDriver {
     }
 
     /// Returns true if the hub is live, and has no sessions, no pending work, and no append or checkpoint
-    /// work in flight. The hub may be closed when this holds for all its shards.
+    /// work in flight. The hub may then be closed.
     pub fn is_idle(&self) -> bool {
         self.hub.is_idle()
             && self.appends_in_flight == 0

@@ -307,7 +307,7 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
 }
 
 /// Returns the memory account that is charged for a command addressed to `audience`. For one user, it is that
-/// user's account. For one session that is in this shard and not ending, it is the account of the session's
+/// user's account. For one session that exists and is not ending, it is the account of the session's
 /// principal. In all other cases it is the application's.
 fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audience) -> Account {
     budget.account(match audience {
@@ -317,16 +317,21 @@ fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audien
     })
 }
 
-/// Validates an action against the applied state (R4). Only this shard's sessions are considered.
+/// Validates an action against the applied state (R4).
 fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
     match action {
         Action::Add {
             selection, groups, ..
         } => {
-            if let Audience::Connection(id) = &selection.audience {
-                ctx.sessions
-                    .find_live(id)
-                    .ok_or(Refusal::UnknownConnection)?;
+            let audience = &selection.audience;
+            match audience {
+                Audience::Connection(_) if !ctx.sessions.has_live_in(audience) => {
+                    return Err(Refusal::UnknownConnection);
+                }
+                Audience::User(_) if !ctx.sessions.has_live_in(audience) => {
+                    return Err(Refusal::UnknownUser);
+                }
+                _ => {}
             }
             check_group_limits(ctx.sessions, ctx.config, selection, groups)
         }
@@ -355,7 +360,6 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
                 Refusal::TooManyPermissionEntries
             })
         }
-        Action::Refuse(refusal) => Err(*refusal),
         Action::Send(_)
         | Action::Transact { .. }
         | Action::Remove { .. }
@@ -370,7 +374,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
 /// Checks that the selected sessions can join `groups`. The application may fill a session to twice the
 /// limits that apply to a client's own joins, so a client cannot make the request fail by joining many groups
 /// itself.
-pub fn check_group_limits(
+fn check_group_limits(
     sessions: &SessionTable,
     config: &HubConfig,
     selection: &Selection,
@@ -406,16 +410,14 @@ pub fn check_group_limits(
 }
 
 /// Checks that adding the selected sessions to `groups` stays within `MEMBERSHIPS_PER_REQUEST_MAX` and the
-/// memory budget. Assumes that every shard selects as many sessions as this one. Returns the number of bytes
-/// to reserve for all shards together.
-pub fn check_memberships(
+/// memory budget. Returns the number of bytes to reserve.
+fn check_memberships(
     sessions: &SessionTable,
     budget: &MemoryBudget,
     selection: &Selection,
     groups: &[GroupName],
 ) -> Result<usize, CommandError> {
-    let shards = usize::from(sessions.shard_id().count);
-    let bytes_per_session = groups.iter().map(membership_bytes).sum::<usize>() * shards;
+    let bytes_per_session = groups.iter().map(membership_bytes).sum::<usize>();
     // A session whose `Opened` record is still being appended is counted by the budget, but is not in
     // `sessions` yet. Its record will precede this command's record in the log, so the command may select
     // that session too.
@@ -425,7 +427,7 @@ pub fn check_memberships(
     };
     let account = account_for(sessions, budget, &selection.audience);
     let check_count = |count: usize| {
-        if count.saturating_mul(groups.len() * shards) > MEMBERSHIPS_PER_REQUEST_MAX {
+        if count.saturating_mul(groups.len()) > MEMBERSHIPS_PER_REQUEST_MAX {
             return Err(CommandError::TooManyMemberships);
         }
         let bytes = bytes_per_session.saturating_mul(count + opening_sessions);
@@ -503,6 +505,5 @@ fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnecte
             permission,
             group,
         },
-        Action::Refuse(refusal) => Body::Refused(refusal),
     }
 }

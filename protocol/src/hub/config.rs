@@ -1,35 +1,9 @@
-//! A shard's identity and configuration.
+//! A hub's configuration.
 
-use crate::log::chunk_of;
-use crate::session::{OutboxLimits, RequestLimits, SessionLimits};
-use crate::wire::ConnectionId;
+use crate::session::{OutboxLimits, RequestLimits};
 
-/// Identifies a shard of a hub. Sessions are hashed into chunks, and each chunk belongs to one shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardId {
-    /// The shard's index, starting at 0.
-    pub index: u16,
-    /// The number of shards in the hub, at least 1.
-    pub count: u16,
-}
-
-impl ShardId {
-    /// The only shard of an unsharded hub.
-    pub const UNSHARDED: Self = Self { index: 0, count: 1 };
-
-    /// Returns the index of the shard that a session belongs to, out of `count` shards.
-    pub fn index_for(connection_id: &ConnectionId, count: u16) -> u16 {
-        chunk_of(connection_id) % count.max(1)
-    }
-
-    /// Returns true if the sessions of `chunk` belong to this shard.
-    pub fn owns_chunk(self, chunk: u16) -> bool {
-        chunk % self.count.max(1) == self.index
-    }
-}
-
-/// The configuration of a hub's shards. A record's effect on shared state never depends on it: the values
-/// that the fold needs are copied into records, such as a session's `Opened` record (R5).
+/// The configuration of a hub. A record's effect on shared state never depends on it: the values that the
+/// fold needs are copied into records, such as a session's `Opened` record (R5).
 #[derive(Debug, Clone)]
 pub struct HubConfig {
     /// Limits on each session's outbox.
@@ -43,8 +17,11 @@ pub struct HubConfig {
     /// A shorter retention, in seconds, for a client that has sent a close frame without a close code. Such a
     /// client has either stopped for good, or will resume at once.
     pub retention_after_close_seconds: u32,
-    /// Limits on the number of sessions.
-    pub sessions: SessionLimits,
+    /// The number of sessions in the process, including those without a socket, at which new sessions are
+    /// refused. A resume, or a session restored from the log, is never refused.
+    pub sessions_max: usize,
+    /// Like `sessions_max`, for the sessions of one user in this hub.
+    pub sessions_per_user_max: Option<usize>,
     /// The number of groups per session at which a client's joins are refused. The application may add a
     /// session to twice as many.
     pub groups_per_session_max: usize,
@@ -77,7 +54,8 @@ impl Default for HubConfig {
             ack_window_ids: 10_000,
             session_retention_seconds: 60,
             retention_after_close_seconds: 10,
-            sessions: SessionLimits::default(),
+            sessions_max: usize::MAX,
+            sessions_per_user_max: None,
             groups_per_session_max: 10_000,
             is_log_in_memory: false,
             closes_on_event_failure: false,

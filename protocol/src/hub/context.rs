@@ -1,4 +1,4 @@
-//! The two views of a shard that its code works with.
+//! The two views of a hub that its code works with.
 //!
 //! Code that applies a record gets an [`ApplyContext`]. It has no clock, configuration, timers or means to
 //! *propose* a record (to ask for it to be appended), so a replay cannot give a different result (R5). It
@@ -17,6 +17,7 @@ use super::features::rules::HubRules;
 use super::features::subscriptions::backpressure::Backpressure;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};
+use super::sessions::user_limit::UserLimit;
 use super::{
     AppendId, HubConfig, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose,
     Role, SessionKey, SessionTable, Stats, Timers, ValidatedRecord,
@@ -25,10 +26,10 @@ use crate::log::{
     Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
     ProducerEpoch, Proposer, Record, RewindError, Time,
 };
-use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox};
+use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox, UserRates};
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
-/// The view of a shard for applying one record.
+/// The view of a hub for applying one record.
 pub struct ApplyContext<'a> {
     /// The record that is being applied.
     pub record: &'a Record,
@@ -268,7 +269,7 @@ pub enum EndCause {
     BootGone { notify: bool },
 }
 
-/// The buffers in which a shard collects the side effects of an input.
+/// The buffers in which a hub collects the side effects of an input.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The actions for the driver to carry out.
@@ -307,17 +308,20 @@ impl Effects {
     }
 }
 
-/// The view of a shard for making this gateway's decisions. State that all gateways share must be changed
+/// The view of a hub for making this gateway's decisions. State that all gateways share must be changed
 /// only by proposing a record.
 pub struct LiveContext<'a> {
     /// The hub's time: this gateway's clock for the hub, which never goes backwards.
     pub now: Time,
     /// This gateway's boot.
     pub boot: BootId,
-    /// True if the application should get a `disconnected` event for sessions that this shard's records end.
+    /// True if the application should get a `disconnected` event for sessions that this gateway's records
+    /// end.
     pub notify_disconnected: bool,
     pub config: &'a HubConfig,
     pub rate_limits: &'a RateLimits,
+    pub user_rates: &'a mut UserRates,
+    pub user_limit: &'a mut UserLimit,
     /// The epoch of the hub's log. It is part of every position that clients and the application are given.
     pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
@@ -333,7 +337,7 @@ pub struct LiveContext<'a> {
     pub timers: &'a mut Timers,
     /// The unfinished steps of the sessions that are moving between gateways.
     pub handoffs: &'a mut PendingHandoffs,
-    /// The contents of the shard's next `Report` record.
+    /// The contents of the hub's next `Report` record.
     pub reports: &'a mut Reports,
     /// Checks publishes against the backlog limits of subscriptions.
     pub backpressure: &'a mut Backpressure,

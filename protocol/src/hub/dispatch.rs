@@ -11,14 +11,14 @@ use super::{
 };
 use crate::log::{Body, FailureCertainty, Offset};
 
-/// Passes a shard's events to the components of the live side, each with the [`LiveContext`].
+/// Passes a hub's events to the components of the live side, each with the [`LiveContext`].
 pub struct Dispatcher<'a> {
     pub ctx: LiveContext<'a>,
     /// The parts of the core that keep private state, such as ack floors and pending application requests.
     pub features: &'a mut Features,
     /// The queue of sessions whose retention has expired.
     pub expiry: &'a mut Expiry,
-    /// The shard's state for eviction. When the process exceeds its memory budget, all shards take part in an
+    /// The hub's state for eviction. When the process exceeds its memory budget, all hubs take part in an
     /// *eviction round*, which ends sessions to free memory.
     pub eviction: &'a mut Eviction,
     /// The changes that the apply side has reported, and that the live side has not handled yet.
@@ -26,7 +26,7 @@ pub struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Does this shard's work for an eviction round, if any, and for subscriptions. Also *proposes* (asks the
+    /// Does this hub's work for an eviction round, if any, and for subscriptions. Also *proposes* (asks the
     /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called
     /// after every input.
     pub fn after_input(&mut self) {
@@ -61,7 +61,7 @@ impl Dispatcher<'_> {
     ///
     /// * Handles the changes that it caused, and advances handoffs.
     /// * If it is a step of a stream, passes it to the streams feature.
-    /// * If this shard appended it, resolves the append, which answers any request that waits for it.
+    /// * If this gateway appended it, resolves the append, which answers any request that waits for it.
     /// * If it is a join with a rewind, lets the socket send the rewound messages. They were held back so
     ///   that the join's ack goes first.
     /// * If its session has unconfirmed requests, schedules the ping whose pong will confirm them.
@@ -90,8 +90,8 @@ impl Dispatcher<'_> {
     /// starts an eviction round if the process is over its memory budget, and lets the features react.
     /// `applied` is the offset of the last record that has been applied completely.
     ///
-    /// `was_live` is true if the shard was *live* before the batch: this boot's start record had taken
-    /// effect, and the boot was not gone. If the shard has become live in this batch, it first completes its
+    /// `was_live` is true if the hub was *live* before the batch: this boot's start record had taken
+    /// effect, and the boot was not gone. If the hub has become live in this batch, it first completes its
     /// startup:
     ///
     /// * It begins to take part in eviction rounds.
@@ -204,7 +204,7 @@ impl Dispatcher<'_> {
     }
 
     /// Handles the failed append of a *proposal*: a single record appended with `propose` or `propose_with`.
-    /// `counter` is the number of the record among this shard's appends.
+    /// `counter` is the number of the record among this gateway's appends.
     ///
     /// Returns false if the append must be retried: this or an earlier attempt may have stored the record, or
     /// the record is of a kind that is never given up. Otherwise gives the record up, fails any request that
@@ -238,7 +238,10 @@ impl Dispatcher<'_> {
             return true;
         };
         match purpose {
-            Purpose::Open { open_id, .. } => ctx.refuse_open(open_id, OpenError::Unavailable),
+            Purpose::Open { open_id, .. } => {
+                sockets::on_open_resolved(ctx, &record.body);
+                ctx.refuse_open(open_id, OpenError::Unavailable);
+            }
             Purpose::Attach(connection_id) => {
                 resume::on_attachment_resolved(ctx, &connection_id, Err(OpenError::Unavailable));
                 handoff::process_ownership_changes(ctx);
@@ -264,7 +267,7 @@ impl Dispatcher<'_> {
         true
     }
 
-    /// Resolves an append of this shard whose record has been read back.
+    /// Resolves an append of this gateway whose record has been read back.
     fn resolve_append(&mut self, validated: &ValidatedRecord) {
         let Self {
             ctx,
@@ -289,16 +292,19 @@ impl Dispatcher<'_> {
             return requests::on_record_resolved(ctx, validated);
         };
         match proposal.purpose {
-            Purpose::Open { open_id, token, .. } => match record.body.connection_id() {
-                Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
-                _ => {
-                    let error = history::rewind::refusal(ctx, validated);
-                    ctx.refuse_open(
-                        open_id,
-                        error.map_or(OpenError::Unavailable, OpenError::Rewind),
-                    );
+            Purpose::Open { open_id, token, .. } => {
+                sockets::on_open_resolved(ctx, &record.body);
+                match record.body.connection_id() {
+                    Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
+                    _ => {
+                        let error = history::rewind::refusal(ctx, validated);
+                        ctx.refuse_open(
+                            open_id,
+                            error.map_or(OpenError::Unavailable, OpenError::Rewind),
+                        );
+                    }
                 }
-            },
+            }
             Purpose::Attach(connection_id) => {
                 // The `Attached` record is ignored if the session has ended, or can't be resumed with the
                 // socket's subprotocol. No later record can change that, so refuse the resume for good (R10).

@@ -1,13 +1,12 @@
-//! The inputs of the shard state machine.
+//! The inputs of the hub state machine.
 
 use std::sync::Arc;
 
 use super::{LogScan, SessionKey};
 use crate::log::{
     BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch,
-    NotificationKey, Offset, Permission, Producer, ProducerEpoch, Record, Refusal, Rewind, Rules,
-    Selection, Sent, SessionIdentity, Settlement, SubscriptionSettings, SubscriptionStart,
-    TransactionItem,
+    NotificationKey, Offset, Permission, Producer, ProducerEpoch, Record, Rewind, Rules, Selection,
+    Sent, SessionIdentity, Settlement, SubscriptionSettings, SubscriptionStart, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
@@ -18,7 +17,7 @@ use crate::wire::{
 /// takes about a second, during which the hub's other records wait.
 pub const MEMBERSHIPS_PER_REQUEST_MAX: usize = 1_000_000;
 
-/// An event for a shard to handle.
+/// An event for a hub to handle.
 #[derive(Debug)]
 pub enum Input {
     /// A socket opens a new session; answered by [`Output::Opened`](super::Output::Opened).
@@ -73,7 +72,7 @@ pub enum Input {
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
     /// [`Hub::poll_wakeup`](super::Hub::poll_wakeup) has returned `Ready`: clients have acknowledged
-    /// messages, or the shard has work to do for an eviction.
+    /// messages, or the hub has work to do for an eviction.
     Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
     EndAllSessions,
@@ -81,10 +80,10 @@ pub enum Input {
     /// appended.
     FlushAckFloors,
     /// The next records from the log, in order and without gaps. They are queued behind any earlier records
-    /// that the shard has not applied yet. To keep that queue short, a driver sends none while
+    /// that the hub has not applied yet. To keep that queue short, a driver sends none while
     /// [`Hub::has_pending_records`](super::Hub::has_pending_records) is true.
     Records(Vec<(Offset, Arc<Record>)>),
-    /// Continue applying the queued records. A shard interrupts that work after each batch, so that the
+    /// Continue applying the queued records. A hub interrupts that work after each batch, so that the
     /// driver can serve other work (R15).
     Continue,
     /// An append failed. Success is not reported, because the records are read back from the log.
@@ -129,7 +128,7 @@ pub enum AppendId {
         number: u64,
     },
     /// A single record outside a session's batch. The value is the record's number among all records that
-    /// this shard has proposed (`AppendKey::counter`).
+    /// this gateway has proposed (`AppendKey::counter`).
     Proposal(u64),
     /// An `Acked` record, which lists ack floors. The value is the record's number, as for `Proposal`.
     AckFloors(u64),
@@ -333,10 +332,6 @@ pub enum Action {
         /// True to grant, false to revoke.
         allow: bool,
     },
-    /// Refuse the request for a reason that the caller has already determined. The caller can't just answer
-    /// it, because only the shard can tell whether it duplicates an earlier request. A duplicate gets the
-    /// earlier request's outcome and not this refusal.
-    Refuse(Refusal),
 }
 
 /// Identifies an event handler call in flight.

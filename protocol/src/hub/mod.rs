@@ -1,9 +1,8 @@
-//! One shard of a hub: its sessions, group index, timers and fan-out.
+//! A hub: its sessions, group index, timers and fan-out.
 //!
-//! A shard folds its hub's whole log but keeps only its own sessions (see [`ShardId`]). It is a synchronous
-//! state machine without I/O. The driver calls [`Hub::handle`] with one input, drains
-//! [`Hub::poll_output`], and then calls [`Hub::wake_writers`]. While [`Hub::has_pending_records`]
-//! returns true, the driver passes [`Input::Continue`] in each turn of its loop.
+//! A hub folds its log. It is a synchronous state machine without I/O. The driver calls [`Hub::handle`] with
+//! one input, drains [`Hub::poll_output`], and then calls [`Hub::wake_writers`]. While
+//! [`Hub::has_pending_records`] returns true, the driver passes [`Input::Continue`] in each turn of its loop.
 //!
 //! The code has two sides, each with its own context (see `context`):
 //!
@@ -44,7 +43,7 @@ pub use apply::scheduler::FOLD_STEPS_MAX;
 pub use checkpoint::checkpointer::{CheckpointStep, Checkpointer};
 pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
-pub use config::{HubConfig, ShardId};
+pub use config::HubConfig;
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
@@ -92,7 +91,7 @@ use std::task::{Context, Poll, Waker};
 use crate::log::{
     Body, BootId, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time,
 };
-use crate::session::{CloseRequest, MemoryBudget, RateLimits};
+use crate::session::{CloseRequest, MemoryBudget, RateLimits, UserRates};
 use crate::wire::Close;
 use apply::progress::{BulkApply, Progress};
 use apply::scheduler::{RECORD_STEPS, Scheduler};
@@ -111,19 +110,22 @@ use proposals::{Proposals, Purpose};
 use sessions::eviction::Eviction;
 use sessions::expiry::Expiry;
 use sessions::table::SessionTable;
+use sessions::user_limit::UserLimit;
 use sessions::{end, requests, sockets};
 use timer::{Timer, Timers};
 
-/// The state machine for one shard of a hub. Applies records to its sessions and proposes new records.
+/// The state machine of a hub. Applies records to its sessions and proposes new records.
 #[derive(Debug)]
 pub struct Hub {
     config: HubConfig,
     rate_limits: RateLimits,
+    user_rates: UserRates,
+    user_limit: UserLimit,
     /// The epoch of the hub's log. It is part of every `Position` that is given to clients and to the
     /// application.
     epoch: LogEpoch,
     budget: Arc<MemoryBudget>,
-    /// The hub-wide state, which is the same in all shards.
+    /// The state that belongs to no session.
     state: HubState,
     sessions: SessionTable,
     /// The private state of each feature, such as ack floors.
@@ -131,11 +133,12 @@ pub struct Hub {
     /// The records that have been read but not yet applied.
     scheduler: Scheduler,
     /// This boot's standing in the hub: joined or not, and leader or not. It determines which decisions the
-    /// shard may make.
+    /// hub may make.
     role: Role,
-    /// Assigns keys and timestamps to the records that this shard *proposes*, that is, submits for appending.
+    /// Assigns keys and timestamps to the records that this gateway *proposes*, that is, submits for
+    /// appending.
     proposer: Proposer,
-    /// The unresolved records that this shard has proposed, other than batches of client requests.
+    /// The unresolved records that this gateway has proposed, other than batches of client requests.
     proposals: Proposals,
     timers: Timers,
     /// The unfinished work of moving sessions to or from this gateway.
@@ -147,7 +150,7 @@ pub struct Hub {
     backpressure: Backpressure,
     /// The sessions whose retention has run out, and that wait to be ended.
     expiry: Expiry,
-    /// This shard's part in choosing sessions to end when memory is short.
+    /// This hub's part in choosing sessions to end when memory is short.
     eviction: Eviction,
     /// The side effects of inputs, such as outputs and writers to wake.
     effects: Effects,
@@ -156,26 +159,23 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Creates an empty shard. It accepts no sockets until this boot's *start record*, `Booted` or
+    /// Creates an empty hub. It accepts no sockets until this boot's *start record*, `Booted` or
     /// `NodeStarted`, has been applied.
-    pub fn new(
-        config: HubConfig,
-        id: ShardId,
-        boot: BootId,
-        process_budget: Arc<MemoryBudget>,
-    ) -> Self {
-        let budget = process_budget.for_shard();
+    pub fn new(config: HubConfig, boot: BootId, process_budget: Arc<MemoryBudget>) -> Self {
+        let budget = process_budget.new_part();
         Self {
-            sessions: SessionTable::new(id, boot, &config, &budget),
+            sessions: SessionTable::new(boot, &config, &budget),
             config,
             rate_limits: RateLimits::default(),
+            user_rates: UserRates::default(),
+            user_limit: UserLimit::default(),
             epoch: LogEpoch(0),
             budget,
             state: HubState::new(boot),
             features: Features::new(&process_budget),
             scheduler: Scheduler::default(),
             role: Role::new(boot),
-            proposer: Proposer::new(boot, id.index),
+            proposer: Proposer::new(boot),
             proposals: Proposals::default(),
             timers: Timers::default(),
             handoffs: PendingHandoffs::default(),
@@ -190,7 +190,7 @@ impl Hub {
 
     /// Returns the start record of a single gateway's boot.
     ///
-    /// The driver appends it once per hub, after all shards have folded the existing log and before any other
+    /// The driver appends it once per hub, after the hub has folded the existing log and before any other
     /// input. `now` is the hub's time (see [`HubTime`](crate::log::HubTime)). If `notify_disconnected` is
     /// true, the application is notified of the sessions that the record ends.
     pub fn booted_record(boot: BootId, now: Time, notify_disconnected: bool) -> Record {
@@ -225,7 +225,7 @@ impl Hub {
     ///
     /// The driver appends it at the same point in a hub's startup as [`Hub::booted_record`]. `observed_end`
     /// is the log's end offset just before the append. The record has no effect if a boot of the gateway
-    /// `node` has started or ended since then. The shard reports that as [`Output::StartRecordStale`], and
+    /// `node` has started or ended since then. The hub reports that as [`Output::StartRecordStale`], and
     /// the driver appends another record with a later `observed_end`.
     pub fn node_started_record(
         boot: BootId,
@@ -248,7 +248,7 @@ impl Hub {
         self.observer = Some(observer);
     }
 
-    /// Sets how much work the shard does on records before it pauses for other inputs, in *steps*, the unit
+    /// Sets how much work the hub does on records before it pauses for other inputs, in *steps*, the unit
     /// in which it counts work. The default is [`FOLD_STEPS_MAX`]. The limit does not affect the resulting
     /// state. Tests lower it to interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {
@@ -339,7 +339,7 @@ impl Hub {
     }
 
     /// Returns `Ready` when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
-    /// this shard must measure or evict its sessions to free memory.
+    /// the hub must measure or evict its sessions to free memory.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
         self.features.ack_floors.queue().poll_notified(context)
     }
@@ -356,7 +356,7 @@ impl Hub {
     }
 
     /// Closes all sockets and frees their outboxes without writing to the log. Call it when the log has lost
-    /// records (R12). The shard must not be used afterwards.
+    /// records (R12). The hub must not be used afterwards.
     pub fn abandon(&mut self) {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();
@@ -418,7 +418,7 @@ impl Hub {
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
     /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
     /// batches. If the record selects sessions, as the application's sends do, `recipients` are the selected
-    /// sessions in this shard.
+    /// sessions.
     fn fold_record(
         &mut self,
         now: Time,
@@ -461,7 +461,7 @@ impl Hub {
         self.dispatcher(now).after_apply(&validated);
     }
 
-    /// Borrows the parts of the shard that the apply side may use.
+    /// Borrows the parts of the hub that the apply side may use.
     fn apply_context<'a>(
         &'a mut self,
         record: &'a ValidatedRecord,
@@ -480,7 +480,7 @@ impl Hub {
         )
     }
 
-    /// Borrows the parts of the shard that the live side may use.
+    /// Borrows the parts of the hub that the live side may use.
     #[inline]
     fn dispatcher(&mut self, now: Time) -> Dispatcher<'_> {
         let Self {
@@ -512,6 +512,8 @@ impl Hub {
             budget,
             state,
             sessions,
+            user_rates: &mut self.user_rates,
+            user_limit: &mut self.user_limit,
             role: &mut self.role,
             proposer: &mut self.proposer,
             proposals: &mut self.proposals,

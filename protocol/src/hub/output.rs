@@ -1,4 +1,4 @@
-//! The outputs of the shard state machine.
+//! The outputs of the hub state machine.
 
 use std::sync::Arc;
 
@@ -92,13 +92,13 @@ impl Attachment {
     /// Declares that the client retries each refused publish, in order and under its old ack id. Normally, a
     /// publish that is refused because a subscription has reached its `backlog_max` does not affect later
     /// ones. After this call they are refused too, so that they can't overtake its retry. Call this before
-    /// passing any of the socket's requests to the shard.
+    /// passing any of the socket's requests to the hub.
     pub fn require_strict_order(&self) {
         self.outbox.lock().is_order_strict = true;
     }
 
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
-    /// which the caller must pass to the shard in [`Input::Requests`](super::Input::Requests). A sequence ack
+    /// which the caller must pass to the hub in [`Input::Requests`](super::Input::Requests). A sequence ack
     /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
@@ -122,8 +122,8 @@ impl Attachment {
     }
 
     /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong).
-    /// Returns `None` if the payload does not have the form of the shard's pings, or if this socket has no
-    /// unanswered ping from the shard.
+    /// Returns `None` if the payload does not have the form of the hub's pings, or if this socket has no
+    /// unanswered ping from the hub.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
         Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
     }
@@ -303,7 +303,7 @@ impl From<Rejection> for CommandResult {
     }
 }
 
-/// The end of a session in this shard, reported for logs and metrics.
+/// The end of a session, reported for logs and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionEnded {
     /// The session.
@@ -324,7 +324,7 @@ pub struct UserEvent {
     pub subject: EventSubject,
     /// The event's id. It stays the same if the client resends the event with the same ack id.
     pub id: EventId,
-    /// The time at which the shard issued the call.
+    /// The time at which the hub issued the call.
     pub time: Time,
     /// The event name, as the client sent it.
     pub event: EventName,

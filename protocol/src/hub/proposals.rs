@@ -1,4 +1,4 @@
-//! The records that a shard has *proposed*, that is, submitted for appending, other than those in a session's
+//! The records that a hub has *proposed*, that is, submitted for appending, other than those in a session's
 //! batch of requests (R7). Each is kept until it is *resolved*: read back from the log, or known not to be
 //! stored.
 
@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::{CommandId, OpenId, SessionKey};
 use crate::log::{AckKey, Offset, Record};
-use crate::session::{Reservation, SessionCharge, UserPermit};
+use crate::session::{Reservation, SessionCharge};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
-/// The unresolved proposals, by their record's *counter*: the number that the shard gives to each record that
+/// The unresolved proposals, by their record's *counter*: the number that the hub gives to each record that
 /// it proposes, as part of the record's key (R8).
 pub type Proposals = BTreeMap<u64, Proposal>;
 
@@ -58,14 +58,12 @@ pub enum Purpose {
     Background,
 }
 
-/// The memory, and the places within the session limits, that are reserved for a new session until its
-/// `Opened` record is resolved. Released on drop.
+/// The memory, and the place within the process's session limit, that are reserved for a new session until
+/// its `Opened` record is resolved. Released on drop.
 #[derive(Debug)]
 pub struct SessionReservation {
     /// Counts the session towards the process's number of sessions while it is opening.
     pub _charge: SessionCharge,
     /// The memory for the session's initial state.
     pub _memory: Reservation,
-    /// The session's place within its user's session limit, if that limit applies.
-    pub _user_permit: Option<UserPermit>,
 }

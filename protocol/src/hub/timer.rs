@@ -1,4 +1,4 @@
-//! All timers of a shard.
+//! All timers of a hub.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,9 @@ pub enum FeatureTimer {
     /// A WebSocket ping may be due for a session with *unconfirmed* requests: executed ones whose acks may
     /// not have reached the client. The pong proves that those acks have arrived.
     Ping(SessionKey),
-    /// This shard is due to try again to send presence messages. It held them back because the hub's other
-    /// shards had not applied the log as far as it has.
-    Presence,
     /// The time for which a pull waits for messages has run out.
     Pull(CommandId),
-    /// The shard's next `Report` record is due. It logs facts that only this gateway has seen, such as the
+    /// The hub's next `Report` record is due. It logs facts that only this gateway has seen, such as the
     /// requests that a pong has confirmed.
     Report,
     /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due after the
@@ -62,10 +59,10 @@ pub enum FeatureTimer {
 pub const APPEND_RETRY_MS: u64 = 100;
 
 /// The minimum length of a session's pause (`Timer::Pause`), in milliseconds. Also the minimum interval
-/// between the ends of two such pauses in a shard.
+/// between the ends of two such pauses in a hub.
 pub const PAUSE_MS: u64 = 4;
 
-/// A shard's timers, ordered by due time. Ties are broken deterministically.
+/// A hub's timers, ordered by due time. Ties are broken deterministically.
 #[derive(Debug, Default)]
 pub struct Timers {
     entries: BTreeSet<(Time, Timer)>,
@@ -75,7 +72,7 @@ pub struct Timers {
 
 impl Timers {
     /// Schedules the end of a session's pause, `PAUSE_MS` after the end of all other pauses, or after `now`
-    /// if that is later. Requests that are expensive to validate thus get a bounded share of the shard's
+    /// if that is later. Requests that are expensive to validate thus get a bounded share of the hub's
     /// time, however many sessions send them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
         let deadline = self

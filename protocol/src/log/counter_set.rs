@@ -1,4 +1,4 @@
-//! A set of append counters: the numbers that a shard gives to the records it proposes, as part of their keys
+//! A set of append counters: the numbers that a hub gives to the records it proposes, as part of their keys
 //! (R8).
 
 use std::collections::VecDeque;

@@ -116,9 +116,6 @@ pub struct AppendKey {
     pub boot_high: u64,
     #[prost(fixed64, tag = "2")]
     pub boot_low: u64,
-    /// At most 65535.
-    #[prost(uint32, tag = "3")]
-    pub shard: u32,
     #[prost(uint64, tag = "4")]
     pub counter: u64,
     #[prost(uint64, tag = "5")]
@@ -1318,16 +1315,13 @@ pub struct DeliveryCounts {
     #[prost(uint64, tag = "7")]
     pub imbalance: u64,
 }
-/// The applied appends of one shard in one boot.
+/// The applied appends of one boot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedAppends {
     #[prost(fixed64, tag = "1")]
     pub boot_high: u64,
     #[prost(fixed64, tag = "2")]
     pub boot_low: u64,
-    /// At most 65535.
-    #[prost(uint32, tag = "3")]
-    pub shard: u32,
     #[prost(uint64, tag = "4")]
     pub resolved_below: u64,
     /// Delta-encoded.

@@ -1,14 +1,12 @@
-//! Generates keys and timestamps for the records that one shard proposes, that is, submits for appending. A
-//! key consists of the boot, the shard and a counter, and lets the fold ignore a second copy of a record
-//! (R8).
+//! Generates keys and timestamps for the records that a hub proposes, that is, submits for appending. A key
+//! consists of the boot and a counter, and lets the fold ignore a second copy of a record (R8).
 
 use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
 
-/// Generates unique keys for a shard's records, and timestamps that never decrease.
+/// Generates unique keys for a hub's records, and timestamps that never decrease.
 #[derive(Debug)]
 pub struct Proposer {
     boot: BootId,
-    shard: u16,
     next_counter: u64,
     /// The key counters of *unresolved* records: those that have not been read back from the log, and whose
     /// append has not definitely failed.
@@ -17,11 +15,10 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates a shard's proposer. Counters start at 1, because 0 is reserved for the boot's first record.
-    pub fn new(boot: BootId, shard: u16) -> Self {
+    /// Creates a hub's proposer. Counters start at 1, because 0 is reserved for the boot's first record.
+    pub fn new(boot: BootId) -> Self {
         Self {
             boot,
-            shard,
             next_counter: 1,
             unresolved: CounterSet::default(),
             last_time: Time(0),
@@ -33,7 +30,6 @@ impl Proposer {
         Key {
             append: AppendKey {
                 boot,
-                shard: 0,
                 counter: 0,
                 resolved_below: 0,
             },
@@ -61,7 +57,6 @@ impl Proposer {
         self.advance_time(now);
         let append = AppendKey {
             boot: self.boot,
-            shard: self.shard,
             counter,
             resolved_below,
         };
@@ -101,9 +96,9 @@ impl Proposer {
         !self.unresolved.contains(counter)
     }
 
-    /// Returns true if `key` has this proposer's boot and shard.
+    /// Returns true if `key` has this proposer's boot.
     pub fn is_own_key(&self, key: &AppendKey) -> bool {
-        key.boot == self.boot && key.shard == self.shard
+        key.boot == self.boot
     }
 }
 
@@ -113,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_key_carries_the_lowest_unresolved_counter() {
-        let mut proposer = Proposer::new(BootId(7), 0);
+        let mut proposer = Proposer::new(BootId(7));
         let mut next = || proposer.next_key(Time(5), None).0.append;
         assert_eq!((next().counter, next().resolved_below), (1, 1));
         proposer.resolve(2);
@@ -124,7 +119,7 @@ mod tests {
 
     #[test]
     fn timestamps_never_decrease_even_if_the_clock_does() {
-        let mut proposer = Proposer::new(BootId(7), 0);
+        let mut proposer = Proposer::new(BootId(7));
         assert_eq!(proposer.next_key(Time(100), None).1, Time(100));
         assert_eq!(proposer.next_key(Time(40), None).1, Time(100));
         proposer.advance_time(Time(200));

@@ -2,8 +2,8 @@
 //!
 //! A session's ack floor is the sequence id up to which it needs no redelivery. Writing it to the log is an
 //! ack floor update. An outbox frees a message when the client acknowledges it or its time-to-live
-//! expires. That happens in the socket's reader or writer, without the shard noticing. So each outbox counts
-//! the messages freed since its last update, and adds its session once to a queue that the shard drains.
+//! expires. That happens in the socket's reader or writer, without the hub noticing. So each outbox counts
+//! the messages freed since its last update, and adds its session once to a queue that the hub drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::log::Offset;
 /// of freed messages that a restart would restore.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
-/// The queue of a shard's sessions that need an ack floor update, each identified by the offset of its
-/// `Opened` record. Outboxes add to the queue and the shard drains it. The memory budget also calls `notify`
-/// on the queue, to wake the shard for eviction.
+/// The queue of a hub's sessions that need an ack floor update, each identified by the offset of its
+/// `Opened` record. Outboxes add to the queue and the hub drains it. The memory budget also calls `notify`
+/// on the queue, to wake the hub for eviction.
 #[derive(Debug, Default)]
 pub struct AckFloorQueue(Mutex<QueueState>);
 
@@ -29,9 +29,9 @@ pub struct AckFloorQueue(Mutex<QueueState>);
 struct QueueState {
     sessions: VecDeque<Offset>,
     is_urgent: bool,
-    /// True if the shard has a notification that it has not polled yet.
+    /// True if the hub has a notification that it has not polled yet.
     is_notified: bool,
-    shard_waker: Option<Waker>,
+    hub_waker: Option<Waker>,
 }
 
 impl AckFloorQueue {
@@ -42,18 +42,18 @@ impl AckFloorQueue {
         if std::mem::take(&mut state.is_notified) {
             return Poll::Ready(());
         }
-        match &mut state.shard_waker {
+        match &mut state.hub_waker {
             Some(waker) => waker.clone_from(context.waker()),
-            None => state.shard_waker = Some(context.waker().clone()),
+            None => state.hub_waker = Some(context.waker().clone()),
         }
         Poll::Pending
     }
 
-    /// Wakes the shard through [`AckFloorQueue::poll_notified`] without adding a session.
+    /// Wakes the hub through [`AckFloorQueue::poll_notified`] without adding a session.
     pub fn notify(&self) {
         let mut state = self.0.lock();
         state.is_notified = true;
-        if let Some(waker) = state.shard_waker.take() {
+        if let Some(waker) = state.hub_waker.take() {
             waker.wake();
         }
     }
@@ -86,7 +86,7 @@ impl AckFloorQueue {
     }
 
     /// Adds `session`, and marks the queue as urgent if `is_urgent` is true. A caller whose session is queued
-    /// already passes `None`, to change only the urgency. Wakes the shard if the queue has become non-empty
+    /// already passes `None`, to change only the urgency. Wakes the hub if the queue has become non-empty
     /// or urgent.
     fn push(&self, session: Option<Offset>, is_urgent: bool) {
         let mut state = self.0.lock();
@@ -96,7 +96,7 @@ impl AckFloorQueue {
         state.is_urgent |= is_urgent;
         if should_notify {
             state.is_notified = true;
-            if let Some(waker) = state.shard_waker.take() {
+            if let Some(waker) = state.hub_waker.take() {
                 waker.wake();
             }
         }
@@ -106,10 +106,10 @@ impl AckFloorQueue {
 /// Counts the messages that one session has freed since its last ack floor update.
 #[derive(Debug, Default)]
 pub struct AckFloorTracker {
-    /// The offset of the session's `Opened` record, and its shard's queue. `None` for a session that is not
+    /// The offset of the session's `Opened` record, and its hub's queue. `None` for a session that is not
     /// reliable: it gets no redelivery, so it needs no ack floor in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
-    /// True while the session is in the shard's queue.
+    /// True while the session is in the hub's queue.
     is_queued: bool,
     is_urgent: bool,
     /// The number of messages freed since the last update. An update is needed whenever this is above 0, so
@@ -157,7 +157,7 @@ impl AckFloorTracker {
         std::mem::take(&mut self.messages) > 0
     }
 
-    /// Notes that the shard has removed the session from its queue.
+    /// Notes that the hub has removed the session from its queue.
     pub fn on_dequeued(&mut self) {
         self.is_queued = false;
     }
@@ -168,7 +168,7 @@ impl AckFloorTracker {
         self.enqueue(false);
     }
 
-    /// Adds the session to the shard's queue unless it is there already, and marks the queue as urgent if the
+    /// Adds the session to the hub's queue unless it is there already, and marks the queue as urgent if the
     /// session's update has just become urgent (`is_urgent`). Does nothing if the tracker has no queue.
     fn enqueue(&mut self, is_urgent: bool) {
         let Some((session, queue)) = &self.queue else {

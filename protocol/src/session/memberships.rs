@@ -7,7 +7,7 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes. It covers the overhead of the name's allocation, the
-/// entry in `Memberships`, and the session's entry in the shard's group index, but not the name's text.
+/// entry in `Memberships`, and the session's entry in the hub's group index, but not the name's text.
 ///
 /// The value is a compromise. A member of a large group really costs about half of this. A group's only
 /// member costs about 1.5 times this, because no other member shares the cost of the group's own entry in the
@@ -104,7 +104,7 @@ impl Memberships {
         self.name_bytes
     }
 
-    /// Returns the approximate memory of the memberships in bytes, including the shard's group index entries.
+    /// Returns the approximate memory of the memberships in bytes, including the hub's group index entries.
     pub fn memory_bytes(&self) -> usize {
         self.name_bytes + self.len() * MEMBERSHIP_BYTES
     }

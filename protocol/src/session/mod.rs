@@ -30,7 +30,6 @@ mod state;
 mod streams;
 #[cfg(test)]
 pub(crate) mod testing;
-mod user_sessions;
 
 pub use ack_floor::{AckFloorQueue, AckFloorTracker};
 pub use events::{CallOutcome, EventCall, SessionEvents};
@@ -61,4 +60,3 @@ pub use requests::{
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};
 pub use streams::{ENDED_STREAMS_MAX, SessionStreams, StreamProgress, stream_ack, stream_closed};
-pub use user_sessions::{SessionLimits, UserPermit, UserSessions};

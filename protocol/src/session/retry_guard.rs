@@ -45,7 +45,7 @@ pub struct RetryGuard {
     /// The unconfirmed requests, including the suspects. `None` while there are none, which is always the
     /// case in a hub that does not use the retry guard.
     list: Option<Box<Unconfirmed>>,
-    /// True while the shard has a timer set to send the session's next ping.
+    /// True while the hub has a timer set to send the session's next ping.
     pub has_timer: bool,
     /// True if the client asked to turn the guard off when it last resumed. There is no guard period then, so
     /// no suspect can be claimed, and the next pong makes the guard forget them all.

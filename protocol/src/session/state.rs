@@ -12,8 +12,8 @@ use super::{
     AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations,
     Join, JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal,
     RateLimits, Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue,
-    RetryGuard, SessionCharge, SessionEvents, SessionLimits, SessionStreams, SharedMessage,
-    SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
+    RetryGuard, SessionCharge, SessionEvents, SessionStreams, SharedMessage, SharedOutbox, Slot,
+    Throttle, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
@@ -82,15 +82,15 @@ pub struct Session {
     pub producer: Option<ProducerEpoch>,
     /// The number of messages that were addressed to the session, for the delivery audit.
     ///
-    /// While the session is in a shard's `SessionTable`, read that number with `SessionTable::owed_to`. The
+    /// While the session is in a hub's `SessionTable`, read that number with `SessionTable::owed_to`. The
     /// table counts publishes once per group, not once per member, and this field then holds only the
     /// difference between the session's number and the sum of its groups' counts. That difference may be
     /// negative, so it wraps around.
     pub owed: u64,
     /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message.
     pub reconnect_loop: ReconnectLoopDetector,
-    /// Counts the session against the limit on sessions per user, if there is such a limit.
-    pub user_permit: Option<UserPermit>,
+    /// True if the hub limits the sessions per user, and this session counts against that limit.
+    pub counts_against_user_limit: bool,
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a publish, a stream part or a request with an ack
@@ -170,7 +170,7 @@ impl Session {
             producer: None,
             owed: 0,
             reconnect_loop: ReconnectLoopDetector::default(),
-            user_permit: None,
+            counts_against_user_limit: false,
             throttle: None,
             last_active_at: Time(0),
             lost_attachment: None,
@@ -392,7 +392,7 @@ impl Session {
             producer: stored.producer,
             owed,
             reconnect_loop: ReconnectLoopDetector::default(),
-            user_permit: None,
+            counts_against_user_limit: false,
             has_workers: false,
             throttle: None,
             last_active_at: Time(0),
@@ -402,15 +402,6 @@ impl Session {
         };
         session.charge_state();
         session
-    }
-
-    /// Counts the session against its user's limit, even if that exceeds the limit. Does nothing if it is
-    /// counted already.
-    pub fn acquire_user_permit(&mut self, limits: &SessionLimits) {
-        if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
-            self.user_permit
-                .get_or_insert_with(|| users.force_acquire(user_id));
-        }
     }
 
     /// Returns true if the session must end with its access token, and that has expired by `time`.

@@ -38,7 +38,7 @@ const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and li
 /// The state shared by the list handlers.
 pub(super) struct Lists {
     engine: Engine,
-    /// Slows a scan down, so that it does not hold up the shards. Locked for the whole scan, so that scans
+    /// Slows a scan down, so that it does not hold up the hubs. Locked for the whole scan, so that scans
     /// run one at a time.
     throttle: Mutex<ScanThrottle>,
 }

@@ -1,5 +1,5 @@
 //! The overview endpoint: totals, hubs and gateways. It only reads counters that are always kept up to date,
-//! and queries no shard.
+//! and queries no hub.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

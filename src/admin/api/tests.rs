@@ -29,11 +29,10 @@ struct Fixture {
 
 impl Fixture {
     /// Session `c{n}` of user `u{n}` is in the groups `all` and `g{n / 2}`.
-    async fn new(sessions: usize, hub_shards: u16) -> Self {
+    async fn new(sessions: usize) -> Self {
         let admin_key = Some(Secret::new("key"));
         let config = Config {
             admin_key,
-            hub_shards,
             message_memory_bytes_max: 1 << 32,
             ..Config::default()
         };
@@ -102,8 +101,8 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
-    let fixture = Fixture::new(100_000, 1).await;
+async fn a_hub_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
+    let fixture = Fixture::new(100_000).await;
     for (path, scanned, total) in [
         ("connections", 100_000, 100_000),
         ("connections?group=g7", 100_000, 2),
@@ -127,8 +126,8 @@ async fn a_shard_with_100_000_sessions_serves_other_requests_between_the_batches
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
-    let fixture = Fixture::new(6000, 3).await;
+async fn groups_and_connections_are_listed_across_batches() {
+    let fixture = Fixture::new(6000).await;
     let groups = fixture.get("groups?limit=2").await;
     assert_eq!(groups["total"], 3001);
     let row = |name, members| json!({"hub": "chat", "name": name, "members": members});
@@ -148,7 +147,7 @@ async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
 
 #[tokio::test(start_paused = true)]
 async fn an_audit_in_several_batches_counts_each_session_once() {
-    let fixture = Fixture::new(9000, 2).await;
+    let fixture = Fixture::new(9000).await;
     let payload = Payload::text("x".into()).unwrap();
     let metadata = Metadata::default();
     let sent = Sent {
@@ -169,7 +168,7 @@ async fn an_audit_in_several_batches_counts_each_session_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_above_the_concurrency_limit_is_refused() {
-    let fixture = Fixture::new(1, 1).await;
+    let fixture = Fixture::new(1).await;
     let responses = join_all((0..=access::REQUESTS_MAX).map(|_| fixture.get("connections"))).await;
     assert_eq!(
         responses
@@ -183,7 +182,7 @@ async fn a_request_above_the_concurrency_limit_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
-    let mut fixture = Fixture::new(102, 1).await;
+    let mut fixture = Fixture::new(102).await;
     fixture.sockets.pop();
     tokio::time::sleep(Duration::from_secs(300)).await;
     assert_eq!(

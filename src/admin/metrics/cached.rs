@@ -1,4 +1,4 @@
-//! Caches a metric that is slow to collect, so that a scrape still succeeds while a disk or a shard hangs.
+//! Caches a metric that is slow to collect, so that a scrape still succeeds while a disk or a hub hangs.
 
 use std::time::Duration;
 

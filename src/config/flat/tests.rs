@@ -151,7 +151,7 @@ fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
     ))
     .unwrap();
     let new_config = format!(
-        "access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true",
+        "access_key = 'b'\nhubs_max = 2\n{}[hubs.new]\nanonymous = true",
         handler(2)
     );
     let reload = running.reload(read(&new_config).unwrap()).unwrap();
@@ -165,16 +165,16 @@ fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
     );
     assert_eq!(
         reload.restart_keys,
-        ["hub_shards", "hubs.old.outbox_bytes_max"]
+        ["hubs_max", "hubs.old.outbox_bytes_max"]
     );
     let config = reload.config;
     assert_eq!(
         (
-            config.hub_shards,
+            config.hubs_max,
             config.hub("old").outbox_bytes_max,
             config.hub("new").anonymous
         ),
-        (1, 9, true)
+        (None, 9, true)
     );
     let again = config.reload(read(&new_config).unwrap()).unwrap();
     assert_eq!(

@@ -120,12 +120,12 @@ impl Config {
             .map(|hub| self.rules(hub).history_bytes_max)
             .sum();
         self.file_history_memory_bytes(unnamed_hubs)
-            .saturating_add(demo_bytes * u64::from(self.hub_shards))
+            .saturating_add(demo_bytes)
     }
 
     /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
     /// hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the top-level
-    /// settings. Each shard has its own copy of its hub's history.
+    /// settings.
     pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
@@ -133,10 +133,7 @@ impl Config {
         };
         let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
         // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
-        bytes("")
-            .saturating_mul(unnamed_hubs)
-            .saturating_add(named)
-            .saturating_mul(self.hub_shards.into())
+        bytes("").saturating_mul(unnamed_hubs).saturating_add(named)
     }
 }
 
@@ -277,16 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn the_history_of_all_hubs_and_shards_must_fit_half_the_memory_limit() {
+    fn the_history_of_all_hubs_must_fit_half_the_memory_limit() {
         let load = |mib: u64, text: &str| {
             load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
         };
         for (text, mib) in [
             (format!("hubs.a.{ROOMS}\nhubs.b.anonymous = true"), 128),
-            (
-                format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}\nhub_shards = 2"),
-                512,
-            ),
+            (format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}"), 256),
             (
                 format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"),
                 256,

@@ -389,9 +389,9 @@ config_tables! {
         /// Maximum memory for all sessions together, in bytes. Defaults to a quarter of the cgroup's memory
         /// limit or of the physical memory, whichever is less, and to 512 MiB on systems other than Linux.
         ///
-        /// It counts messages (a shared message once per shard), outbox entries, pending requests, partial
-        /// messages, and session state: groups, permissions and executed ack ids. Session state may exceed
-        /// the limit by a quarter.
+        /// It counts messages (a shared message once), outbox entries, pending requests, partial messages,
+        /// and session state: groups, permissions and executed ack ids. Session state may exceed the limit by
+        /// a quarter.
         ///
         /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), the
         /// handlers' responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at
@@ -422,12 +422,6 @@ config_tables! {
         /// Cost: each membership uses memory and is part of the session's checkpoint.
         groups_per_session_max: usize = 10_000, range: 1..=1_000_000;
 
-        /// The number of shards that each hub's sessions are divided into. A shard runs on one core at a
-        /// time.
-        ///
-        /// Cost: every shard reads and applies the hub's whole log. On two cores, more than one shard gains
-        /// nothing.
-        hub_shards: u16 = 1, range: 1..=64;
 
         /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts
         /// of `public_urls`. `oncewire dev` turns it on. The hub `demo` then has history and presence.
@@ -584,7 +578,7 @@ config_tables! {
         /// Time for which REST request ids are remembered, in seconds. It is also the maximum age of a
         /// request's `Repeatability-First-Sent`.
         ///
-        /// Cost: up to about 150 bytes of memory per shard for each remembered request. Requests with
+        /// Cost: up to about 150 bytes of memory for each remembered request. Requests with
         /// `Repeatability-Request-ID` are remembered for five minutes longer.
         idempotency_window_seconds: u64 = 300, range: 60..=WEEK_SECONDS;
 
@@ -614,7 +608,7 @@ config_tables! {
         /// Maximum number of remembered message ids per hub. At the limit, the oldest id is dropped, with a
         /// warning. This is a hub rule: lowering it needs `oncewire rules apply`.
         ///
-        /// Cost: about 100 bytes of memory per shard for each id. The ids of all hubs may use 3/16 of
+        /// Cost: about 100 bytes of memory for each id. The ids of all hubs may use 3/16 of
         /// `message_memory_bytes_max`, and at least 24 MiB. Beyond that, messages with new ids are refused.
         ///
         /// Danger: a message that is sent again after this many others is published twice.
@@ -624,8 +618,8 @@ config_tables! {
         /// content plus 300 bytes. At the limit, the hub's oldest message is dropped. This is a hub rule:
         /// lowering it needs `oncewire rules apply`.
         ///
-        /// Cost: this much memory in each shard of each hub that has a `history` rule. The sum may be at most
-        /// half of `message_memory_bytes_max`, and comes on top of it.
+        /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
+        /// `message_memory_bytes_max`, and comes on top of it.
         history_bytes_max: u64 = 64 * MIB, range: MIB..=512 * MIB, reloadable: true;
 
         /// Time for which a hub's log is kept so that the REST API can read earlier messages of any group, in

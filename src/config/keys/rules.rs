@@ -89,12 +89,12 @@ impl Config {
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
-            let shards = self.hubs_with_demo_history().count() as u64 * u64::from(self.hub_shards);
+            let hubs = self.hubs_with_demo_history().count() as u64;
             let spare_bytes = self
                 .history_memory_bytes_max()
                 .saturating_sub(self.file_history_memory_bytes(1));
             rules.history_bytes_max = history_bytes_max
-                .min(spare_bytes / shards.max(1))
+                .min(spare_bytes / hubs.max(1))
                 .max(DEMO_HISTORY_BYTES_MIN);
             let groups = groups.clone();
             let rewind_on_join = String::new();
@@ -340,13 +340,12 @@ mod tests {
                 .iter()
                 .any(|warning| matches!(warning, ConfigWarning::MessageIdMemory { .. }))
         };
-        let ids = |count: u32| {
-            format!("hub_shards = 2\nmessage_id_metadata = 'id'\nmessage_id_messages_max = {count}")
-        };
-        assert!(!warns(&ids(125_829)) && warns(&ids(125_830)));
+        let ids =
+            |count: u32| format!("message_id_metadata = 'id'\nmessage_id_messages_max = {count}");
+        assert!(!warns(&ids(251_658)) && warns(&ids(251_659)));
         assert!(warns(&format!(
-            "{}\nhubs.a.message_id_messages_max = 30000",
-            ids(100_000)
+            "{}\nhubs.a.message_id_messages_max = 60000",
+            ids(200_000)
         )));
         assert!(!warns("message_id_messages_max = 10000000"));
     }

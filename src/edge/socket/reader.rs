@@ -261,7 +261,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     ///
     /// - A text or binary message is decoded into `batch`.
     /// - A ping makes the writer send a pong.
-    /// - A pong is noted in `batch.pong` if it answers a ping that the shard sent to learn which acks the
+    /// - A pong is noted in `batch.pong` if it answers a ping that the hub sent to learn which acks the
     ///   client has received. Pongs for the writer's keep-alive pings are not noted.
     /// - A close frame sets `batch.end`.
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {

@@ -6,8 +6,8 @@
 //! - `heartbeats.rs` writes and reads heartbeats, and passes them to `Liveness`, which decides which
 //!   gateways are running. It also sets this gateway's `MembershipState`, on which the health check,
 //!   WebSocket upgrades and hub starts depend.
-//! - `peers.rs` runs for each hub. When `Liveness` finds that another gateway has failed, it asks the hub's
-//!   first shard to append the record that declares that gateway gone.
+//! - `peers.rs` runs for each hub. When `Liveness` finds that another gateway has failed, it asks the hub to
+//!   append the record that declares that gateway gone.
 
 mod heartbeats;
 mod peers;

@@ -1,4 +1,4 @@
-//! Per-hub cluster tasks: detecting failed peers, notifying shards of isolation, and leaving the hub.
+//! Per-hub cluster tasks: detecting failed peers, notifying the hub of isolation, and leaving the hub.
 //!
 //! A *peer* is another gateway of the hub. It is *absent* if NATS has no connection from it. A *probe* is a
 //! request, sent through NATS, that a running gateway answers.
@@ -12,7 +12,6 @@ use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::MembershipState;
-use crate::engine::task::HubMessage;
 use crate::engine::{Engine, HubClusterCounts, HubHandle};
 use crate::store::{LogHealth, ProbeResult};
 use crate::telemetry::{LabelValue as _, NodeSuspicion};
@@ -23,15 +22,14 @@ const ABSENT_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two probes while a hub's start waits for absent gateways.
 const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A snapshot of a hub's gateways, collected from its shards.
-#[derive(Default)]
+/// A snapshot of a hub's gateways.
 struct Peers {
     /// The gateways that the hub's log has not declared gone, including this one, in start order. The first
     /// is the leader.
     live_nodes: Vec<NodeCheckpoint>,
-    /// For each shard that waits for another gateway to release a session (R7): the gateway that it has
-    /// waited for longest, and the offset at which that wait started.
-    awaited_releases: Vec<(BootId, Offset)>,
+    /// The gateway that this one has waited for longest to release a session (R7), and the offset at which
+    /// that wait started.
+    awaited_release: Option<(BootId, Offset)>,
     /// The numbers of sessions that are held by this gateway, by others and by nobody, and of those that wait
     /// to be released.
     ownership: HolderCounts,
@@ -39,11 +37,9 @@ struct Peers {
 
 impl Engine {
     /// After each round of liveness probes, declares a hub's failed peers gone and updates the hub's cluster
-    /// statistics. Runs until the hub's shards end.
+    /// statistics. Runs until the hub's task ends.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
-        let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else {
-            return;
-        };
+        let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
         let mut detector = HubFailureDetector::default();
         let mut probe_rounds = node.probe_rounds.subscribe();
@@ -55,19 +51,15 @@ impl Engine {
             let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
             let Ok(Peers {
                 live_nodes,
-                awaited_releases,
+                awaited_release,
                 ownership,
             }) = hub.peers().await
             else {
                 return;
             };
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
-            let awaited_releases = if is_caught_up {
-                &awaited_releases[..]
-            } else {
-                &[]
-            };
-            let suspects = detector.check(&mut node.liveness.lock(), &boots, awaited_releases);
+            let awaited_release = if is_caught_up { awaited_release } else { None };
+            let suspects = detector.check(&mut node.liveness.lock(), &boots, awaited_release);
             for (boot, suspicion) in suspects {
                 let peer = live_nodes
                     .iter()
@@ -76,7 +68,7 @@ impl Engine {
                 let reason = suspicion_label(suspicion);
                 self.0.counters.nodes_declared_gone.inc(reason);
                 tracing::warn!(hub = %name, node = peer, reason = reason.as_str(), "another gateway is declared gone");
-                hub.declare_gone(boot).await;
+                hub.send(Input::DeclareGone(boot)).await;
             }
             let silent_peers = live_nodes
                 .into_iter()
@@ -84,7 +76,7 @@ impl Engine {
             let LogHealth {
                 is_connected,
                 lag_records,
-            } = *log.health().borrow();
+            } = *hub.0.log.health().borrow();
             hub.0.counts.set_cluster_counts(HubClusterCounts {
                 nodes: boots.len(),
                 is_leader: boots.first() == Some(&self.0.boot),
@@ -128,21 +120,16 @@ impl Engine {
         let _ = tokio::time::timeout(ABSENT_PEERS_TIMEOUT, wait).await;
     }
 
-    /// Notifies a hub's shards whenever the gateway's isolation may have changed, until the shards end.
+    /// Notifies a hub whenever the gateway's isolation may have changed, until its task ends.
     pub(in crate::engine) async fn forward_isolation(self, hub: HubHandle) {
         let Some(node) = &self.0.node else { return };
         let mut membership = node.membership.subscribe();
         loop {
             let is_isolated = *membership.borrow_and_update() == MembershipState::Isolated;
-            for shard in &hub.0.shards {
-                // The send fails only if the shard has ended, and then no session needs to know.
-                let _ = shard
-                    .send(HubMessage::Input(Input::SetIsolated(is_isolated)))
-                    .await;
-            }
+            hub.send(Input::SetIsolated(is_isolated)).await;
             tokio::select! {
                 Ok(()) = membership.changed() => {}
-                () = hub.0.shards[0].closed() => return,
+                () = hub.0.inbox.closed() => return,
             }
         }
     }
@@ -150,38 +137,28 @@ impl Engine {
 
 impl HubHandle {
     /// Leaves the hub: appends the record that declares `boot` gone, which must be this gateway's own boot.
-    /// Then waits for the shards to end, which they do on reading that record back. The shards must have
-    /// finished their pending requests before this call.
+    /// Then waits for the hub's task to end, which it does on reading that record back. The hub must have
+    /// finished its pending requests before this call.
     pub(in crate::engine) async fn leave(&self, boot: BootId) {
-        self.declare_gone(boot).await;
-        join_all(self.0.shards.iter().map(|shard| shard.closed())).await;
-    }
-
-    /// Asks the first shard to append the record that declares `boot` gone.
-    async fn declare_gone(&self, boot: BootId) {
-        // The send fails only if the shard has ended, and then it can't append anything.
-        let _ = self.0.shards[0]
-            .send(HubMessage::Input(Input::DeclareGone(boot)))
-            .await;
+        self.send(Input::DeclareGone(boot)).await;
+        self.0.inbox.closed().await;
     }
 
     async fn peers(&self) -> Result<Peers, CommandError> {
-        let mut live_nodes = self.query_shard(&self.0.shards[0], Hub::nodes).await?;
+        self.query(Peers::of).await
+    }
+}
+
+impl Peers {
+    fn of(hub: &Hub) -> Self {
+        let mut live_nodes = hub.nodes();
         live_nodes.retain(|node| node.is_live);
         live_nodes.sort_unstable_by_key(|node| node.joined_offset);
-        let mut peers = Peers {
+        Self {
             live_nodes,
-            ..Peers::default()
-        };
-        let query = |shard: &Hub| (shard.holder_counts(), shard.oldest_awaited_release());
-        for (ownership, awaited_releases) in self.query_all_shards(query).await? {
-            peers.awaited_releases.extend(awaited_releases);
-            peers.ownership.local += ownership.local;
-            peers.ownership.remote += ownership.remote;
-            peers.ownership.orphans += ownership.orphans;
-            peers.ownership.awaiting_release += ownership.awaiting_release;
+            awaited_release: hub.oldest_awaited_release(),
+            ownership: hub.holder_counts(),
         }
-        Ok(peers)
     }
 }
 

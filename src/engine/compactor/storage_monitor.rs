@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use oncewire_protocol::hub::StoragePressure;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Compactor;
 use crate::engine::Engine;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -44,31 +44,37 @@ struct State {
 }
 
 struct RegisteredHub {
-    compactor: Weak<Compactor>,
+    pressure: Weak<watch::Sender<StoragePressure>>,
     /// The time until which this hub trims early. It is set whenever a write fails because the hub's log is
     /// at its own size limit.
     trim_early_until: Option<Instant>,
 }
 
 impl StorageMonitor {
-    /// Registers a hub's compactor, which is then told the storage pressure for as long as the hub is open.
-    pub(super) fn register(&self, compactor: &Arc<Compactor>) {
+    /// Registers a hub. The returned channel has the hub's storage pressure for as long as it is kept.
+    pub(super) fn register(&self) -> Arc<watch::Sender<StoragePressure>> {
         let mut state = self.state.lock();
+        let pressure = Arc::<watch::Sender<_>>::default();
         if is_ongoing(state.trim_early_until) {
-            compactor.set_pressure(StoragePressure::Full);
+            set_pressure(&pressure, StoragePressure::Full);
         }
         state.hubs.push(RegisteredHub {
-            compactor: Arc::downgrade(compactor),
+            pressure: Arc::downgrade(&pressure),
             trim_early_until: None,
         });
+        pressure
     }
 
-    /// Handles a failed write of the hub that `compactor` belongs to. Does nothing unless the cause is a lack
+    /// Handles a failed write of the hub that `pressure` belongs to. Does nothing unless the cause is a lack
     /// of space. In that case, reports storage as full, and starts early trims:
     ///
     /// - in this hub only, if its log has reached its own size limit;
     /// - in all hubs, if the whole store is full.
-    pub(super) fn on_write_error(&self, compactor: &Compactor, error: &StoreError) {
+    pub(super) fn on_write_error(
+        &self,
+        pressure: &watch::Sender<StoragePressure>,
+        error: &StoreError,
+    ) {
         if !error.is_full() {
             return;
         }
@@ -80,11 +86,11 @@ impl StorageMonitor {
             if let Some(hub) = state
                 .hubs
                 .iter_mut()
-                .find(|hub| ptr::eq(hub.compactor.as_ptr(), compactor))
+                .find(|hub| ptr::eq(hub.pressure.as_ptr(), pressure))
             {
                 hub.trim_early_until = Some(until);
             }
-            compactor.set_pressure(StoragePressure::Full);
+            set_pressure(pressure, StoragePressure::Full);
         } else if !is_ongoing(state.trim_early_until.replace(until)) {
             state.notify_hubs(StoragePressure::Full);
         }
@@ -128,18 +134,22 @@ impl State {
     /// Sets the pressure of all open hubs, and unregisters closed ones.
     fn notify_hubs(&mut self, pressure: StoragePressure) {
         self.hubs.retain(|hub| {
-            let Some(compactor) = hub.compactor.upgrade() else {
+            let Some(channel) = hub.pressure.upgrade() else {
                 return false;
             };
-            let is_log_full = is_ongoing(hub.trim_early_until);
-            compactor.set_pressure(if is_log_full {
-                StoragePressure::Full
+            if is_ongoing(hub.trim_early_until) {
+                set_pressure(&channel, StoragePressure::Full);
             } else {
-                pressure
-            });
+                set_pressure(&channel, pressure);
+            }
             true
         });
     }
+}
+
+/// Sets a hub's pressure, and wakes the hub only if that is a change.
+fn set_pressure(channel: &watch::Sender<StoragePressure>, pressure: StoragePressure) {
+    channel.send_if_modified(|current| std::mem::replace(current, pressure) != pressure);
 }
 
 /// Returns true if the deadline is set and has not passed.

@@ -19,8 +19,8 @@ use crate::engine::task::{AttachReply, HubMessage, Inbox, send_from_drop};
 /// connection was lost.
 pub struct AttachedSocket {
     attachment: Attachment,
-    /// The channel to the task of the session's shard.
-    shard: Inbox,
+    /// The inbox of the hub's task.
+    inbox: Inbox,
     clock: HubClock,
     user_id: Option<UserId>,
     /// Set by `close`, so that dropping the handle does not also report the connection as lost.
@@ -30,20 +30,13 @@ pub struct AttachedSocket {
 }
 
 impl AttachedSocket {
-    pub(super) fn new(
-        AttachReply {
-            attachment,
-            user_id,
-        }: AttachReply,
-        shard: Inbox,
-        hub: &HandleState,
-    ) -> Self {
+    pub(super) fn new(reply: AttachReply, hub: &HandleState) -> Self {
         let _count_guard = SocketCountGuard::new(&hub.counts);
         Self {
-            attachment,
-            shard,
+            attachment: reply.attachment,
+            inbox: hub.inbox.clone(),
             clock: hub.clock.clone(),
-            user_id,
+            user_id: reply.user_id,
             is_closed: false,
             _count_guard,
         }
@@ -54,7 +47,7 @@ impl AttachedSocket {
         self.user_id.as_ref()
     }
 
-    /// Returns the attachment, which identifies this socket and its session to the shard, and holds the
+    /// Returns the attachment, which identifies this socket and its session to the hub, and holds the
     /// session's outbox.
     pub fn attachment(&self) -> &Attachment {
         &self.attachment
@@ -65,7 +58,7 @@ impl AttachedSocket {
         &self.clock
     }
 
-    /// Sends requests to the shard, in order. They count against the socket's limits on pending requests
+    /// Sends requests to the hub, in order. They count against the socket's limits on pending requests
     /// until their outcome is known.
     pub fn submit(&self, requests: Vec<Request>) -> impl Future<Output = ()> {
         // Send outside the async block, so that the future does not have to store the requests.
@@ -77,7 +70,7 @@ impl AttachedSocket {
         }
     }
 
-    /// Tells the shard that the client has answered `ping`. That proves that the client has received the
+    /// Tells the hub that the client has answered `ping`. That proves that the client has received the
     /// acks, and the reports of ended streams, that were sent before the ping.
     pub async fn submit_pong(&self, ping: Ping) {
         if let Some(pending_send) = self.send(HubMessage::Input(Input::Pong(
@@ -106,7 +99,7 @@ impl AttachedSocket {
         .await;
     }
 
-    /// Tells the shard that the socket has ended, and how. It does not close the connection.
+    /// Tells the hub that the socket has ended, and how. It does not close the connection.
     pub async fn close(mut self, end: SocketEnd) {
         self.is_closed = true;
         self.report_end(end).await;
@@ -116,18 +109,18 @@ impl AttachedSocket {
     /// example, `Closed` may be followed by `ClosedWithoutCode` once the close handshake is complete.
     pub async fn report_end(&self, end: SocketEnd) {
         let _ = self
-            .shard
+            .inbox
             .send(HubMessage::Input(self.closed_input(end)))
             .await;
     }
 
-    /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send. The
+    /// Sends a message to the hub. If the inbox is full, returns a future that finishes the send. The
     /// future is rarely needed, and is boxed to keep every socket's task small. A closed inbox is ignored,
-    /// because a shard's sockets end with it.
+    /// because a hub's sockets end with it.
     fn send(&self, message: HubMessage) -> Option<BoxFuture<'_, ()>> {
-        match self.shard.try_send(message) {
+        match self.inbox.try_send(message) {
             Ok(()) | Err(TrySendError::Closed(_)) => None,
-            Err(TrySendError::Full(message)) => Some(self.shard.send(message).map(drop).boxed()),
+            Err(TrySendError::Full(message)) => Some(self.inbox.send(message).map(drop).boxed()),
         }
     }
 
@@ -142,7 +135,7 @@ impl AttachedSocket {
 impl Drop for AttachedSocket {
     fn drop(&mut self) {
         if !self.is_closed {
-            send_from_drop(&self.shard, self.closed_input(SocketEnd::Lost));
+            send_from_drop(&self.inbox, self.closed_input(SocketEnd::Lost));
         }
     }
 }

@@ -1,22 +1,21 @@
-//! Commands and queries from the application. Commands go through the hub's log; queries read shard state. A
-//! *duplicate* is a retry of a command that was already executed, recognized by its idempotency key.
+//! Commands and queries from the application. Commands go through the hub's log; queries read the hub's
+//! state. A *duplicate* is a retry of a command that was already executed, recognized by its idempotency key.
 //!
-//! Queries have read-your-writes consistency: each shard involved first applies the log up to the last
-//! command that was acknowledged. In a cluster another gateway may have acknowledged it, so queries, and
-//! commands that can be refused based on shard state, first catch up with the end of the log.
+//! Queries have read-your-writes consistency: they see every command that has been acknowledged. In a cluster
+//! another gateway may have acknowledged it, so queries, and commands that can be refused based on the hub's
+//! state, first catch up with the end of the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Hub, Member};
+use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member};
 use oncewire_protocol::log::{
-    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection,
-    SubscriptionError,
+    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, SubscriptionError,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
-use super::{HubHandle, request};
-use crate::engine::task::{HubMessage, Inbox};
+use super::HubHandle;
+use crate::engine::task::HubMessage;
 use crate::traces::SpanIds;
 
 /// A command is *costly* if its filter, the expression that selects its sessions, costs more than this per
@@ -38,11 +37,9 @@ impl CommandTarget {
     /// `None` if that subscription no longer exists, or the hub is unavailable.
     pub async fn subscription_name(&self, created: Offset) -> Option<SubscriptionName> {
         let Self::Hub(hub) = self else { return None };
-        hub.query_shard(&hub.0.shards[0], move |shard| {
-            shard.subscription_name(created)
-        })
-        .await
-        .ok()?
+        hub.query(move |hub| hub.subscription_name(created))
+            .await
+            .ok()?
     }
 
     /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the producer that the
@@ -77,7 +74,6 @@ impl CommandTarget {
 fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandError> {
     match action {
         Action::ChangePermission { .. } => Err(CommandError::UnknownConnection),
-        Action::Refuse(refusal) => Err((*refusal).into()),
         Action::Add { selection, .. } => match selection.audience {
             Audience::Connection(_) => Err(CommandError::UnknownConnection),
             Audience::User(_) => Err(CommandError::UnknownUser),
@@ -131,7 +127,7 @@ impl HubHandle {
         let outcome = if is_costly(&command.action) {
             self.execute_exclusive(command).await
         } else {
-            self.execute_on_shard(command).await
+            self.submit(command).await
         };
         if outcome.is_ok_and(|outcome| outcome == outcome.as_duplicate()) {
             self.0
@@ -148,10 +144,8 @@ impl HubHandle {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn remembers_request(&self, key: IdempotencyKey) -> Result<bool, CommandError> {
-        self.query_shard(&self.0.shards[0], move |shard| {
-            shard.is_duplicate_request(&key, shard.time())
-        })
-        .await
+        self.query(move |hub| hub.is_duplicate_request(&key, hub.time()))
+            .await
     }
 
     /// Executes a costly command, under a lock that lets this gateway run only one at a time per hub. Records
@@ -166,58 +160,24 @@ impl HubHandle {
         // Use a task, so that a caller that is cancelled does not release the lock early.
         let task = tokio::spawn(SpanIds::scope(SpanIds::current(), async move {
             let _guard = guard;
-            hub.execute_on_shard(command).await
+            hub.submit(command).await
         }));
         task.await.map_err(|_| CommandError::Unavailable)?
     }
 
-    /// Runs the checks that need all shards, passes the command to the shard that appends its record, and
-    /// waits for the outcome. Later queries then wait until that record is applied.
-    async fn execute_on_shard(
-        &self,
-        command: hub::Command,
-    ) -> Result<CommandOutcome, CommandError> {
-        let hub::Command {
-            idempotency_key,
-            action,
-            ..
-        } = command;
-        let shard = self.shard_for(&action, idempotency_key.as_ref());
-        if self.0.shared_log.is_some()
-            && matches!(action, Action::Add { .. } | Action::ChangePermission { .. })
-        {
+    /// Passes a command to the hub, and waits for the outcome.
+    async fn submit(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
+        if matches!(
+            command.action,
+            Action::Add { .. } | Action::ChangePermission { .. }
+        ) {
+            // These are refused if their session is unknown, and another gateway may just have opened it.
             self.catch_up().await?;
-            self.query_shard(shard, |_| ()).await?;
         }
-        let action = match &action {
-            Action::Add {
-                selection, groups, ..
-            } => match self.check_add(selection, groups).await {
-                Ok(None) => action,
-                // Pass the refusal to the shard instead of returning it: the command may be a duplicate,
-                // which must get the original response, and only the shard can detect duplicates.
-                Ok(Some(refusal)) => Action::Refuse(refusal),
-                Err(error) => {
-                    // The check failed, but a duplicate must still get the original response, so pass it on
-                    // to the shard. The original may even be the cause of the failure, for example if its
-                    // memberships have used up the memory.
-                    self.remembers_request(idempotency_key.ok_or(error)?)
-                        .await?
-                        .then_some(action)
-                        .ok_or(error)?
-                }
-            },
-            _ => action,
-        };
-        let command = Box::new(hub::Command { action, ..command });
-        let (outcome, applied) = request(shard, |reply| {
-            HubMessage::Command(command, SpanIds::current(), reply)
-        })
-        .await?;
-        if let Some(Offset(applied)) = applied {
-            self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
-        }
-        outcome
+        let command = Box::new(command);
+        let span = SpanIds::current();
+        self.request(|reply| HubMessage::Command(command, span, reply))
+            .await?
     }
 
     /// Returns true if any session matches `audience`, including sessions without a socket.
@@ -226,20 +186,7 @@ impl HubHandle {
     /// Fails if the hub is unavailable.
     pub async fn has_sessions(&self, audience: Audience) -> Result<bool, CommandError> {
         self.catch_up().await?;
-        self.any_session_matches(audience).await
-    }
-
-    async fn any_session_matches(&self, audience: Audience) -> Result<bool, CommandError> {
-        if let Audience::Connection(id) = &audience {
-            let shard = self.shard_of(id);
-            return self
-                .query_shard(shard, move |shard| shard.has_session_in(&audience))
-                .await;
-        }
-        Ok(self
-            .query_all_shards(move |shard| shard.has_session_in(&audience))
-            .await?
-            .contains(&true))
+        self.query(move |hub| hub.has_session_in(&audience)).await
     }
 
     /// Returns true if the session has `permission` for `group`.
@@ -253,11 +200,8 @@ impl HubHandle {
         group: GroupName,
     ) -> Result<bool, CommandError> {
         self.catch_up().await?;
-        let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| {
-            shard.has_permission(&connection_id, permission, &group)
-        })
-        .await
+        self.query(move |hub| hub.has_permission(&connection_id, permission, &group))
+            .await
     }
 
     /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
@@ -271,111 +215,8 @@ impl HubHandle {
         count_max: usize,
     ) -> Result<Vec<Member>, CommandError> {
         self.catch_up().await?;
-        let query = move |shard: &Hub| shard.list_members(&group, after.as_ref(), count_max);
-        let mut members = self.query_all_shards(query).await?.concat();
-        members.sort_unstable_by(|a, b| a.connection_id.cmp(&b.connection_id));
-        members.truncate(count_max);
-        Ok(members)
-    }
-
-    /// Makes later queries wait until the shared log is applied up to its current end, which includes every
-    /// command that any gateway has acknowledged. Does nothing outside a cluster, where queries already wait
-    /// for every acknowledged command.
-    pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
-        if self.0.shared_log.is_some() {
-            self.catch_up_with_publishes().await
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Like [`HubHandle::catch_up`], for queries that must also see every acknowledged publish of a client.
-    /// It makes later queries wait even outside a cluster, because one shard may acknowledge a message that
-    /// another has not applied yet.
-    pub(in crate::engine) async fn catch_up_with_publishes(&self) -> Result<(), CommandError> {
-        let Offset(end) = self
-            .0
-            .log
-            .fetch_end()
+        self.query(move |hub| hub.list_members(&group, after.as_ref(), count_max))
             .await
-            .map_err(|_| CommandError::Unavailable)?;
-        self.0
-            .query_min_offset
-            .fetch_max(end.saturating_sub(1), Ordering::AcqRel);
-        Ok(())
-    }
-
-    /// Runs the checks that need all shards for an `Add` command, which adds the sessions in `selection` to
-    /// `groups`. Returns:
-    ///
-    /// - `Ok(Some(refusal))` if `selection` names a user who has no session, or if a session would be in too
-    ///   many groups;
-    /// - an error if the command would create too many memberships, memory is short, or the hub is
-    ///   unavailable;
-    /// - `Ok(None)` if the command may go ahead.
-    ///
-    /// The limits on groups, memberships and memory are not checked here if the hub has only one shard or
-    /// `selection` names a connection. The one shard that is affected then checks them itself.
-    async fn check_add(
-        &self,
-        selection: &Selection,
-        groups: &[GroupName],
-    ) -> Result<Option<Refusal>, CommandError> {
-        let is_user = matches!(selection.audience, Audience::User(_));
-        if is_user && !self.any_session_matches(selection.audience.clone()).await? {
-            return Ok(Some(Refusal::UnknownUser));
-        }
-        if self.0.shards.len() == 1 || matches!(selection.audience, Audience::Connection(_)) {
-            return Ok(None);
-        }
-        let selection = selection.clone();
-        let groups = groups.to_vec();
-        let check = move |shard: &Hub| {
-            shard.check_memberships(&selection, &groups)?;
-            Ok(shard.check_group_limits(&selection, &groups).err())
-        };
-        let results: Result<Vec<_>, CommandError> =
-            self.query_all_shards(check).await?.into_iter().collect();
-        Ok(results?.into_iter().flatten().next())
-    }
-
-    /// Returns the shard that appends a command's record:
-    ///
-    /// - for a command that names a connection, the shard of that session;
-    /// - for a transaction that settles leases, shard 0;
-    /// - for any other command, a shard chosen by `idempotency_key`, so that all duplicates reach the same
-    ///   shard, or shard 0 if there is no key.
-    fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
-        let connection_id = match action {
-            Action::ChangePermission { connection_id, .. } => Some(connection_id),
-            Action::Send(message) => connection_of(&message.selection),
-            Action::Add { selection, .. }
-            | Action::Remove { selection, .. }
-            | Action::Close { selection, .. } => connection_of(selection),
-            // Shard 0 assigns the messages of subscriptions. If it also gets the settlements, it can append a
-            // settlement and the next assignment together, which saves a disk sync.
-            Action::Transact { settlements, .. } if !settlements.is_empty() => {
-                return &self.0.shards[0];
-            }
-            Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
-            Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,
-            Action::Configure { .. } | Action::DeleteHistory(_) => None,
-        };
-        if let Some(connection_id) = connection_id {
-            return self.shard_of(connection_id);
-        }
-        let shard_index = |key: &IdempotencyKey| {
-            // A key has hashes of the caller's request id and of the whole request (the fingerprint). If
-            // `is_strict` is set, reusing the id for a different request is an error. Route by the id then,
-            // so that one shard sees both requests and can refuse the second.
-            let hash = if key.is_strict {
-                key.digest.id
-            } else {
-                key.digest.fingerprint
-            };
-            (hash % self.0.shards.len() as u128) as usize
-        };
-        &self.0.shards[idempotency_key.map_or(0, shard_index)]
     }
 }
 
@@ -389,7 +230,6 @@ fn is_costly(action: &Action) -> bool {
         }
         | Action::Remove { selection, groups } => (selection, groups.len()),
         Action::ChangePermission { .. }
-        | Action::Refuse(_)
         | Action::Transact { .. }
         | Action::PutSubscription { .. }
         | Action::DeleteSubscription(_)
@@ -402,11 +242,4 @@ fn is_costly(action: &Action) -> bool {
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX
-}
-
-fn connection_of(selection: &Selection) -> Option<&ConnectionId> {
-    match &selection.audience {
-        Audience::Connection(id) => Some(id),
-        Audience::All | Audience::Group(_) | Audience::User(_) => None,
-    }
 }

@@ -1,8 +1,6 @@
-//! Scans a hub's sessions or groups for an operator. Shards return one page at a time, and the scan pauses
-//! between pages so that it does not slow down clients. Here a *scan* is such a listing of shard state, not a
-//! read of the log.
+//! Scans a hub's sessions or groups for an operator. The hub returns one page at a time, and the scan pauses
+//! between pages so that it does not slow down clients. Here a scan is such a listing, not a read of the log.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{
@@ -24,7 +22,7 @@ pub struct ScanThrottle {
 }
 
 impl ScanThrottle {
-    /// Pauses if the shard has more rows after `page`, or if a full page's worth of rows has been read since
+    /// Pauses if the hub has more rows after `page`, or if a full page's worth of rows has been read since
     /// the last pause.
     async fn pause_after<Row, Name>(&mut self, page: &Page<Row, Name>) {
         self.rows_since_pause += page.rows.len().max(QUERY_ROWS_MIN);
@@ -48,24 +46,23 @@ impl HubHandle {
         group: Option<&GroupName>,
         mut visit: impl FnMut(SessionSummary),
     ) -> Result<(), CommandError> {
-        for shard in &self.0.shards {
-            let mut cursor = None;
-            loop {
-                let group = group.cloned();
-                let query = move |shard: &Hub| shard.list_sessions(cursor.as_ref(), group.as_ref());
-                let page = self.query_shard(shard, query).await?;
-                throttle.pause_after(&page).await;
-                page.rows.into_iter().for_each(&mut visit);
-                cursor = page.next_cursor;
-                if cursor.is_none() {
-                    break;
-                }
+        let mut cursor = None;
+        loop {
+            let group = group.cloned();
+            let query = move |hub: &Hub| hub.list_sessions(cursor.as_ref(), group.as_ref());
+            let page = self.query(query).await?;
+            throttle.pause_after(&page).await;
+            for session in page.rows {
+                visit(session);
+            }
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                return Ok(());
             }
         }
-        Ok(())
     }
 
-    /// Visits each group once, with its member count across all shards.
+    /// Visits each group once, with its member count.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
@@ -76,27 +73,14 @@ impl HubHandle {
     ) -> Result<(), CommandError> {
         let mut cursor: Option<GroupName> = None;
         loop {
-            let mut member_counts = BTreeMap::<GroupName, usize>::new();
-            let mut next_cursors = Vec::new();
-            for shard in &self.0.shards {
-                let cursor = cursor.clone();
-                let page = self
-                    .query_shard(shard, move |shard| shard.list_groups(cursor.as_ref()))
-                    .await?;
-                throttle.pause_after(&page).await;
-                next_cursors.extend(page.next_cursor);
-                for (group, count) in page.rows {
-                    *member_counts.entry(group).or_default() += count;
-                }
+            let page = self
+                .query(move |hub| hub.list_groups(cursor.as_ref()))
+                .await?;
+            throttle.pause_after(&page).await;
+            for (group, members) in page.rows {
+                visit(group, members);
             }
-            // Each shard lists its groups in name order, and the shards' pages end at different names. Member
-            // counts are complete only up to the name that every shard's page has reached. Later groups are
-            // dropped here, and read again in the next iteration.
-            cursor = next_cursors.into_iter().min();
-            member_counts.retain(|group, _| cursor.as_ref().is_none_or(|end| group <= end));
-            member_counts
-                .into_iter()
-                .for_each(|(group, count)| visit(group, count));
+            cursor = page.next_cursor;
             if cursor.is_none() {
                 return Ok(());
             }
@@ -112,8 +96,7 @@ impl HubHandle {
         &self,
         connection_id: ConnectionId,
     ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
-        let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| shard.describe_session(&connection_id))
+        self.query(move |hub| hub.describe_session(&connection_id))
             .await
     }
 
@@ -127,9 +110,6 @@ impl HubHandle {
         &self,
         name: SubscriptionName,
     ) -> Result<Option<SubscriptionDetails>, CommandError> {
-        self.query_shard(&self.0.shards[0], move |shard| {
-            shard.subscription_details(&name)
-        })
-        .await
+        self.query(move |hub| hub.subscription_details(&name)).await
     }
 }

@@ -1,4 +1,4 @@
-//! The handle to a running hub, which sends requests to the hub's shards and waits for their replies.
+//! The handle to a running hub, which sends requests to the hub's task and waits for its replies.
 
 mod attached_socket;
 pub(super) mod commands;
@@ -12,9 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, ShardId,
+    Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
 use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
@@ -46,24 +45,18 @@ pub(super) struct HandleState {
     /// True if the hub's log survives a restart of the process.
     pub is_persistent: bool,
     pub log: Arc<dyn Log>,
-    /// The hub's log, if other gateways also write to it.
-    pub shared_log: Option<Arc<dyn Log>>,
-    /// The inbox of each shard's task, by shard index.
-    pub shards: Vec<Inbox>,
-    /// The next `OpenId` or `CommandId`, which matches a shard's reply to its request.
+    /// The inbox of the hub's task.
+    pub inbox: Inbox,
+    /// The next `OpenId` or `CommandId`, which matches a hub's reply to its request.
     pub next_id: AtomicU64,
-    /// Queries wait until their shard has applied the log up to this offset. It is at least the offset of
-    /// each command that has been acknowledged to the application, so queries see the effects of those
-    /// commands.
-    pub query_min_offset: AtomicU64,
     /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such
     /// commands therefore run one at a time (R15).
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The statistics that the hub's shards publish.
+    /// The statistics that the hub's task publishes.
     pub counts: Arc<LiveCounts>,
-    /// True while the hub runs without its rules, because they could not be appended at its
-    /// start, for example because storage was full. Meanwhile its shards append only records that free space
-    /// or keep the hub running.
+    /// True while the hub runs without its rules, because they could not be appended at its start, for
+    /// example because storage was full. Meanwhile it appends only records that free space or keep the hub
+    /// running.
     pub awaits_rules: Arc<AtomicBool>,
 }
 
@@ -109,28 +102,12 @@ impl HubHandle {
     /// Asks for the user's oldest session without a socket to be ended. Returns false if there is none.
     async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
         let user_id = user_id.clone();
-        let candidates = self
-            .query_all_shards(move |shard| shard.oldest_evictable(&user_id))
-            .await;
-        let oldest = candidates
-            .map_err(|_| OpenError::Unavailable)?
-            .into_iter()
-            .flatten()
-            .min();
-        let Some((_, connection_id)) = oldest else {
+        let oldest = self.query(move |hub| hub.oldest_evictable(&user_id)).await;
+        let Some(connection_id) = oldest.map_err(|_| OpenError::Unavailable)? else {
             return Ok(false);
         };
-        let shard = self.shard_of(&connection_id);
-        let evict = HubMessage::Input(Input::Evict(connection_id));
-        shard
-            .send(evict)
-            .await
-            .map_err(|_| OpenError::Unavailable)?;
-        // Wait until the eviction is handled, because the new session may belong to another shard, which
-        // could otherwise still find the user at the limit.
-        self.query_shard(shard, |_| true)
-            .await
-            .map_err(|_| OpenError::Unavailable)
+        self.send(Input::Evict(connection_id)).await;
+        Ok(true)
     }
 
     async fn try_open(
@@ -138,19 +115,13 @@ impl HubHandle {
         session: NewSession,
         rewind: Option<Rewind>,
     ) -> Result<AttachedSocket, OpenError> {
-        let shard = self.shard_of(&session.identity.connection_id);
         let open_id = OpenId(self.next_id());
-        attach(
-            shard,
-            &self.0,
+        let request = OpenRequest {
             open_id,
-            Input::from(OpenRequest {
-                open_id,
-                session,
-                rewind,
-            }),
-        )
-        .await
+            session,
+            rewind,
+        };
+        self.attach(open_id, Input::from(request)).await
     }
 
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have
@@ -191,7 +162,6 @@ impl HubHandle {
         has_waited: bool,
         options: ResumeOptions,
     ) -> Result<AttachedSocket, OpenError> {
-        let shard = self.shard_of(&connection_id);
         let open_id = OpenId(self.next_id());
         let request = ResumeRequest {
             open_id,
@@ -201,13 +171,12 @@ impl HubHandle {
             has_waited,
             options,
         };
-        attach(shard, &self.0, open_id, Input::Resume(request)).await
+        self.attach(open_id, Input::Resume(request)).await
     }
 
     /// Returns true if this gateway is the session's holder, according to the records it has applied so far.
     pub async fn is_holder_of(&self, connection_id: ConnectionId) -> bool {
-        let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| shard.is_holder_of(&connection_id))
+        self.query(move |hub| hub.is_holder_of(&connection_id))
             .await
             .unwrap_or(false)
     }
@@ -220,17 +189,14 @@ impl HubHandle {
     /// Returns true if the hub has no sessions, nothing in flight, and no checkpoint or trim left to do. The
     /// check starts a trim that is due. The result may be stale unless this is the only handle.
     pub(super) async fn is_idle(&self) -> bool {
-        self.request_all(HubMessage::IsIdle)
-            .await
-            .into_iter()
-            .all(|is_idle| is_idle == Ok(true))
+        self.request(HubMessage::IsIdle).await.unwrap_or(false)
     }
 
-    /// Waits until no shard has a session or a record in flight. Returns false if a shard ends first. Unlike
-    /// [`HubHandle::is_idle`], it ignores a checkpoint that is due.
+    /// Waits until the hub has no session and no record in flight. Returns false if its task ends first.
+    /// Unlike [`HubHandle::is_idle`], it ignores a checkpoint that is due.
     pub(super) async fn wait_until_empty(&self) -> bool {
-        while let Ok(shards) = self.query_all_shards(Hub::is_idle).await {
-            if !shards.contains(&false) {
+        while let Ok(is_idle) = self.query(Hub::is_idle).await {
+            if is_idle {
                 return true;
             }
             tokio::time::sleep(EMPTY_POLL_INTERVAL).await;
@@ -238,76 +204,102 @@ impl HubHandle {
         false
     }
 
-    /// Returns the principals of all sessions. Returns `None` if a shard has ended or has more than
+    /// Returns the principals of all sessions. Returns `None` if the hub has stopped or has more than
     /// `LIST_PAGE_MAX` sessions. Also returns `None` if a session has no user, because its principal is then
     /// the client's address, which is not stored.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
-        let shard_principals = |shard: &Hub| -> Option<Vec<_>> {
-            let page = shard.list_sessions(None, None);
-            let users = page
-                .rows
-                .iter()
-                .map(|row| Some(Principal::new(Some(row.user_id.as_ref()?), None)));
-            page.next_cursor.is_none().then(|| users.collect())?
-        };
-        let by_shard = self.query_all_shards(shard_principals).await.ok()?;
-        Some(by_shard.into_iter().collect::<Option<Vec<_>>>()?.concat())
+        let page = self.query(|hub| hub.list_sessions(None, None)).await.ok()?;
+        if page.next_cursor.is_some() {
+            return None;
+        }
+        let mut principals = Vec::new();
+        for session in &page.rows {
+            let user_id = session.user_id.as_ref()?;
+            principals.push(Principal::new(Some(user_id), None));
+        }
+        Some(principals)
     }
 
-    /// Waits until the shards have finished all pending requests. In a cluster it then appends the record
-    /// that declares `boot` gone, and waits for the shards to end. `boot` must be this gateway's own boot.
+    /// Waits until the hub has finished all pending requests. In a cluster it then appends the record that
+    /// declares `boot` gone, and waits for the hub's task to end. `boot` must be this gateway's own boot.
     pub(super) async fn finish_and_leave(&self, boot: BootId) {
-        self.request_all(HubMessage::Drain).await;
-        if self.0.shared_log.is_some() {
+        // The request fails only if the task has already ended.
+        let _ = self.request(HubMessage::Drain).await;
+        if self.0.log.is_shared() {
             self.leave(boot).await;
         }
     }
 
-    /// Stops the shards of a hub that is idle and has no other handle. When this returns, they no longer use
-    /// the log.
-    pub(super) async fn stop_shards(self) {
-        // A shard signals that it has stopped by dropping the reply's sender, so the results don't matter.
-        self.request_all(HubMessage::Stop).await;
+    /// Stops the task of a hub that is idle and has no other handle. When this returns, the task no longer
+    /// uses the log.
+    pub(super) async fn stop(self) {
+        // The task signals that it has stopped by dropping the reply's sender.
+        let _ = self.request(HubMessage::Stop).await;
     }
 
-    /// Runs a read-only query on every shard, like [`HubHandle::query_shard`].
-    pub(super) async fn query_all_shards<T: Send + 'static>(
+    /// Runs a read-only query on the hub's state.
+    pub(super) async fn query<T: Send + 'static>(
         &self,
-        query: impl Fn(&Hub) -> T + Clone + Send + 'static,
-    ) -> Result<Vec<T>, CommandError> {
-        let queries = self
-            .0
-            .shards
-            .iter()
-            .map(|shard| self.query_shard(shard, query.clone()));
-        join_all(queries).await.into_iter().collect()
-    }
-
-    /// Runs a read-only query on a shard, once the shard has applied the log up to `query_min_offset`.
-    pub(super) async fn query_shard<T: Send + 'static>(
-        &self,
-        shard: &Inbox,
         query: impl FnOnce(&Hub) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
-        let not_before = Some(Offset(self.0.query_min_offset.load(Ordering::Acquire)));
+        self.query_after(None, query).await
+    }
+
+    /// Waits until the hub has applied a shared log up to its current end, which includes every request that
+    /// any gateway has acknowledged. Does nothing outside a cluster, where a request is acknowledged only after
+    /// this hub has applied it.
+    pub(super) async fn catch_up(&self) -> Result<(), CommandError> {
+        if !self.0.log.is_shared() {
+            return Ok(());
+        }
+        let end = self.0.log.fetch_end().await;
+        let Offset(end) = end.map_err(|_| CommandError::Unavailable)?;
+        let last = Offset(end.saturating_sub(1));
+        self.query_after(Some(last), |_| ()).await
+    }
+
+    async fn query_after<T: Send + 'static>(
+        &self,
+        not_before: Option<Offset>,
+        query: impl FnOnce(&Hub) -> T + Send + 'static,
+    ) -> Result<T, CommandError> {
         let message = |reply: oneshot::Sender<T>| {
-            let run = Box::new(move |shard: &Hub| drop(reply.send(query(shard))));
+            let run = Box::new(move |hub: &Hub| drop(reply.send(query(hub))));
             HubMessage::Query(Query { not_before, run })
         };
-        request(shard, message).await
+        self.request(message).await
     }
 
-    /// Sends a message to every shard, and waits for all replies.
-    async fn request_all<T>(
+    /// Passes an input to the hub. Does nothing if its task has ended.
+    pub(super) async fn send(&self, input: Input) {
+        let _ = self.0.inbox.send(HubMessage::Input(input)).await;
+    }
+
+    /// Sends a message to the hub's task and waits for its reply. Fails if the task has ended.
+    async fn request<T>(
         &self,
-        message: fn(oneshot::Sender<T>) -> HubMessage,
-    ) -> Vec<Result<T, CommandError>> {
-        join_all(self.0.shards.iter().map(|shard| request(shard, message))).await
+        message: impl FnOnce(oneshot::Sender<T>) -> HubMessage,
+    ) -> Result<T, CommandError> {
+        let (reply, reply_rx) = oneshot::channel();
+        let sent = self.0.inbox.send(message(reply)).await;
+        sent.map_err(|_| CommandError::Unavailable)?;
+        reply_rx.await.map_err(|_| CommandError::Unavailable)
     }
 
-    pub(super) fn shard_of(&self, connection_id: &ConnectionId) -> &Inbox {
-        let count = self.0.shards.len() as u16;
-        &self.0.shards[usize::from(ShardId::index_for(connection_id, count))]
+    /// Sends an open or a resume to the hub's task, and waits until the socket is attached.
+    async fn attach(&self, open_id: OpenId, input: Input) -> Result<AttachedSocket, OpenError> {
+        let (reply, reply_rx) = oneshot::channel();
+        let message = HubMessage::Open(open_id, input, reply);
+        let sent = self.0.inbox.send(message).await;
+        sent.map_err(|_| OpenError::Unavailable)?;
+        let mut pending = PendingAttach {
+            reply_rx,
+            hub: &self.0,
+        };
+        let Ok(outcome) = (&mut pending.reply_rx).await else {
+            return Err(OpenError::Unavailable);
+        };
+        Ok(AttachedSocket::new(outcome?, &self.0))
     }
 
     pub(super) fn next_id(&self) -> u64 {
@@ -315,47 +307,10 @@ impl HubHandle {
     }
 }
 
-/// Sends a message to a shard and waits for its reply. Fails if the shard has ended.
-async fn request<T>(
-    shard: &Inbox,
-    message: impl FnOnce(oneshot::Sender<T>) -> HubMessage,
-) -> Result<T, CommandError> {
-    let (reply, reply_rx) = oneshot::channel();
-    shard
-        .send(message(reply))
-        .await
-        .map_err(|_| CommandError::Unavailable)?;
-    reply_rx.await.map_err(|_| CommandError::Unavailable)
-}
-
-/// Sends an open or a resume to a shard, and waits until the socket is attached.
-async fn attach(
-    shard: &Inbox,
-    hub: &HandleState,
-    open_id: OpenId,
-    input: Input,
-) -> Result<AttachedSocket, OpenError> {
-    let (reply, reply_rx) = oneshot::channel();
-    shard
-        .send(HubMessage::Open(open_id, input, reply))
-        .await
-        .map_err(|_| OpenError::Unavailable)?;
-    let mut pending = PendingAttach {
-        reply_rx,
-        shard,
-        hub,
-    };
-    let attached = (&mut pending.reply_rx)
-        .await
-        .unwrap_or(Err(OpenError::Unavailable))?;
-    Ok(AttachedSocket::new(attached, shard.clone(), hub))
-}
-
-/// A guard for a pending attach. If the caller is cancelled after the shard has replied, it reports the
+/// A guard for a pending attach. If the caller is cancelled after the hub has replied, it reports the
 /// socket as lost, so that the session does not stay attached to a socket that doesn't exist.
 struct PendingAttach<'a> {
     reply_rx: oneshot::Receiver<Result<AttachReply, OpenError>>,
-    shard: &'a Inbox,
     hub: &'a HandleState,
 }
 
@@ -363,7 +318,7 @@ impl Drop for PendingAttach<'_> {
     fn drop(&mut self) {
         self.reply_rx.close();
         if let Ok(Ok(attached)) = self.reply_rx.try_recv() {
-            drop(AttachedSocket::new(attached, self.shard.clone(), self.hub));
+            drop(AttachedSocket::new(attached, self.hub));
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
-//! shards and keeps its log; removing deletes the log.
+//! task and keeps its log; removing deletes the log.
 //!
 //! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. A hub with subscriptions
@@ -86,7 +86,7 @@ impl Engine {
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
                     Phase::Live(handle) if handle.has_subscriptions() => {}
-                    // An in-memory log is dropped with its shards, so its hub stays open until it is due for
+                    // An in-memory log is dropped with its task, so its hub stays open until it is due for
                     // removal.
                     Phase::Live(handle)
                         if !handle.0.is_persistent && idle_time < self.removal_delay(name) => {}
@@ -100,7 +100,7 @@ impl Engine {
                         ));
                     }
                     Phase::Closed if idle_time < self.removal_delay(name) => {}
-                    // Reopen the hub, because only its shards can tell if it still has lasting state. A later
+                    // Reopen the hub, because only its state can tell if it still has lasting state. A later
                     // sweep closes or removes it.
                     Phase::Closed if entry.has_lasting_state => {
                         removals.push(self.spawn_transition(name, entry, |engine, name| {
@@ -147,11 +147,7 @@ impl Engine {
         // Check before starting the transition: most candidates are not idle, and a transition would make
         // their lookups wait.
         let is_idle = handle.is_idle().await;
-        let has_sessions = !is_idle
-            && !handle
-                .query_all_shards(Hub::session_count)
-                .await
-                .is_ok_and(|counts| counts.iter().all(|&n| n == 0));
+        let has_sessions = !is_idle && handle.query(Hub::session_count).await != Ok(0);
         drop(handle);
         let transition = {
             let mut hubs = self.0.hubs.lock();
@@ -189,15 +185,12 @@ impl Engine {
     }
 
     /// Asks a hub what must be kept of it, and notes in its registry entry whether it has lasting state. If
-    /// its shards have ended and can't be asked, it counts as having lasting state.
+    /// its task has ended and can't be asked, it counts as having lasting state.
     pub(super) async fn check_what_to_keep(&self, name: &HubName, handle: &HubHandle) -> Keep {
         let now = handle.0.clock.now();
-        let query =
-            move |shard: &Hub| (shard.has_lasting_state(now), shard.subscription_count() > 0);
-        let (has_lasting_state, has_subscriptions) = handle
-            .query_shard(&handle.0.shards[0], query)
-            .await
-            .unwrap_or((true, false));
+        let query = move |hub: &Hub| (hub.has_lasting_state(now), hub.subscription_count() > 0);
+        let (has_lasting_state, has_subscriptions) =
+            handle.query(query).await.unwrap_or((true, false));
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
             entry.has_lasting_state = has_lasting_state;
         }
@@ -210,9 +203,9 @@ impl Engine {
         }
     }
 
-    /// Stops the shards of an empty hub, and closes its log. Removes the hub instead if `should_remove` is
-    /// true and the hub has no lasting state. If [`Keep::Open`] applies, the hub stays in service and its
-    /// idle time restarts.
+    /// Stops the task of an empty hub, and closes its log. Removes the hub instead if `should_remove` is true
+    /// and the hub has no lasting state. If [`Keep::Open`] applies, the hub stays in service and its idle
+    /// time restarts.
     pub(super) async fn close_empty_hub(
         self,
         name: HubName,
@@ -228,7 +221,7 @@ impl Engine {
         }
         let idle_ms = self.idle_time(&name).as_millis() as u64;
         let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
-        handle.stop_shards().await;
+        handle.stop().await;
         if should_remove && keep == Keep::Nothing {
             return self.remove_hub(name).await;
         }

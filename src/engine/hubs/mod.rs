@@ -11,8 +11,8 @@
 //! ```
 //! At most one task starts, closes or removes a hub at a time. Callers wait for that task and then look the
 //! hub up again, so this gateway never runs a hub twice at once. A hub is closed only if nobody else has a
-//! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
-//! therefore in its log, and a session that arrives meanwhile starts after the close.
+//! handle to it and it then reports no sessions and nothing in flight. Everything acknowledged is therefore
+//! in its log, and a session that arrives meanwhile starts after the close.
 //!
 //! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. In two cases it is not

@@ -1,4 +1,4 @@
-//! Restores a hub's shards from its checkpoints, ready to fold the rest of its log.
+//! Restores a hub from its checkpoints, ready to fold the rest of its log.
 
 use std::sync::Arc;
 
@@ -10,16 +10,15 @@ use oncewire_protocol::session::MemoryBudget;
 use crate::engine::HubUnavailable;
 use crate::store::Log;
 
-/// Restores a hub's shards to the state in its checkpoints. For most messages in outboxes, a checkpoint
-/// stores only the offset, so those messages are read from the log. `limits` sets the frequency and size of
-/// the hub's future checkpoints.
+/// Restores a hub to the state in its checkpoints. For most messages in outboxes, a checkpoint stores only
+/// the offset, so those messages are read from the log. `limits` sets the frequency and size of the hub's
+/// future checkpoints.
 ///
 /// # Errors
 /// Fails if the log can't be read or the checkpoints do not match it.
 pub async fn restore(
     log: &dyn Log,
     config: &HubConfig,
-    shard_count: u16,
     boot: BootId,
     budget: &Arc<MemoryBudget>,
     limits: CheckpointConfig,
@@ -35,8 +34,7 @@ pub async fn restore(
     let budget = Arc::clone(budget);
     let end = log.fetch_end().await?;
     let mut resolver =
-        run_blocking(move || loader.into_resolver(&config, shard_count, boot, &budget, end))
-            .await?;
+        run_blocking(move || loader.into_resolver(&config, boot, &budget, end)).await?;
     if let Some(first) = resolver.first_missing_offset() {
         let mut tail = log.tail(first);
         while let Some(missing_offset) = resolver.first_missing_offset() {

@@ -1,5 +1,5 @@
 //! Statistics for monitoring. A hub's counts are updated incrementally, so reading them scans no sessions and
-//! waits for no shard.
+//! waits for no hub.
 
 mod replay;
 mod session_ends;
@@ -71,7 +71,7 @@ pub(super) struct HubTotals {
     pub audit_imbalance: AtomicU64,
 }
 
-/// The counters that the shards and sockets of an open hub share. Fields that `HubCounts` also has mean the
+/// The counters that the task and the sockets of an open hub share. Fields that `HubCounts` also has mean the
 /// same as there.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
@@ -110,8 +110,12 @@ impl LiveCounts {
         }
     }
 
+    pub(super) fn sessions(&self) -> usize {
+        self.sessions.load(Ordering::Relaxed)
+    }
+
     pub(super) fn has_sessions(&self) -> bool {
-        self.sessions.load(Ordering::Relaxed) > 0
+        self.sessions() > 0
     }
 
     pub(super) fn add_messages(&self, incoming: u64, outgoing: u64) {
@@ -123,13 +127,9 @@ impl LiveCounts {
         *self.cluster.lock() = Some(cluster);
     }
 
-    /// Records that one shard's session count changed from `before` to `after`.
-    pub(super) fn update_sessions(&self, before: usize, after: usize) {
-        if after >= before {
-            self.sessions.fetch_add(after - before, Ordering::Relaxed);
-        } else {
-            self.sessions.fetch_sub(before - after, Ordering::Relaxed);
-        }
+    /// Sets the number of sessions.
+    pub(super) fn set_sessions(&self, sessions: usize) {
+        self.sessions.store(sessions, Ordering::Relaxed);
     }
 }
 
@@ -154,15 +154,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn session_counts_sum_across_shards_and_sockets_count_until_dropped() {
+    fn sockets_count_until_dropped() {
         let counts = Arc::new(LiveCounts::default());
         let sessions_and_sockets = || {
             let snapshot = counts.snapshot(HubName::new("chat").unwrap(), &counts.totals);
             (snapshot.sessions, snapshot.sockets)
         };
-        counts.update_sessions(0, 5);
-        counts.update_sessions(0, 2);
-        counts.update_sessions(5, 1);
+        counts.set_sessions(3);
         let first = SocketCountGuard::new(&counts);
         let second = SocketCountGuard::new(&counts);
         assert_eq!(sessions_and_sockets(), (3, 2));

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use oncewire_protocol::log::Offset;
 
-/// The combined replay progress of all shards since the process started.
+/// The combined replay progress of all hubs since the process started.
 #[derive(Debug, Default)]
 pub struct ReplayProgress {
     replayed: AtomicU64,
@@ -15,14 +15,13 @@ pub struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    /// Returns the number of offsets replayed so far, and the total number to replay. An offset counts once
-    /// for each shard that reads it. A hub is included only after its checkpoints are loaded, so the total
-    /// can grow.
+    /// Returns the number of offsets replayed so far, and the total number to replay. A hub is included only
+    /// after its checkpoints are loaded, so the total can grow.
     pub fn progress(&self) -> (u64, u64) {
         (self.replayed.load(Relaxed), self.total.load(Relaxed))
     }
 
-    /// Registers a shard that replays the offsets `from..end`.
+    /// Registers a hub that replays the offsets `from..end`.
     pub(crate) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> HubReplay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
         HubReplay {
@@ -32,15 +31,15 @@ impl ReplayProgress {
     }
 }
 
-/// Adds one shard's replay to the combined progress.
+/// Adds one hub's replay to the combined progress.
 pub(crate) struct HubReplay {
     progress: Arc<ReplayProgress>,
-    /// The offsets that the shard has yet to replay.
+    /// The offsets that the hub has yet to replay.
     remaining: Range<u64>,
 }
 
 impl HubReplay {
-    /// Records that the shard has read its log up to and including `last`.
+    /// Records that the hub has read its log up to and including `last`.
     pub(crate) fn advance_to(&mut self, last: Offset) {
         let next = self.remaining.end.min(last.0 + 1);
         if next > self.remaining.start {
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_sums_across_shards_and_ignores_new_records() {
+    fn progress_sums_across_hubs_and_ignores_new_records() {
         let progress = Arc::<ReplayProgress>::default();
         let mut first = progress.register(Offset(10), Offset(20));
         let mut second = progress.register(Offset(0), Offset(5));

@@ -65,7 +65,7 @@ impl RecentSessionEnds {
     }
 }
 
-/// Reports ended sessions. Shared by a hub's shards.
+/// Reports a hub's ended sessions.
 pub(crate) struct SessionEndReporter {
     hub: HubName,
     counters: Arc<Counters>,

@@ -1,7 +1,7 @@
-//! A shard's calls to the application's event handlers, and its queues of *notifications*: `disconnected`
+//! A hub's calls to the application's event handlers, and its queues of *notifications*: `disconnected`
 //! events, and presence events.
 //!
-//! Each call runs in its own task, so that no handler blocks the shard.
+//! Each call runs in its own task, so that no handler blocks the hub.
 //!
 //! A notification that must be retried moves to the back of its queue, so that it does not block others. No
 //! further notification of that queue is then started until a delay, the *backoff*, has passed. The backoff
@@ -33,7 +33,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The in-flight event handler calls and queued notifications of one shard.
+/// The in-flight event handler calls and queued notifications of one hub.
 pub(super) struct HandlerCalls {
     hub: HubName,
     handlers: Arc<dyn EventHandlers>,
@@ -65,7 +65,7 @@ impl HandlerCalls {
     pub(super) fn new(hub: HubName, handlers: Arc<dyn EventHandlers>) -> Self {
         let (results_tx, results_rx) = mpsc::unbounded_channel();
         let mut config_changes = handlers.config_changes();
-        // Make the shard receive the initial configuration as a change.
+        // Make the hub receive the initial configuration as a change.
         config_changes.mark_changed();
         Self {
             hub,
@@ -96,7 +96,7 @@ impl HandlerCalls {
         }
     }
 
-    /// If the handler configuration has changed, returns the input that tells the shard whether the hub has a
+    /// If the handler configuration has changed, returns the input that tells the hub whether the hub has a
     /// `disconnected` handler. The first call counts as a change. A change also ends the backoff of both
     /// queues.
     pub(super) fn poll_config_change(&mut self) -> Option<Input> {
@@ -110,7 +110,7 @@ impl HandlerCalls {
         ))
     }
 
-    /// Converts the results of finished tasks into inputs for the shard. `results` holds those that `wait`
+    /// Converts the results of finished tasks into inputs for the hub. `results` holds those that `wait`
     /// has collected. More are added, up to a total of `count_max`, and `results` is left empty.
     ///
     /// A notification that must be retried produces no input, and is queued again. Also starts the queued
@@ -120,7 +120,7 @@ impl HandlerCalls {
         results: &mut Vec<CallResult>,
         count_max: usize,
     ) -> Vec<Input> {
-        // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
+        // Check for results here as well as in `wait`. Otherwise a hub whose inbox is never empty would
         // never see them.
         while results.len() < count_max
             && let Ok(result) = self.results_rx.try_recv()

@@ -1,4 +1,4 @@
-//! Publishes a shard's metrics and traces. Updates happen once per *turn* (an iteration of the shard task's
+//! Publishes a hub's metrics and traces. Updates happen once per *turn* (an iteration of the hub task's
 //! loop), per command, per append or per page of records read, never per delivery.
 
 use std::sync::Arc;
@@ -9,22 +9,23 @@ use oncewire_protocol::hub::{CommandId, Hub, Stats, StreamStats};
 use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 
-use super::HubContext;
+use crate::engine::stats::LiveCounts;
 use crate::store::RecordPage;
 use crate::telemetry::{
     AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent, StreamResult,
 };
-use crate::traces::SpanIds;
+use crate::traces::{MessageTracer, SpanIds};
 
-/// Records the metrics and traces of one shard.
+/// Records the metrics and traces of one hub.
 pub(super) struct HubMetrics {
     counters: Arc<Counters>,
-    hub: Arc<HubContext>,
+    counts: Arc<LiveCounts>,
+    traces: Option<MessageTracer>,
     /// The number of records in the appends that are in flight.
     queued_records: usize,
-    /// The amount that this shard has added to the metric `presence_events_pending`, which all shards share.
+    /// The amount that this hub has added to the metric `presence_events_pending`, which all hubs share.
     pending_presence_events: usize,
-    /// This shard's share of the gauge of open streams.
+    /// This hub's share of the gauge of open streams.
     open_streams: usize,
 }
 
@@ -37,21 +38,26 @@ pub(super) struct TimedAppend {
 }
 
 impl HubMetrics {
-    pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
+    pub(super) fn new(
+        counters: Arc<Counters>,
+        counts: Arc<LiveCounts>,
+        traces: Option<MessageTracer>,
+    ) -> Self {
         Self {
             counters,
-            hub,
+            counts,
+            traces,
             queued_records: 0,
             pending_presence_events: 0,
             open_streams: 0,
         }
     }
 
-    /// Links the record that the shard has just proposed for `command` to `span`, the trace span of the
+    /// Links the record that the hub has just proposed for `command` to `span`, the trace span of the
     /// application's request. Does nothing if the request is not traced, or the command has no record.
-    pub(super) fn on_command(&self, shard: &Hub, command: CommandId, span: Option<SpanIds>) {
-        if let Some((traces, span)) = self.hub.traces.as_ref().zip(span)
-            && let Some(key) = shard.last_proposed_key(command)
+    pub(super) fn on_command(&self, hub: &Hub, command: CommandId, span: Option<SpanIds>) {
+        if let Some((traces, span)) = self.traces.as_ref().zip(span)
+            && let Some(key) = hub.last_proposed_key(command)
         {
             traces.link_request(&key, span);
         }
@@ -64,7 +70,6 @@ impl HubMetrics {
             .append_queue
             .observe(self.queued_records as f64);
         let sampled_keys = self
-            .hub
             .traces
             .as_ref()
             .map(|traces| traces.on_append_start(records))
@@ -86,7 +91,7 @@ impl HubMetrics {
                 FailureCertainty::Definite => AppendFailure::Definite,
                 FailureCertainty::Indefinite => AppendFailure::Indefinite,
             });
-            if let Some(traces) = &self.hub.traces {
+            if let Some(traces) = &self.traces {
                 traces.on_append_failed(&append.sampled_keys, certainty);
             }
         }
@@ -97,7 +102,7 @@ impl HubMetrics {
             .observe(append.started_at.elapsed().as_secs_f64());
     }
 
-    /// Observes the shard's lag: the age of the first record in a page that was just read from the log.
+    /// Observes the hub's lag: the age of the first record in a page that was just read from the log.
     pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
         if let Some((_, first)) = batch.first() {
             let lag_ms = now.0.saturating_sub(first.time.0);
@@ -108,7 +113,20 @@ impl HubMetrics {
         }
     }
 
-    pub(super) fn set_pending_presence_events(&mut self, count: usize) {
+    /// Updates the gauges and counts that describe the hub's state.
+    pub(super) fn observe(&mut self, hub: &Hub) {
+        self.set_pending_presence_events(hub.pending_presence_events());
+        self.set_open_streams(hub.open_stream_count());
+        let counts = &self.counts;
+        counts
+            .retained_bytes
+            .store(hub.retained_bytes(), Ordering::Relaxed);
+        counts
+            .has_subscriptions
+            .store(hub.subscription_count() > 0, Ordering::Relaxed);
+    }
+
+    fn set_pending_presence_events(&mut self, count: usize) {
         let old_count = std::mem::replace(&mut self.pending_presence_events, count);
         if count != old_count {
             self.counters
@@ -118,7 +136,7 @@ impl HubMetrics {
         }
     }
 
-    pub(super) fn set_open_streams(&mut self, count: usize) {
+    fn set_open_streams(&mut self, count: usize) {
         let old_count = std::mem::replace(&mut self.open_streams, count);
         if count != old_count {
             self.counters
@@ -128,7 +146,7 @@ impl HubMetrics {
         }
     }
 
-    /// Adds the statistics that the shard collected during a turn to the metrics.
+    /// Adds the statistics that the hub collected during a turn to the metrics.
     pub(super) fn on_turn_end(&self, stats: Stats) {
         if stats == Stats::default() {
             return;
@@ -169,8 +187,7 @@ impl HubMetrics {
             invocations,
             ..
         } = &*self.counters;
-        self.hub
-            .counts
+        self.counts
             .add_messages(incoming.messages, outgoing.messages);
         metrics.messages_in.inc_by(incoming.messages);
         metrics.bytes_in.inc_by(incoming.bytes);
@@ -207,13 +224,12 @@ impl HubMetrics {
         let message_id_events =
             message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
-        // All shards share the counters, so writes to them contend. Skip the rarely used ones if there is
+        // All hubs share the counters, so writes to them contend. Skip the rarely used ones if there is
         // nothing to add.
         if retries_guarded + message_id_events + publishes_fenced + transactions + answered == 0 {
             return;
         }
-        self.hub
-            .counts
+        self.counts
             .totals
             .retries_guarded
             .fetch_add(retries_guarded, Ordering::Relaxed);

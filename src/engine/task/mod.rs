@@ -1,13 +1,13 @@
-//! The task that owns one shard.
+//! The task that owns one hub.
 //!
 //! ```text
 //! inbox --inputs--> Hub --records--> Log --tail--> Hub --pushes--> outboxes --wakes--> writers
 //!                    ^---- failed appends, timers ----'
 //! ```
-//! Both `Hub` boxes are the same shard: it proposes records, and applies them once it has read them back
-//! from the log. The *writers* are the tasks that write to the sockets.
+//! Both `Hub` boxes are the same: it proposes records, and applies them once it has read them back from the
+//! log. The *writers* are the tasks that write to the sockets.
 //!
-//! A *turn* is one iteration of the task's loop. If an append completes without waiting, and the shard is
+//! A *turn* is one iteration of the task's loop. If an append completes without waiting, and the hub is
 //! ready for more records, the appended records are folded in the same turn.
 
 pub(super) mod handler_calls;
@@ -26,7 +26,7 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamE
 use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput, ReplaySummary};
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, LogScan, OpenError,
-    OpenId, PullRequest, PullResult, SocketEnd,
+    OpenId, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -39,7 +39,7 @@ use super::compactor::Compactor;
 use super::fatal::FatalErrors;
 use super::scanner::Scanner;
 use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
-use super::{Engine, EngineState, FatalError, HubClock};
+use super::{Engine, FatalError, HubClock, HubUnavailable};
 use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, Tail};
 use crate::telemetry::LogThrottle;
@@ -47,28 +47,28 @@ use crate::traces::{self, MessageTracer, SpanIds};
 use handler_calls::HandlerCalls;
 use metrics::{HubMetrics, TimedAppend};
 
-/// The capacity of a shard's inbox. Senders wait while it is full.
+/// The capacity of a hub's inbox. Senders wait while it is full.
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
 /// The maximum number of inputs taken from the inbox in one turn, before the sockets' writer tasks are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
-/// The sending side of a shard's inbox. The shard ends when all senders are dropped.
+/// The sending side of a hub's inbox. The hub ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<HubMessage>;
 
-/// Sends an input to a shard without waiting, as a destructor must. If the inbox is full, spawns a task that
+/// Sends an input to a hub without waiting, as a destructor must. If the inbox is full, spawns a task that
 /// waits for space and then sends the input.
-pub(super) fn send_from_drop(shard: &Inbox, input: Input) {
-    if let Err(TrySendError::Full(message)) = shard.try_send(HubMessage::Input(input))
+pub(super) fn send_from_drop(inbox: &Inbox, input: Input) {
+    if let Err(TrySendError::Full(message)) = inbox.try_send(HubMessage::Input(input))
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {
-        let shard = shard.clone();
-        runtime.spawn(async move { shard.send(message).await });
+        let inbox = inbox.clone();
+        runtime.spawn(async move { inbox.send(message).await });
     }
 }
 
-/// A message in a shard's inbox.
+/// A message in a hub's inbox.
 pub(super) enum HubMessage {
-    /// An input that is passed to the shard without a reply.
+    /// An input that is passed to the hub without a reply.
     Input(Input),
     /// An input that attaches a socket to a new or resumed session, with the channel for the outcome.
     Open(
@@ -85,13 +85,13 @@ pub(super) enum HubMessage {
     /// A request for messages of a subscription.
     Pull(Box<PullRequest>, oneshot::Sender<PullResult>),
     Query(Query),
-    /// Asks if the shard has no sessions and no work in flight, including checkpoints and trims. Also starts
+    /// Asks if the hub has no sessions and no work in flight, including checkpoints and trims. Also starts
     /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Stops the shard at the end of the turn, without waiting for work in flight. It is sent when the hub is
-    /// idle and no longer in use. Nothing is sent on the channel: it closes once the shard has been dropped.
+    /// Stops the hub at the end of the turn, without waiting for work in flight. It is sent when the hub is
+    /// idle and no longer in use. Nothing is sent on the channel: it closes once the hub has been dropped.
     Stop(oneshot::Sender<Infallible>),
-    /// Lets the shard finish its work in flight, for shutdown. The reply is sent once all earlier requests
+    /// Lets the hub finish its work in flight, for shutdown. The reply is sent once all earlier requests
     /// are resolved.
     Drain(oneshot::Sender<()>),
 }
@@ -102,121 +102,84 @@ pub(super) struct AttachReply {
     pub user_id: Option<UserId>,
 }
 
-/// The result of a command, and the offset up to which the shard had applied the log by then.
-pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
+/// The result of a command.
+type CommandReply = Result<CommandOutcome, CommandError>;
 
-/// A read-only query. It runs once the shard accepts sockets and, if `not_before` is set, has applied the log
+/// A read-only query. It runs once the hub accepts sockets and, if `not_before` is set, has applied the log
 /// up to that offset.
 pub(super) struct Query {
     pub not_before: Option<Offset>,
     pub run: Box<dyn FnOnce(&Hub) + Send>,
 }
 
-/// The result of folding the existing log when a shard starts. The summary has the log's latest timestamp and
-/// the number of pending `disconnected` events. The list has the gateways that have joined the log, including
-/// those that are gone.
-pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
+/// A step in the start of a hub, which its task reports to the task that launches it.
+pub(super) enum StartEvent {
+    /// The existing log is folded. The list has the gateways that have joined it, including those that are
+    /// gone.
+    Replayed(ReplaySummary, Vec<NodeCheckpoint>),
+    /// The fold has ignored this boot's `NodeStarted` record. Another one must be appended with this offset.
+    StartRecordStale { observed_end: Offset },
+    /// The hub accepts sockets. No further event follows.
+    Live,
+}
 
 /// A finished append: the handle by which the `HubDriver` knows it, its timing and its result.
 type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
-/// A shard whose task has been spawned. An error during the start is sent to `folded_rx`, or to `live_rx` if
-/// the log was already folded.
-pub(super) struct StartingShard {
+/// The ways to reach a hub's task.
+pub(super) struct SpawnedTask {
     pub inbox: Inbox,
-    /// Completes once the existing log is folded.
-    pub folded_rx: oneshot::Receiver<Result<ReplayedShard, StoreError>>,
-    /// Completes with the session count once the shard accepts sockets.
-    pub live_rx: oneshot::Receiver<Result<usize, StoreError>>,
-}
-
-/// The state that the shards of one hub share.
-pub(super) struct HubContext {
-    name: HubName,
-    log: Arc<dyn Log>,
-    clock: HubClock,
-    /// Schedules and writes the hub's checkpoints, and trims its log.
-    compactor: Arc<Compactor>,
-    /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
-    /// True if the hub was started before its rules could be appended, and does not have
-    /// them yet.
+    /// Set while the hub runs without its rules.
     pub awaits_rules: Arc<AtomicBool>,
-    /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
-    /// which carries this offset. The fold ignores the record as *stale* if a gateway of the same name has
-    /// joined or been declared gone since that offset. Shard 0 then advances `seen_offset`, which makes the
-    /// starting hub append a new record.
-    pub seen_offset: watch::Sender<Offset>,
-    session_ends: SessionEndReporter,
-    append_failure_throttle: LogThrottle,
-    evicted_ids_throttle: LogThrottle,
-    dropped_presence_throttle: LogThrottle,
-    traces: Option<MessageTracer>,
+    start_events: mpsc::UnboundedReceiver<Result<StartEvent, StoreError>>,
 }
 
-impl HubContext {
-    /// Creates the context of a hub whose log currently ends at `end`.
-    pub(super) fn new(
-        name: &HubName,
-        compactor: Arc<Compactor>,
-        end: Offset,
-        engine: &EngineState,
-    ) -> Self {
-        Self {
-            name: name.clone(),
-            log: Arc::clone(&compactor.log),
-            clock: compactor.clock.clone(),
-            compactor,
-            counts: Arc::new(LiveCounts::new(engine.hubs.lock().totals(name))),
-            awaits_rules: Arc::default(),
-            seen_offset: watch::Sender::new(end),
-            session_ends: SessionEndReporter::new(name, engine),
-            append_failure_throttle: LogThrottle::new(
-                "appends to the log failed",
-                format!("hub {name}"),
-            ),
-            evicted_ids_throttle: LogThrottle::new(
-                "message ids were forgotten early",
-                format!("hub {name}"),
-            ),
-            dropped_presence_throttle: LogThrottle::new(
-                "presence events were dropped",
-                format!("hub {name}"),
-            ),
-            traces: traces::tracer().map(|tracer| MessageTracer::new(tracer, name)),
+impl SpawnedTask {
+    /// Waits for the next step of the hub's start. Fails if the task can't read the log, or has ended.
+    pub(super) async fn next_start_event(&mut self) -> Result<StartEvent, HubUnavailable> {
+        match self.start_events.recv().await {
+            Some(event) => Ok(event?),
+            None => Err(HubUnavailable::Starting),
         }
     }
 }
 
-/// The task of one shard. The protocol crate's `HubDriver` makes the decisions, and the task provides I/O
+/// The task of one hub. The protocol crate's `HubDriver` makes the decisions, and the task provides I/O
 /// and timers.
 pub(super) struct HubTask {
     driver: HubDriver,
-    hub: Arc<HubContext>,
-    /// The senders for [`StartingShard`]. Each is taken when it is used.
-    folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
-    live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
+    name: HubName,
+    log: Arc<dyn Log>,
+    clock: HubClock,
+    compactor: Compactor,
+    counts: Arc<LiveCounts>,
+    /// True if the hub was started before its rules could be appended, and does not have them yet.
+    awaits_rules: Arc<AtomicBool>,
+    /// `None` once the hub is live.
+    start_events: Option<mpsc::UnboundedSender<Result<StartEvent, StoreError>>>,
+    session_ends: SessionEndReporter,
     /// Reports the progress of folding the existing log at the start.
     replay: HubReplay,
-    /// The shard's calls to the application's event handlers.
+    /// The hub's calls to the application's event handlers.
     calls: HandlerCalls,
     /// The reloadable configuration, from which the rate limits are taken.
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<HubMessage>,
-    /// This shard's inbox, to which finished scans are sent. It is weak, so that it does not keep this task
-    /// running.
+    /// The inbox, to which finished scans are sent. It is weak, so that it does not keep this task running.
     own_inbox: mpsc::WeakSender<HubMessage>,
     scanner: Arc<Scanner>,
     /// The checkpoint write in flight, if any.
-    checkpoint_write: Option<BoxFuture<'static, ()>>,
-    /// Starts a turn when the hub's `compactor` has work or the event handler configuration changes. Both are
-    /// rare, so they are merged in a `SelectAll`, which does not poll them in every turn.
+    checkpoint_write: Option<BoxFuture<'static, Result<(), StoreError>>>,
+    /// Starts a turn when the storage pressure or the event handler configuration changes. Both are rare, so
+    /// they are merged in a `SelectAll`, which does not poll them in every turn.
     wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
     metrics: HubMetrics,
-    /// This shard's current contribution to the hub's session count.
-    reported_sessions: usize,
+    append_failure_throttle: LogThrottle,
+    evicted_ids_throttle: LogThrottle,
+    dropped_presence_throttle: LogThrottle,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
     notifications_full_throttle: LogThrottle,
     /// The appends in flight.
@@ -231,48 +194,66 @@ pub(super) struct HubTask {
     drain_waiters: Vec<oneshot::Sender<()>>,
     /// True once the log has declared this boot gone.
     is_gone: bool,
-    /// The channel of `HubMessage::Stop`, once that has arrived. Dropping it signals that the shard has
+    /// The channel of `HubMessage::Stop`, once that has arrived. Dropping it signals that the hub has
     /// stopped. It must be the last field, so that this task has dropped its references to the log by then.
     stopped_tx: Option<oneshot::Sender<Infallible>>,
 }
 
 impl HubTask {
-    /// Spawns the task of a restored shard. `replay` is the part of the existing log that it has yet to fold.
+    /// Spawns the task of a restored hub. `replay` is the part of the existing log that it has yet to fold.
     pub(super) fn spawn(
         engine: &Engine,
-        hub: &Arc<HubContext>,
-        mut shard: Hub,
+        name: &HubName,
+        log: &Arc<dyn Log>,
+        clock: &HubClock,
+        restored: RestoredHub,
         replay: Range<Offset>,
-    ) -> StartingShard {
-        if let Some(traces) = &hub.traces {
-            shard.set_observer(Box::new(traces.clone()));
+    ) -> SpawnedTask {
+        let RestoredHub {
+            mut hub,
+            checkpointer,
+            ..
+        } = restored;
+        let traces = traces::tracer().map(|tracer| MessageTracer::new(tracer, name));
+        if let Some(traces) = &traces {
+            hub.set_observer(Box::new(traces.clone()));
         }
         let (inbox, inbox_rx) = mpsc::channel(INBOX_INPUTS_MAX);
-        let (folded_tx, folded_rx) = oneshot::channel();
-        let (live_tx, live_rx) = oneshot::channel();
+        let (start_events_tx, start_events) = mpsc::unbounded_channel();
+        let counts = Arc::new(LiveCounts::new(engine.0.hubs.lock().totals(name)));
+        let compactor = Compactor::new(Arc::clone(log), checkpointer, name, &engine.0);
+        let pressure_changes = changes(compactor.pressure_changes());
+        let throttle = |what| LogThrottle::new(what, format!("hub {name}"));
         let mut config = engine.current_config().subscribe();
-        // Make the shard receive the initial rate limits as a change.
+        // Make the hub receive the initial rate limits as a change.
         config.mark_changed();
         let task = Self {
-            driver: HubDriver::new(shard, replay.start, replay.end, hub.log.is_persistent()),
-            hub: Arc::clone(hub),
-            folded_tx: Some(folded_tx),
-            live_tx: Some(live_tx),
+            driver: HubDriver::new(hub, replay.start, replay.end, log.is_persistent()),
+            name: name.clone(),
+            log: Arc::clone(log),
+            clock: clock.clone(),
+            compactor,
+            counts: Arc::clone(&counts),
+            awaits_rules: Arc::default(),
+            start_events: Some(start_events_tx),
+            session_ends: SessionEndReporter::new(name, &engine.0),
             replay: engine.0.replay_progress.register(replay.start, replay.end),
-            calls: HandlerCalls::new(hub.name.clone(), Arc::clone(engine.event_handlers())),
+            calls: HandlerCalls::new(name.clone(), Arc::clone(engine.event_handlers())),
             config,
-            tail: hub.log.tail(replay.start),
+            tail: log.tail(replay.start),
             inbox: inbox_rx,
             own_inbox: inbox.downgrade(),
             scanner: Arc::clone(&engine.0.scanner),
             checkpoint_write: None,
             wakeups: stream::select_all([
-                changes(hub.compactor.wakeups()),
+                pressure_changes,
                 changes(engine.event_handlers().config_changes()),
             ]),
             fatal_errors: engine.0.fatal_errors.clone(),
-            metrics: HubMetrics::new(Arc::clone(engine.counters()), Arc::clone(hub)),
-            reported_sessions: 0,
+            metrics: HubMetrics::new(Arc::clone(engine.counters()), Arc::clone(&counts), traces),
+            append_failure_throttle: throttle("appends to the log failed"),
+            evicted_ids_throttle: throttle("message ids were forgotten early"),
+            dropped_presence_throttle: throttle("presence events were dropped"),
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
             appends: FuturesUnordered::new(),
             pending_opens: HashMap::new(),
@@ -283,19 +264,22 @@ impl HubTask {
             is_gone: false,
             stopped_tx: None,
         };
+        let spawned = SpawnedTask {
+            inbox,
+            counts: Arc::clone(&counts),
+            awaits_rules: Arc::clone(&task.awaits_rules),
+            start_events,
+        };
         let engine = Arc::downgrade(&engine.0);
-        let name = hub.name.clone();
-        let counts = Arc::clone(&hub.counts);
+        let name = name.clone();
         tokio::spawn(async move {
-            if let Some((loss, engine)) = task.run().await.zip(engine.upgrade()) {
+            if let Some(loss) = task.run().await
+                && let Some(engine) = engine.upgrade()
+            {
                 Engine(engine).mark_hub_lost(&name, &counts, loss).await;
             }
         });
-        StartingShard {
-            inbox,
-            folded_rx,
-            live_rx,
-        }
+        spawned
     }
 
     /// Runs until the hub is closed, all inbox senders are dropped, this boot is declared gone, or the log
@@ -307,11 +291,8 @@ impl HubTask {
     async fn run(mut self) -> Option<StoreError> {
         let _guard = self.fatal_errors.panic_guard();
         let error = self.drive().await.err()?;
-        if let Some(live_tx) = self.live_tx.take() {
-            match self.folded_tx.take() {
-                Some(folded_tx) => drop(folded_tx.send(Err(error))),
-                None => drop(live_tx.send(Err(error))),
-            }
+        if let Some(start_events) = &self.start_events {
+            let _ = start_events.send(Err(error));
             return None;
         }
         if error.is_history_lost() {
@@ -319,32 +300,25 @@ impl HubTask {
             return Some(error);
         }
         tracing::error!(%error, "a hub's log cannot be read any more");
-        // The shard's sessions are lost with it, and only a restart restores them.
+        // The hub's sessions are lost with it, and only a restart restores them.
         self.fatal_errors.raise(error);
         None
     }
 
-    /// Runs turns until the shard stops or its log can't be read.
+    /// Runs turns until the hub stops or its log can't be read.
     async fn drive(&mut self) -> Result<(), StoreError> {
-        self.apply_handler_config(self.hub.clock.now());
+        self.apply_handler_config(self.clock.now());
         self.execute_outputs()?;
         let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut call_results = Vec::new();
         loop {
-            let HubContext {
-                compactor, clock, ..
-            } = &*self.hub;
-            let deadline = self
-                .driver
-                .poll_timeout(compactor.poll_timeout(self.driver.hub()));
-            let timeout =
-                deadline.map(|at| Duration::from_millis(at.0.saturating_sub(clock.now().0)));
+            let timeout = self.time_to_next_turn();
             let needs_turn = self.driver.needs_turn();
             tokio::select! {
                 biased;
-                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(self.hub.clock.now(), page?),
-                Some(result) = self.appends.next() => self.on_append_done(self.hub.clock.now(), result),
-                Some(()) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(),
+                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(self.clock.now(), page?),
+                Some(result) = self.appends.next() => self.on_append_done(self.clock.now(), result),
+                Some(outcome) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(outcome),
                 received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
                     if received == 0 {
                         return Ok(());
@@ -357,8 +331,8 @@ impl HubTask {
                 // Last branch, so it runs only when nothing else is ready.
                 () = tokio::task::yield_now(), if needs_turn => {}
             }
-            if self.hub.log.is_shared() {
-                self.hub.clock.advance_to(self.driver.hub().time());
+            if self.log.is_shared() {
+                self.clock.advance_to(self.driver.hub().time());
             }
             // Poll the inbox on every turn, or a log that always has new records would starve the inbox.
             while messages.len() < TURN_INPUTS_MAX
@@ -367,10 +341,10 @@ impl HubTask {
                 messages.push(message);
             }
             self.apply_rate_limits();
-            let now = self.hub.clock.now();
-            messages
-                .drain(..)
-                .for_each(|message| self.handle_message(now, message));
+            let now = self.clock.now();
+            for message in messages.drain(..) {
+                self.handle_message(now, message);
+            }
             self.apply_handler_config(now);
             for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
                 self.driver.handle(now, input);
@@ -380,45 +354,9 @@ impl HubTask {
             self.run_ready_queries();
             self.driver.end_turn();
             let stats = self.driver.take_stats();
-            if stats.ended_for_rollback > 0 {
-                self.hub.session_ends.warn_of_rollback();
-            }
-            if stats.presence_events_dropped > 0
-                && self
-                    .hub
-                    .dropped_presence_throttle
-                    .should_log(Instant::now())
-            {
-                tracing::warn!(
-                    hub = %self.hub.name,
-                    "too many `joined` and `left` events are waiting for the event handler: the oldest are dropped"
-                );
-            }
-            if stats.message_ids_evicted_early > 0
-                && self.hub.evicted_ids_throttle.should_log(Instant::now())
-            {
-                tracing::warn!(
-                    hub = %self.hub.name,
-                    "message ids are evicted before they expire, so a late retry is published again: raise \
-                     message_id_messages_max"
-                );
-            }
+            self.log_warnings(&stats);
             self.metrics.on_turn_end(stats);
-            self.metrics
-                .set_pending_presence_events(self.driver.hub().pending_presence_events());
-            if self.driver.hub().id().index == 0 {
-                self.metrics
-                    .set_open_streams(self.driver.hub().open_stream_count());
-                self.hub
-                    .counts
-                    .retained_bytes
-                    .store(self.driver.hub().retained_bytes(), Ordering::Relaxed);
-                let has_subscriptions = self.driver.hub().subscription_count() > 0;
-                self.hub
-                    .counts
-                    .has_subscriptions
-                    .store(has_subscriptions, Ordering::Relaxed);
-            }
+            self.metrics.observe(self.driver.hub());
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained_tx in self.drain_waiters.drain(..) {
@@ -431,8 +369,40 @@ impl HubTask {
         }
     }
 
+    /// Returns the time until the hub's next timer or checkpoint round is due.
+    fn time_to_next_turn(&self) -> Option<Duration> {
+        let checkpoint_deadline = self.compactor.poll_timeout(self.driver.hub());
+        let deadline = self.driver.poll_timeout(checkpoint_deadline)?;
+        let ms = deadline.0.saturating_sub(self.clock.now().0);
+        Some(Duration::from_millis(ms))
+    }
+
+    /// Warns of the events in a turn's statistics that need an operator's attention.
+    fn log_warnings(&self, stats: &Stats) {
+        if stats.ended_for_rollback > 0 {
+            self.session_ends.warn_of_rollback();
+        }
+        if stats.presence_events_dropped > 0
+            && self.dropped_presence_throttle.should_log(Instant::now())
+        {
+            tracing::warn!(
+                hub = %self.name,
+                "too many `joined` and `left` events are waiting for the event handler: the oldest are dropped"
+            );
+        }
+        if stats.message_ids_evicted_early > 0
+            && self.evicted_ids_throttle.should_log(Instant::now())
+        {
+            tracing::warn!(
+                hub = %self.name,
+                "message ids are evicted before they expire, so a late retry is published again: raise \
+                 message_id_messages_max"
+            );
+        }
+    }
+
     fn handle(&mut self, input: Input) {
-        self.driver.handle(self.hub.clock.now(), input);
+        self.driver.handle(self.clock.now(), input);
     }
 
     /// Passes a page of records from the log to the driver.
@@ -447,7 +417,7 @@ impl HubTask {
         self.driver.handle(now, Input::Records(page));
     }
 
-    /// If the event handler configuration has changed, tells the shard whether the hub has a `disconnected`
+    /// If the event handler configuration has changed, tells the hub whether the hub has a `disconnected`
     /// handler. The first call always counts as a change, and must come before any other input.
     fn apply_handler_config(&mut self, now: Time) {
         if let Some(input) = self.calls.poll_config_change() {
@@ -455,7 +425,7 @@ impl HubTask {
         }
     }
 
-    /// Passes the rate limits to the shard on the first call, and whenever the configuration has been
+    /// Passes the rate limits to the hub on the first call, and whenever the configuration has been
     /// reloaded. A reload does not wake the task, because the limits matter only when a request arrives or a
     /// throttled request becomes due, and both start a turn.
     fn apply_rate_limits(&mut self) {
@@ -463,35 +433,32 @@ impl HubTask {
             let limits = self
                 .config
                 .borrow_and_update()
-                .rate_limits(self.hub.name.as_str());
+                .rate_limits(self.name.as_str());
             self.handle(Input::SetRateLimits(Box::new(limits)));
         }
     }
 
-    /// Takes the next step of checkpointing the shard, if a checkpoint is in progress or due.
+    /// Takes the next step of checkpointing the hub, if a checkpoint is in progress or due.
     fn step_checkpoint(&mut self) {
         // Poll the checkpoint write here as well as in `drive`, or a log that always has new records would
         // starve it.
-        if self
-            .checkpoint_write
-            .as_mut()
-            .is_some_and(|write| write.now_or_never().is_some())
+        if let Some(write) = &mut self.checkpoint_write
+            && let Some(outcome) = write.now_or_never()
         {
-            self.on_checkpoint_written();
+            self.on_checkpoint_written(outcome);
         }
-        if let Some(changes) = self
-            .driver
-            .checkpoint_step(|shard| self.hub.compactor.step(shard))
-        {
-            let shard = self.driver.hub().id().index;
+        let step = |hub: &Hub| self.compactor.step(&self.clock, hub);
+        if let Some(changes) = self.driver.checkpoint_step(step) {
             let term = self.driver.hub().term();
-            let write = Arc::clone(&self.hub.compactor).write_checkpoint(shard, term, changes);
-            self.checkpoint_write = Some(write.boxed());
+            self.checkpoint_write = Some(self.compactor.write_checkpoint(term, changes));
         }
     }
 
-    fn on_checkpoint_written(&mut self) {
+    fn on_checkpoint_written(&mut self, outcome: Result<(), StoreError>) {
         self.checkpoint_write = None;
+        let term = self.driver.hub().term();
+        self.compactor
+            .on_checkpoint_written(self.clock.now(), term, outcome);
         self.driver.on_checkpoint_written();
     }
 
@@ -527,8 +494,7 @@ impl HubTask {
             HubMessage::Query(query) => self.queries.push(query),
             HubMessage::IsIdle(reply) => {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
-                let is_idle =
-                    self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.hub());
+                let is_idle = self.driver.is_idle() && self.compactor.is_idle(self.driver.hub());
                 let _ = reply.send(is_idle);
             }
             HubMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
@@ -543,20 +509,17 @@ impl HubTask {
     fn execute_outputs(&mut self) -> Result<(), StoreError> {
         loop {
             // Update the session count first: an output may reply to a caller, which may then read the count.
-            self.update_session_count();
+            self.counts.set_sessions(self.driver.hub().session_count());
             let Some(output) = self.driver.poll_output() else {
                 return Ok(());
             };
             match output {
                 HubOutput::Replayed(summary) => {
-                    if let Some(sender) = self.folded_tx.take() {
-                        let _ = sender.send(Ok((summary, self.driver.hub().nodes())));
-                    }
+                    self.report_start(StartEvent::Replayed(summary, self.driver.hub().nodes()));
                 }
                 HubOutput::Live => {
-                    if let Some(sender) = self.live_tx.take() {
-                        let _ = sender.send(Ok(self.driver.hub().session_count()));
-                    }
+                    self.report_start(StartEvent::Live);
+                    self.start_events = None;
                 }
                 HubOutput::Append(append_handle, records) => self.append(append_handle, records)?,
                 HubOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
@@ -565,10 +528,10 @@ impl HubTask {
                 HubOutput::Connected(connected) => self.calls.notify_connected(*connected),
                 HubOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
                 HubOutput::PresenceEvent(event) => self.calls.queue_presence_event(*event),
-                HubOutput::Ended(ended) => self.hub.session_ends.report(&ended),
+                HubOutput::Ended(ended) => self.session_ends.report(&ended),
                 HubOutput::CommandDone(command, outcome) => {
                     if let Some(reply) = self.pending_commands.remove(&command) {
-                        let _ = reply.send((outcome, self.driver.hub().applied_offset()));
+                        let _ = reply.send(outcome);
                     }
                 }
                 HubOutput::Pulled(pull, outcome) => {
@@ -584,11 +547,11 @@ impl HubTask {
     }
 
     /// Reads old records for a subscription in a new task. `scan` says where to start and collects what is
-    /// read. The task then sends `scan` back to the shard's inbox, even after an error: the shard uses what
+    /// read. The task then sends `scan` back to the hub's inbox, even after an error: the hub uses what
     /// was read, and asks for the rest later.
     fn spawn_scan(&self, mut scan: Box<LogScan>) {
         let scanner = Arc::clone(&self.scanner);
-        let log = Arc::clone(&self.hub.log);
+        let log = Arc::clone(&self.log);
         let inbox = self.own_inbox.clone();
         let fatal_errors = self.fatal_errors.clone();
         tokio::spawn(async move {
@@ -608,14 +571,21 @@ impl HubTask {
         });
     }
 
-    /// Handles a `NodeStarted` record of this boot that the fold has ignored as stale. Advances
-    /// `HubContext::seen_offset`, which makes the task that is starting the hub append a new record.
+    /// Asks the task that launches the hub to replace a `NodeStarted` record that the fold has ignored.
     fn on_stale_start(&self) {
-        let shard = self.driver.hub();
-        // All shards validate a `NodeStarted` record identically, so only shard 0 reports.
-        let should_report = shard.id().index == 0 && self.folded_tx.is_none() && !shard.is_live();
-        if let Some(applied) = shard.applied_offset().filter(|_| should_report) {
-            self.hub.seen_offset.send_replace(Offset(applied.0 + 1));
+        let hub = self.driver.hub();
+        if let Some(applied) = hub.applied_offset()
+            && !hub.is_live()
+        {
+            let observed_end = Offset(applied.0 + 1);
+            self.report_start(StartEvent::StartRecordStale { observed_end });
+        }
+    }
+
+    fn report_start(&self, event: StartEvent) {
+        if let Some(start_events) = &self.start_events {
+            // The receiver is gone if the launch was abandoned.
+            let _ = start_events.send(Ok(event));
         }
     }
 
@@ -625,7 +595,7 @@ impl HubTask {
     fn on_declared_gone(&mut self) {
         self.is_gone = true;
         self.fatal_errors
-            .raise(FatalError::DeclaredGone(self.hub.name.clone()));
+            .raise(FatalError::DeclaredGone(self.name.clone()));
     }
 
     /// Starts an append, then folds any records that the log has ready. The outcome of the append goes to the
@@ -639,23 +609,23 @@ impl HubTask {
         append_handle: AppendHandle,
         records: Vec<Arc<Record>>,
     ) -> Result<(), StoreError> {
-        if self.hub.awaits_rules.load(Ordering::Acquire)
+        if self.awaits_rules.load(Ordering::Acquire)
             && !records.iter().all(|r| r.body.is_essential())
         {
             // The hub was started without its rules, usually because storage was too full to append them.
             // Fail the append even if there is space again: without the rules, a publish would not be checked
             // for a duplicate message id.
             self.driver.append_done(
-                self.hub.clock.now(),
+                self.clock.now(),
                 append_handle,
                 Err(FailureCertainty::Definite),
             );
             return Ok(());
         }
         let timing = self.metrics.on_append_start(&records);
-        let mut append = self.hub.log.append(records);
+        let mut append = self.log.append(records);
         let outcome = append.as_mut().now_or_never();
-        let now = self.hub.clock.now();
+        let now = self.clock.now();
         match outcome {
             Some(outcome) => self.on_append_done(now, (append_handle, timing, outcome)),
             None => self.appends.push(
@@ -672,26 +642,15 @@ impl HubTask {
         Ok(())
     }
 
-    /// Brings this shard's share of the hub's session count up to date.
-    fn update_session_count(&mut self) {
-        let sessions = self.driver.hub().session_count();
-        if sessions != self.reported_sessions {
-            self.hub
-                .counts
-                .update_sessions(self.reported_sessions, sessions);
-            self.reported_sessions = sessions;
-        }
-    }
-
     /// Queues a `disconnected` event for the event handler, and warns if the hub's limit on pending events is
     /// reached.
     fn on_disconnected(&mut self, disconnected: Disconnected) {
-        let shard = self.driver.hub();
-        if !shard.has_notification_capacity()
+        let hub = self.driver.hub();
+        if !hub.has_notification_capacity()
             && self.notifications_full_throttle.should_log(Instant::now())
         {
             tracing::warn!(
-                pending_notifications = shard.pending_notifications(),
+                pending_notifications = hub.pending_notifications(),
                 "too many `disconnected` events are pending: none is sent for sessions that end from now on"
             );
         }
@@ -732,9 +691,9 @@ impl HubTask {
     /// process exits.
     fn report_append_failure(&self, error: &StoreError) {
         self.fatal_errors.report_if_fatal(error);
-        self.hub.compactor.on_write_error(error);
+        self.compactor.on_write_error(error);
         let certainty = error.certainty;
-        if self.hub.append_failure_throttle.should_log(Instant::now()) {
+        if self.append_failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%error, ?certainty, "appends fail; those that may have succeeded are retried");
         } else {
             tracing::debug!(%error, ?certainty, "an append failed");

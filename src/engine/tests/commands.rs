@@ -39,12 +39,12 @@ fn add_to_groups(groups: usize) -> Action {
 /// Four callers submit `action` while appends are blocked, then cancel. Returns the number of commands that
 /// were appended.
 async fn count_appended_commands(action: Action) -> u64 {
-    let world = TestEngine::new(1);
+    let world = TestEngine::new();
     let hub = world.hub().await;
     let applied = async || {
-        hub.query_all_shards(|shard| shard.applied_offset().unwrap().0)
+        hub.query(|hub| hub.applied_offset().unwrap().0)
             .await
-            .unwrap()[0]
+            .unwrap()
     };
     let before = applied().await;
     let append_block = world.block_appends();
@@ -86,7 +86,6 @@ async fn costly_commands_are_appended_one_at_a_time() {
 #[tokio::test]
 async fn a_duplicate_add_to_groups_is_not_refused_by_the_memory_limit() {
     let config = Config {
-        hub_shards: 2,
         message_memory_bytes_max: 1 << 20,
         ..Config::default()
     };

@@ -113,10 +113,7 @@ impl FakeApplication {
     }
 
     pub(super) fn engine(&self, store: Arc<dyn Store>, boot: u128) -> Engine {
-        let config = Arc::new(Config {
-            hub_shards: 1,
-            ..Config::default()
-        });
+        let config = Arc::new(Config::default());
         let options = EngineOptions {
             event_handlers: self.handlers(),
             ..EngineOptions::default()
@@ -280,7 +277,7 @@ async fn a_config_change_enables_disconnected_events() {
         .handlers
         .changes
         .send_modify(|change| *change += 1);
-    // The shard checks for handler changes on each turn. The event of a session that ends later shows that it
+    // The hub checks for handler changes on each turn. The event of a session that ends later shows that it
     // has seen the change.
     let mut sessions = 0;
     let notification = loop {

@@ -251,73 +251,53 @@ async fn a_new_hub_that_fails_to_start_is_not_registered() {
 
 #[tokio::test]
 async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
-    for hub_shards in [1, 3] {
-        let directory = TempDir::new().unwrap();
-        let engine = engine(
-            &directory,
-            1,
-            Config {
-                hub_shards,
-                ..config()
-            },
-            CLOSE_IMMEDIATELY,
-        )
-        .await;
-        run_one_session(&engine, "first").await;
-        let epoch = engine.get_or_create_hub(&hub_name()).await.unwrap().epoch();
-        assert_eq!(
-            execute(&engine, send_to_all(), idempotency_key("once")).await,
-            Ok(CommandOutcome::Executed)
+    let directory = TempDir::new().unwrap();
+    let engine = engine(&directory, 1, config(), CLOSE_IMMEDIATELY).await;
+    run_one_session(&engine, "first").await;
+    let epoch = engine.get_or_create_hub(&hub_name()).await.unwrap().epoch();
+    assert_eq!(
+        execute(&engine, send_to_all(), idempotency_key("once")).await,
+        Ok(CommandOutcome::Executed)
+    );
+    assert!(open_files(&directory) > 0);
+    for n in 0..3 {
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        // The engine knows that the hub has no sessions without starting it.
+        assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
+        assert!(
+            engine
+                .hub_with_sessions(&hub_name())
+                .await
+                .unwrap()
+                .is_none()
         );
-        assert!(open_files(&directory) > 0);
-        for n in 0..3 {
-            sweep_until(&engine, || open_files(&directory) == 0).await;
-            // The engine knows that the hub has no sessions without starting it.
-            assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
-            assert!(
-                engine
-                    .hub_with_sessions(&hub_name())
-                    .await
-                    .unwrap()
-                    .is_none()
-            );
-            assert_eq!(engine.hub_counts().len(), 1, "it exists");
-            assert_eq!(open_files(&directory), 0);
-            run_one_session(&engine, &format!("again {n}")).await;
-            assert_eq!(
-                engine.get_or_create_hub(&hub_name()).await.unwrap().epoch(),
-                epoch
-            );
-            sweep_until(&engine, || open_files(&directory) == 0).await;
-            assert_eq!(
-                execute(&engine, send_to_all(), idempotency_key("once")).await,
-                Ok(CommandOutcome::Duplicate)
-            );
-        }
+        assert_eq!(engine.hub_counts().len(), 1, "it exists");
+        assert_eq!(open_files(&directory), 0);
+        run_one_session(&engine, &format!("again {n}")).await;
         assert_eq!(
-            engine.hub_counts()[0].duplicate_requests,
-            3,
-            "the counter survives closing the hub"
+            engine.get_or_create_hub(&hub_name()).await.unwrap().epoch(),
+            epoch
         );
-        engine.close().await.unwrap();
-        drop(engine);
-        let engine = self::engine(
-            &directory,
-            2,
-            Config {
-                hub_shards,
-                ..config()
-            },
-            CLOSE_IMMEDIATELY,
-        )
-        .await;
-        engine.start_stored_hubs().await.unwrap();
+        sweep_until(&engine, || open_files(&directory) == 0).await;
         assert_eq!(
             execute(&engine, send_to_all(), idempotency_key("once")).await,
             Ok(CommandOutcome::Duplicate)
         );
-        run_one_session(&engine, "last").await;
     }
+    assert_eq!(
+        engine.hub_counts()[0].duplicate_requests,
+        3,
+        "the counter survives closing the hub"
+    );
+    engine.close().await.unwrap();
+    drop(engine);
+    let engine = self::engine(&directory, 2, config(), CLOSE_IMMEDIATELY).await;
+    engine.start_stored_hubs().await.unwrap();
+    assert_eq!(
+        execute(&engine, send_to_all(), idempotency_key("once")).await,
+        Ok(CommandOutcome::Duplicate)
+    );
+    run_one_session(&engine, "last").await;
 }
 
 #[tokio::test]
@@ -396,7 +376,7 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
             next = Offset(offset.0 + 1);
             let key = record.key.append;
             assert!(
-                keys.insert((key.boot, key.shard, key.counter)),
+                keys.insert((key.boot, key.counter)),
                 "a key is used twice: {record:?}"
             );
             published += usize::from(matches!(record.body, Body::Published(_)));

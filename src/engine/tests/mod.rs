@@ -132,7 +132,7 @@ struct TestEngine {
 }
 
 impl TestEngine {
-    fn new(hub_shards: u16) -> Self {
+    fn new() -> Self {
         let control = Arc::new(FaultControl {
             permits: Semaphore::new(1_000_000),
             faults: Mutex::default(),
@@ -143,10 +143,7 @@ impl TestEngine {
             inner: MemoryStore::default(),
             control: Arc::clone(&control),
         };
-        let config = Config {
-            hub_shards,
-            ..Config::default()
-        };
+        let config = Config::default();
         Self {
             control,
             engine: Engine::new(Arc::new(config), Arc::new(store), BootId(1)),
@@ -311,47 +308,45 @@ async fn receive(socket: &AttachedSocket, count: usize) -> Vec<ServerMessage> {
 }
 
 #[tokio::test]
-async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
-    for shards in [1, 3] {
-        let fixture = TestEngine::new(shards);
-        let hub = fixture.hub().await;
-        let sockets: Vec<AttachedSocket> = futures_util::future::join_all((0..8).map(|n| {
-            let hub = hub.clone();
-            async move { open(&hub, &format!("s{n}"), &["room"]).await }
-        }))
-        .await;
-        submit(&sockets[0], publish("one", 1)).await;
-        submit(&sockets[0], publish("two", 2)).await;
-        let publisher_frames = receive(&sockets[0], 4).await;
-        let position = |predicate: &dyn Fn(&ServerMessage) -> bool| {
-            publisher_frames.iter().position(predicate).unwrap()
-        };
-        let is_text = |expected: &'static str| {
-            move |received: &ServerMessage| {
-                matches!(received, ServerMessage::Message { .. }) && text(received).0 == expected
-            }
-        };
-        let is_ack = |expected| {
-            move |received: &ServerMessage| {
-                matches!(received, ServerMessage::Control(_)) && ack(received) == (expected, None)
-            }
-        };
-        assert!(position(&is_text("one")) < position(&is_ack(1)));
-        assert!(position(&is_text("two")) < position(&is_ack(2)));
-        assert!(position(&is_ack(1)) < position(&is_ack(2)));
-        for socket in &sockets[1..] {
-            let received = receive(socket, 2).await;
-            assert_eq!(
-                received.iter().map(text).collect::<Vec<_>>(),
-                [("one", 1), ("two", 2)]
-            );
+async fn messages_arrive_before_the_publishers_own_ack() {
+    let fixture = TestEngine::new();
+    let hub = fixture.hub().await;
+    let sockets: Vec<AttachedSocket> = futures_util::future::join_all((0..8).map(|n| {
+        let hub = hub.clone();
+        async move { open(&hub, &format!("s{n}"), &["room"]).await }
+    }))
+    .await;
+    submit(&sockets[0], publish("one", 1)).await;
+    submit(&sockets[0], publish("two", 2)).await;
+    let publisher_frames = receive(&sockets[0], 4).await;
+    let position = |predicate: &dyn Fn(&ServerMessage) -> bool| {
+        publisher_frames.iter().position(predicate).unwrap()
+    };
+    let is_text = |expected: &'static str| {
+        move |received: &ServerMessage| {
+            matches!(received, ServerMessage::Message { .. }) && text(received).0 == expected
         }
+    };
+    let is_ack = |expected| {
+        move |received: &ServerMessage| {
+            matches!(received, ServerMessage::Control(_)) && ack(received) == (expected, None)
+        }
+    };
+    assert!(position(&is_text("one")) < position(&is_ack(1)));
+    assert!(position(&is_text("two")) < position(&is_ack(2)));
+    assert!(position(&is_ack(1)) < position(&is_ack(2)));
+    for socket in &sockets[1..] {
+        let received = receive(socket, 2).await;
+        assert_eq!(
+            received.iter().map(text).collect::<Vec<_>>(),
+            [("one", 1), ("two", 2)]
+        );
     }
 }
 
 #[tokio::test]
 async fn nothing_is_sent_or_acknowledged_before_it_is_in_the_log() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -369,7 +364,7 @@ async fn nothing_is_sent_or_acknowledged_before_it_is_in_the_log() {
 
 #[tokio::test]
 async fn a_publish_whose_append_definitely_failed_gets_an_error_and_can_be_retried() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -401,7 +396,7 @@ async fn a_publish_whose_append_definitely_failed_gets_an_error_and_can_be_retri
 
 #[tokio::test]
 async fn an_append_in_doubt_is_resolved_without_a_duplicate() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -420,7 +415,7 @@ async fn an_append_in_doubt_is_resolved_without_a_duplicate() {
 
 #[tokio::test]
 async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -448,7 +443,7 @@ async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
 
 #[tokio::test]
 async fn a_session_whose_open_was_cancelled_can_be_resumed() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let append_block = fixture.block_appends();
     let mut opening = Box::pin(hub.open(session("impatient", &["room"])));
@@ -486,7 +481,7 @@ async fn change_rule(
 
 #[tokio::test]
 async fn a_forbidden_request_can_be_retried_after_a_grant() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let client = open(&hub, "client", &[]).await;
     let join = || Upstream::JoinGroup {
@@ -532,8 +527,8 @@ async fn a_forbidden_request_can_be_retried_after_a_grant() {
 }
 
 #[tokio::test]
-async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
-    let fixture = TestEngine::new(2);
+async fn the_log_is_trimmed_up_to_the_offset_that_the_hub_has_applied() {
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     for ack_id in 0..3000 {
@@ -544,7 +539,6 @@ async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
         acks += transmit(&publisher).await.len();
     }
     let log = fixture.engine.0.store.open(&hub_name()).await.unwrap();
-    // The other shard catches up asynchronously.
     let trimmed = async {
         while log.bounds().await.unwrap().first.0 < 3000 {
             tokio::task::yield_now().await;
@@ -556,8 +550,8 @@ async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
 }
 
 #[tokio::test]
-async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
-    let fixture = TestEngine::new(1);
+async fn an_unreadable_log_stops_the_hub_and_is_fatal() {
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     fixture.control.is_unreadable.store(true, Ordering::Relaxed);
@@ -565,7 +559,7 @@ async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
     let opening = hub.open(session("late", &[]));
     let opened = tokio::time::timeout(Duration::from_secs(60), opening)
         .await
-        .expect("the shard is still running");
+        .expect("the hub is still running");
     assert_eq!(opened.err(), Some(OpenError::Unavailable));
     let failed = tokio::time::timeout(
         Duration::from_secs(60),
@@ -576,7 +570,7 @@ async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
 
 #[tokio::test]
 async fn hubs_are_created_on_first_use_and_are_independent() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     assert!(fixture.engine.try_get_hub(&hub_name()).unwrap().is_none());
     let hub = fixture.hub().await;
     assert_eq!(
@@ -605,7 +599,7 @@ async fn hubs_are_created_on_first_use_and_are_independent() {
 /// before reading it.
 #[tokio::test]
 async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let id = ConnectionId::new("client");
     let mut new_session = session("client", &[]);
@@ -633,10 +627,10 @@ async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
     assert_eq!(grant().await, Err(CommandError::UnknownConnection));
 }
 
-/// The runtime has one thread, so the shard's task can't run while the test does, and its inbox fills up.
+/// The runtime has one thread, so the hub's task can't run while the test does, and its inbox fills up.
 #[tokio::test]
 async fn a_full_inbox_makes_senders_wait_and_loses_nothing() {
-    let fixture = TestEngine::new(1);
+    let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let socket = open(&hub, "a", &[]).await;
     let publish_one = |ack_id: usize| submit(&socket, publish("x", ack_id as u64));
@@ -672,7 +666,7 @@ impl std::task::Wake for WakeRecorder {
 #[tokio::test]
 async fn writers_are_woken_after_a_limited_number_of_inputs() {
     for inputs in [task::TURN_INPUTS_MAX, task::TURN_INPUTS_MAX + 1] {
-        let fixture = TestEngine::new(1);
+        let fixture = TestEngine::new();
         let hub = fixture.hub().await;
         let subscriber = open(&hub, "s", &["room"]).await;
         let publisher = open(&hub, "p", &[]).await;

@@ -31,7 +31,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn store(directory: &Path) -> EmbeddedStore {
     let opened = async {
         loop {
-            // A dropped engine unlocks the directory only after its shards have stopped.
+            // A dropped engine unlocks the directory only after its hubs have stopped.
             match EmbeddedStore::open(directory, |_| Durability::Os) {
                 Err(StoreError {
                     cause: StoreErrorCause::Locked(_),
@@ -48,11 +48,8 @@ pub(super) async fn store(directory: &Path) -> EmbeddedStore {
         .expect("the directory stays locked")
 }
 
-async fn engine(directory: &Path, boot: u128, hub_shards: u16) -> Engine {
-    let config = Arc::new(Config {
-        hub_shards,
-        ..Config::default()
-    });
+async fn engine(directory: &Path, boot: u128) -> Engine {
+    let config = Arc::new(Config::default());
     let options = EngineOptions {
         checkpoint_config: FREQUENT_CHECKPOINTS,
         ..EngineOptions::default()
@@ -107,9 +104,9 @@ async fn publish_many(socket: &AttachedSocket, ack_ids: std::ops::Range<u64>) {
 }
 
 #[tokio::test]
-async fn sessions_survive_a_restart_with_any_number_of_shards() {
+async fn sessions_survive_a_restart() {
     let directory = TempDir::new().unwrap();
-    let first = engine(directory.path(), 1, 2).await;
+    let first = engine(directory.path(), 1).await;
     first.start_stored_hubs().await.unwrap();
     assert!(
         first.try_get_hub(&hub_name()).unwrap().is_none(),
@@ -126,8 +123,8 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
         .attachment()
         .receive(Upstream::SequenceAck { sequence_id: 90 });
     drop((publisher, subscriber, idle, hub, first));
-    for (boot, shards) in [(2, 1), (3, 3), (4, 3)] {
-        let engine = engine(directory.path(), boot, shards).await;
+    for boot in 2..=4 {
+        let engine = engine(directory.path(), boot).await;
         engine.start_stored_hubs().await.unwrap();
         let hub = wait_for_hub(&engine).await;
         assert_eq!(hub.epoch(), epoch);
@@ -176,7 +173,7 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
 #[tokio::test]
 async fn checkpoints_are_counted() {
     let directory = TempDir::new().unwrap();
-    let engine = engine(directory.path(), 1, 1).await;
+    let engine = engine(directory.path(), 1).await;
     let publisher = open(
         &engine.get_or_create_hub(&hub_name()).await.unwrap(),
         "publisher",
@@ -220,7 +217,7 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     };
     log.checkpoint(Offset(0), vec![broken]).await.unwrap();
     drop(log);
-    let engine = engine(directory.path(), 2, 1).await;
+    let engine = engine(directory.path(), 2).await;
     let starting_hubs = engine.start_stored_hubs().await.unwrap();
     tokio::time::timeout(TEST_TIMEOUT, starting_hubs.wait())
         .await
@@ -244,7 +241,7 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
 
 #[tokio::test]
 async fn a_fatal_store_error_is_reported() {
-    let world = TestEngine::new(1);
+    let world = TestEngine::new();
     let hub = world.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     assert!(world.engine.wait_for_fatal_error().now_or_never().is_none());
@@ -267,7 +264,7 @@ async fn a_fatal_store_error_is_reported() {
 #[tokio::test]
 async fn a_hub_start_continues_after_its_caller_is_cancelled() {
     let directory = TempDir::new().unwrap();
-    let engine = engine(directory.path(), 1, 1).await;
+    let engine = engine(directory.path(), 1).await;
     assert!(
         engine
             .get_or_create_hub(&hub_name())
@@ -281,7 +278,7 @@ async fn a_hub_start_continues_after_its_caller_is_cancelled() {
 #[tokio::test]
 async fn requests_submitted_before_shutdown_are_in_the_log() {
     let directory = TempDir::new().unwrap();
-    let first = engine(directory.path(), 1, 2).await;
+    let first = engine(directory.path(), 1).await;
     let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -290,7 +287,7 @@ async fn requests_submitted_before_shutdown_are_in_the_log() {
     }
     first.close().await.unwrap();
     drop((publisher, subscriber, hub, first));
-    let second = engine(directory.path(), 2, 2).await;
+    let second = engine(directory.path(), 2).await;
     second.start_stored_hubs().await.unwrap();
     let subscriber = resume(&wait_for_hub(&second).await, "subscriber").await;
     receive(&subscriber, 200).await;

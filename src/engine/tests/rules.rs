@@ -21,7 +21,6 @@ const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer {
 fn without_ids() -> Config {
     Config {
         idempotency_window_seconds: 0,
-        hub_shards: 2,
         ..Config::default()
     }
 }

@@ -175,7 +175,7 @@ async fn a_hub_without_space_to_start_is_reported_as_full_and_not_as_damaged() {
 
 #[tokio::test]
 async fn a_log_that_cannot_be_read_at_a_start_does_not_end_the_process() {
-    let world = TestEngine::new(2);
+    let world = TestEngine::new();
     world.control.is_unreadable.store(true, Ordering::Relaxed);
     assert!(matches!(
         world.engine.get_or_create_hub(&hub_name()).await,

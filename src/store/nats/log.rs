@@ -65,9 +65,8 @@ impl NatsLog {
             Arc::clone(losses),
         );
         // Run the fetcher and the batcher in one task. The batcher sends a batch only after the fetcher has
-        // seen the previous one, at which point the fetcher wakes both the batcher and the shards. In a task
-        // of its own, the batcher might be scheduled after the shards. In the fetcher's task, it sends at
-        // once.
+        // seen the previous one, at which point the fetcher wakes both the batcher and the hub. In a task of
+        // its own, the batcher might be scheduled after the hub. In the fetcher's task, it sends at once.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
         let checkpoint_sets = Arc::new(CheckpointSets::new(
@@ -243,8 +242,8 @@ impl Log for NatsLog {
         if let Some(failure) = self.fetcher.state.lock().failure.clone() {
             return ready(Err(failure)).boxed();
         }
-        // Checkpoint writes take a lock. Spawn a task, so that a shard that is too busy to poll this future
-        // does not keep the lock and block other shards.
+        // Checkpoint writes take a lock. Spawn a task, so that a hub that is too busy to poll this future
+        // does not keep the lock and block others.
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let task = tokio::spawn(async move { checkpoint_sets.write(term, changes).await });
         async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()

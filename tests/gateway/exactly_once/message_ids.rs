@@ -81,7 +81,7 @@ async fn start_over(deployment: &mut Deployment) {
 
 #[tokio::test]
 async fn an_id_stands_for_the_group_the_payload_and_the_other_metadata() {
-    Deployment::run_with(Store::Memory, "hub_shards = 4", async |deployment| {
+    Deployment::run(Store::Memory, async |deployment| {
         let member = deployment.absent_member("tasks").await;
         let first = || identified(1, "a", "text");
         let metadata = |metadata: Value| with(first(), "metadata", metadata);

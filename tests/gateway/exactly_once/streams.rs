@@ -87,8 +87,7 @@ async fn resume_publisher(deployment: &Deployment, identity: &Identity) -> Clien
 
 on_every_store!(
     a_stream_continues_across_resumes_and_crashes,
-    continue_stream,
-    "hub_shards = 2"
+    continue_stream
 );
 
 async fn continue_stream(deployment: &mut Deployment) {

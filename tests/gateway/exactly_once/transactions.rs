@@ -187,7 +187,7 @@ async fn a_bad_transaction_gets_its_named_error_and_neither_publishes_nor_acknow
 
 #[tokio::test]
 async fn each_receiver_gets_its_part_of_a_hundred_messages_contiguous_and_in_order() {
-    Deployment::run_with(Store::Memory, "hub_shards = 4", async |deployment| {
+    Deployment::run(Store::Memory, async |deployment| {
         let member = deployment
             .open(&Token::user("member").group("even").group("odd"))
             .await

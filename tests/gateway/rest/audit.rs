@@ -115,21 +115,20 @@ async fn exchange_messages(address: SocketAddr) -> (Socket, Value) {
 }
 
 #[tokio::test]
-async fn the_sums_follow_the_messages_with_any_number_of_shards() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let (ann, expected) = exchange_messages(gateway.address()).await;
-        assert_eq!(audit(gateway.address(), "").await, expected);
-        let sums = json!({"published": 5, "suppressed": 2, "owed": 4, "delivered": 4, "acknowledged": 3, "waiting": 1});
-        assert_eq!(
-            audit(gateway.address(), &format!("?connectionId={}", id_of(&ann))).await,
-            balanced(sums)
-        );
-    }
+async fn the_sums_follow_the_messages() {
+    let gateway = Gateway::start().await;
+    let (ann, expected) = exchange_messages(gateway.address()).await;
+    assert_eq!(audit(gateway.address(), "").await, expected);
+    let sums = json!({"published": 5, "suppressed": 2, "owed": 4, "delivered": 4, "acknowledged": 3, "waiting": 1});
+    assert_eq!(
+        audit(gateway.address(), &format!("?connectionId={}", id_of(&ann))).await,
+        balanced(sums)
+    );
 }
 
 #[tokio::test]
 async fn the_sums_survive_a_restart_and_a_kill_and_are_the_same_offline() {
-    let gateway = DiskGateway::start("hub_shards = 3").await;
+    let gateway = DiskGateway::start("").await;
     let (_, expected) = exchange_messages(gateway.address()).await;
     // A crash may forget the last second of acks and duplicates, but a shutdown logs them.
     gateway.process.stop().await;

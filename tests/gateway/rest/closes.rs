@@ -9,49 +9,48 @@ fn disconnected(reason: &str) -> Value {
 
 #[tokio::test]
 async fn clients_get_the_reason_are_closed_with_1000_and_cannot_recover() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut reliable = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-        let mut plain = gateway.session(JSON, &Token::bare().group("g")).await;
-        let mut raw = gateway.raw(&Token::bare().group("g")).await;
-        let detached = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-        let mut spared = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-        let mut elsewhere = gateway.session(RELIABLE, &Token::bare()).await;
-        let identities = [reliable.identity(), detached.identity()];
-        detached.cut();
-        let excluded = id_of(&spared);
-        let path = format!(
-            "groups/g/:closeConnections?excluded={excluded}&excluded=none&reason=night%20shift"
-        );
-        send_text(
-            &gateway,
-            &format!("groups/g/:send?excluded={excluded}"),
+    let gateway = Gateway::start().await;
+    let mut reliable = gateway.session(RELIABLE, &Token::bare().group("g")).await;
+    let mut plain = gateway.session(JSON, &Token::bare().group("g")).await;
+    let mut raw = gateway.raw(&Token::bare().group("g")).await;
+    let detached = gateway.session(RELIABLE, &Token::bare().group("g")).await;
+    let mut spared = gateway.session(RELIABLE, &Token::bare().group("g")).await;
+    let mut elsewhere = gateway.session(RELIABLE, &Token::bare()).await;
+    let identities = [reliable.identity(), detached.identity()];
+    detached.cut();
+    let excluded = id_of(&spared);
+    let path = format!(
+        "groups/g/:closeConnections?excluded={excluded}&excluded=none&reason=night%20shift"
+    );
+    send_text(
+        &gateway,
+        &format!("groups/g/:send?excluded={excluded}"),
+        "bye",
+    )
+    .await;
+    expect(&gateway, "POST", &path, 204).await;
+    for client in [&mut reliable, &mut plain] {
+        assert_eq!(
+            client.read().await["data"],
             "bye",
-        )
-        .await;
-        expect(&gateway, "POST", &path, 204).await;
-        for client in [&mut reliable, &mut plain] {
-            assert_eq!(
-                client.read().await["data"],
-                "bye",
-                "earlier messages arrive before the close"
-            );
-            client.expect(disconnected(" Reason: night shift")).await;
-            assert_eq!(client.expect_close_reason(1000).await, "");
-        }
-        raw.expect_frame(RawFrame::text("bye")).await;
-        assert_eq!(raw.next_frame_or_close().await, Err((1000, String::new())));
-        for identity in &identities {
-            gateway.expect_unrecoverable(identity).await;
-        }
-        send_text(&gateway, ":send", "still here").await;
-        assert_eq!(texts(&mut spared).await, ["still here"]);
-        assert_eq!(texts(&mut elsewhere).await, ["still here"]);
+            "earlier messages arrive before the close"
+        );
+        client.expect(disconnected(" Reason: night shift")).await;
+        assert_eq!(client.expect_close_reason(1000).await, "");
     }
+    raw.expect_frame(RawFrame::text("bye")).await;
+    assert_eq!(raw.next_frame_or_close().await, Err((1000, String::new())));
+    for identity in &identities {
+        gateway.expect_unrecoverable(identity).await;
+    }
+    send_text(&gateway, ":send", "still here").await;
+    assert_eq!(texts(&mut spared).await, ["still here"]);
+    assert_eq!(texts(&mut elsewhere).await, ["still here"]);
 }
 
 #[tokio::test]
 async fn a_connection_a_user_or_all_are_closed() {
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let mut one = gateway.json("ann").await;
     let mut two = gateway.json("ann").await;
     let mut spared = gateway.json("ann").await;
@@ -102,7 +101,7 @@ async fn closing_nobody_is_done_at_once() {
 #[tokio::test]
 async fn many_sessions_are_closed_by_one_request_and_each_client_is_notified() {
     const SESSIONS: usize = 3_000;
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let token = Token::bare().group("g");
     let mut detached = Vec::new();
     for _ in 0..SESSIONS {

@@ -155,11 +155,10 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 
 #[tokio::test]
 async fn each_filter_selects_these_clients() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut four = FourClients::connect(gateway).await;
-        for (filter, expected) in VALID_FILTERS {
-            assert_eq!(four.selected(filter).await, *expected, "{filter}");
-        }
+    let gateway = Gateway::start().await;
+    let mut four = FourClients::connect(gateway).await;
+    for (filter, expected) in VALID_FILTERS {
+        assert_eq!(four.selected(filter).await, *expected, "{filter}");
     }
 }
 

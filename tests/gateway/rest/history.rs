@@ -82,7 +82,7 @@ impl Site {
             None => "store = 'memory'".to_owned(),
         };
         let file = directory.path().join("oncewire.toml");
-        std::fs::write(&file, format!("{storage}\nhub_shards = 2\n{settings}")).unwrap();
+        std::fs::write(&file, format!("{storage}\n{settings}")).unwrap();
         let start = async |number| {
             let mut arguments = vec![
                 format!("--config={}", file.display()),

@@ -24,31 +24,30 @@ fn is_duplicate(answer: &HttpResponse) -> bool {
 
 #[tokio::test]
 async fn a_duplicate_request_gets_the_first_response_and_is_executed_once() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut client = gateway.reliable("u").await;
-        for (path, id, body, repeated) in [
-            (":send", "1", "a", false),
-            (":send", "1", "a", true),
-            (":send", "1", "b", false),
-            (":send", "2", "a", false),
-            ("users/u/:send", "1", "a", false),
-            (":send?filter=true", "1", "a", false),
-            (":send", "", "no id", false),
-            (":send", "", "no id", false),
-            (":send", "1", "a", true),
-        ] {
-            let answer = send_with_id(&gateway, path, id, body).await;
-            assert_eq!(
-                (answer.status, is_duplicate(&answer)),
-                (202, repeated),
-                "{path} {id} {body}"
-            );
-        }
+    let gateway = Gateway::start().await;
+    let mut client = gateway.reliable("u").await;
+    for (path, id, body, repeated) in [
+        (":send", "1", "a", false),
+        (":send", "1", "a", true),
+        (":send", "1", "b", false),
+        (":send", "2", "a", false),
+        ("users/u/:send", "1", "a", false),
+        (":send?filter=true", "1", "a", false),
+        (":send", "", "no id", false),
+        (":send", "", "no id", false),
+        (":send", "1", "a", true),
+    ] {
+        let answer = send_with_id(&gateway, path, id, body).await;
         assert_eq!(
-            texts(&mut client).await,
-            ["a", "b", "a", "a", "a", "no id", "no id"]
+            (answer.status, is_duplicate(&answer)),
+            (202, repeated),
+            "{path} {id} {body}"
         );
     }
+    assert_eq!(
+        texts(&mut client).await,
+        ["a", "b", "a", "a", "a", "no id", "no id"]
+    );
 }
 
 #[tokio::test]
@@ -108,42 +107,37 @@ async fn a_duplicate_close_does_not_close_later_connections() {
 
 #[tokio::test]
 async fn a_duplicate_of_an_executed_request_succeeds_whatever_became_of_its_user() {
-    let sharded = Gateway::with(|config| {
-        dedup_all_writes(config);
-        config.hub_shards = 4;
-    });
-    for gateway in [Gateway::with(dedup_all_writes).await, sharded.await] {
-        let client = gateway.json("u").await;
-        let put =
-            |path: &str| rest_request(&gateway, "PUT", path).header("x-ms-client-request-id", "1");
-        let connection = format!("groups/g/connections/{}", id_of(&client));
-        let paths = ["users/u/groups/g", &connection];
-        for path in paths {
-            assert_eq!(put(path).send().await.status, 200);
-        }
-        expect(
-            &gateway,
-            "DELETE",
-            &format!("connections/{}", id_of(&client)),
-            204,
-        )
-        .await;
-        for path in paths {
-            let answer = put(path).send().await;
-            assert_eq!(
-                (answer.status, is_duplicate(&answer)),
-                (200, true),
-                "{path}"
-            );
-            assert_eq!(
-                put(path)
-                    .header("x-ms-client-request-id", "2")
-                    .send()
-                    .await
-                    .status,
-                404
-            );
-        }
+    let gateway = Gateway::with(dedup_all_writes).await;
+    let client = gateway.json("u").await;
+    let put =
+        |path: &str| rest_request(&gateway, "PUT", path).header("x-ms-client-request-id", "1");
+    let connection = format!("groups/g/connections/{}", id_of(&client));
+    let paths = ["users/u/groups/g", &connection];
+    for path in paths {
+        assert_eq!(put(path).send().await.status, 200);
+    }
+    expect(
+        &gateway,
+        "DELETE",
+        &format!("connections/{}", id_of(&client)),
+        204,
+    )
+    .await;
+    for path in paths {
+        let answer = put(path).send().await;
+        assert_eq!(
+            (answer.status, is_duplicate(&answer)),
+            (200, true),
+            "{path}"
+        );
+        assert_eq!(
+            put(path)
+                .header("x-ms-client-request-id", "2")
+                .send()
+                .await
+                .status,
+            404
+        );
     }
 }
 
@@ -197,43 +191,41 @@ async fn a_hub_may_check_request_ids_strictly_or_ignore_them() {
 
 #[tokio::test]
 async fn put_delete_put_of_a_membership_under_one_id_leaves_it_in_place() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut client = gateway.reliable("u").await;
-        for path in [
-            format!("groups/g/connections/{}", id_of(&client)),
-            "users/u/groups/g".to_owned(),
-        ] {
-            for (method, status, is_member) in
-                [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)]
-            {
-                let answer = rest_request(&gateway, method, &path)
-                    .header("x-ms-client-request-id", "trace")
-                    .send()
-                    .await;
-                assert_eq!(
-                    (answer.status, is_duplicate(&answer)),
-                    (status, false),
-                    "{method} {path}"
-                );
-                expect(&gateway, "HEAD", "groups/g", is_member).await;
-            }
-            expect(&gateway, "DELETE", &path, 204).await;
-        }
-        for (path, body) in [
-            (":addToGroups", true),
-            (":removeFromGroups", false),
-            (":addToGroups", true),
-        ] {
-            let many =
-                rest_request(&gateway, "POST", path).header("content-type", "application/json");
-            let many = many
+    let gateway = Gateway::start().await;
+    let mut client = gateway.reliable("u").await;
+    for path in [
+        format!("groups/g/connections/{}", id_of(&client)),
+        "users/u/groups/g".to_owned(),
+    ] {
+        for (method, status, is_member) in
+            [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)]
+        {
+            let answer = rest_request(&gateway, method, &path)
                 .header("x-ms-client-request-id", "trace")
-                .body("{\"groups\":[\"g\"]}");
-            assert_eq!(many.send().await.status, 200);
-            expect(&gateway, "HEAD", "groups/g", if body { 200 } else { 404 }).await;
+                .send()
+                .await;
+            assert_eq!(
+                (answer.status, is_duplicate(&answer)),
+                (status, false),
+                "{method} {path}"
+            );
+            expect(&gateway, "HEAD", "groups/g", is_member).await;
         }
-        assert_eq!(texts(&mut client).await, [] as [&str; 0]);
+        expect(&gateway, "DELETE", &path, 204).await;
     }
+    for (path, body) in [
+        (":addToGroups", true),
+        (":removeFromGroups", false),
+        (":addToGroups", true),
+    ] {
+        let many = rest_request(&gateway, "POST", path).header("content-type", "application/json");
+        let many = many
+            .header("x-ms-client-request-id", "trace")
+            .body("{\"groups\":[\"g\"]}");
+        assert_eq!(many.send().await.status, 200);
+        expect(&gateway, "HEAD", "groups/g", if body { 200 } else { 404 }).await;
+    }
+    assert_eq!(texts(&mut client).await, [] as [&str; 0]);
 }
 
 #[tokio::test]

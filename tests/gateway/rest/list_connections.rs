@@ -35,27 +35,26 @@ async fn fill(gateway: &Gateway, count: usize) -> (Vec<Socket>, Vec<String>) {
 
 #[tokio::test]
 async fn pages_are_ordered_whole_and_as_large_as_asked_for() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let (_sockets, ids) = fill(&gateway, 7).await;
-        let all = |path: &str| format!("groups/g%20h/connections{path}");
-        for (path, sizes, total) in [
-            ("", &[7][..], 7),
-            ("?maxpagesize=3", &[3, 3, 1], 7),
-            ("?maxpagesize=7", &[7], 7),
-            ("?top=5", &[5], 5),
-            ("?maxpagesize=2&top=5", &[2, 2, 1], 5),
-            ("?maxpagesize=2&top=4", &[2, 2], 4),
-            ("?maxpagesize=4&top=100", &[4, 3], 7),
-            ("?top=2147483647", &[7], 7),
-        ] {
-            let pages = pages(&gateway, &all(path)).await;
-            assert_eq!(
-                pages.iter().map(Vec::len).collect::<Vec<_>>(),
-                sizes,
-                "{path}"
-            );
-            assert_eq!(pages.concat(), ids[..total], "{path}");
-        }
+    let gateway = Gateway::start().await;
+    let (_sockets, ids) = fill(&gateway, 7).await;
+    let all = |path: &str| format!("groups/g%20h/connections{path}");
+    for (path, sizes, total) in [
+        ("", &[7][..], 7),
+        ("?maxpagesize=3", &[3, 3, 1], 7),
+        ("?maxpagesize=7", &[7], 7),
+        ("?top=5", &[5], 5),
+        ("?maxpagesize=2&top=5", &[2, 2, 1], 5),
+        ("?maxpagesize=2&top=4", &[2, 2], 4),
+        ("?maxpagesize=4&top=100", &[4, 3], 7),
+        ("?top=2147483647", &[7], 7),
+    ] {
+        let pages = pages(&gateway, &all(path)).await;
+        assert_eq!(
+            pages.iter().map(Vec::len).collect::<Vec<_>>(),
+            sizes,
+            "{path}"
+        );
+        assert_eq!(pages.concat(), ids[..total], "{path}");
     }
 }
 

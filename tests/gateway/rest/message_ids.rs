@@ -3,7 +3,7 @@
 use super::*;
 use crate::gateway::diagnostics::LoggedGateway;
 
-const SETTINGS: &str = "message_id_metadata = 'Message-Id'\nhub_shards = 3";
+const SETTINGS: &str = "message_id_metadata = 'Message-Id'";
 const DUPLICATE: &str = "202 duplicate";
 const MISMATCH: &str = "409 Error.Message.PayloadMismatch";
 

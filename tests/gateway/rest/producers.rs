@@ -41,52 +41,51 @@ fn token_of(producer: &str) -> Token {
 
 #[tokio::test]
 async fn a_replaced_or_removed_producer_publishes_nothing_over_rest() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let address = gateway.address();
+    let gateway = Gateway::start().await;
+    let address = gateway.address();
+    assert_eq!(
+        outcome(&send_as(address, "p@0123456789abcdef.2", "no hub")).await,
+        FENCED
+    );
+    let old = fence(address, "p").await;
+    let other = fence(address, "P").await;
+    let mut client = member_at(address, RELIABLE, Token::user("u")).await;
+    assert_eq!(outcome(&send_as(address, &old, "old")).await, "202");
+    let new = fence(address, "p").await;
+    let transaction = transaction_request(
+        address,
+        &json!({"messages": [{"dataType": "text", "data": "t"}]}),
+    );
+    let to_connection = format!("connections/{}/:send", id_of(&client));
+    let sends = [":send", "groups/g/:send", "users/u/:send", &to_connection]
+        .map(|path| text_request(address, path, "s"));
+    for request in sends.into_iter().chain([transaction]) {
         assert_eq!(
-            outcome(&send_as(address, "p@0123456789abcdef.2", "no hub")).await,
+            outcome(&request.clone().header("x-oncewire-producer", &old)).await,
             FENCED
         );
-        let old = fence(address, "p").await;
-        let other = fence(address, "P").await;
-        let mut client = member_at(address, RELIABLE, Token::user("u")).await;
-        assert_eq!(outcome(&send_as(address, &old, "old")).await, "202");
-        let new = fence(address, "p").await;
-        let transaction = transaction_request(
-            address,
-            &json!({"messages": [{"dataType": "text", "data": "t"}]}),
-        );
-        let to_connection = format!("connections/{}/:send", id_of(&client));
-        let sends = [":send", "groups/g/:send", "users/u/:send", &to_connection]
-            .map(|path| text_request(address, path, "s"));
-        for request in sends.into_iter().chain([transaction]) {
-            assert_eq!(
-                outcome(&request.clone().header("x-oncewire-producer", &old)).await,
-                FENCED
-            );
-            assert_eq!(
-                outcome(&request.header("x-oncewire-producer", &new)).await,
-                "202"
-            );
-        }
-        for _ in 0..2 {
-            assert_eq!(
-                outcome(&request_at(address, "DELETE", "producers/p")).await,
-                "204"
-            );
-        }
-        assert_eq!(outcome(&send_as(address, &new, "removed")).await, FENCED);
-        assert_eq!(outcome(&send_as(address, &other, "other")).await, "202");
         assert_eq!(
-            texts(&mut client).await,
-            ["old", "s", "s", "s", "s", "t", "other"]
+            outcome(&request.header("x-oncewire-producer", &new)).await,
+            "202"
         );
     }
+    for _ in 0..2 {
+        assert_eq!(
+            outcome(&request_at(address, "DELETE", "producers/p")).await,
+            "204"
+        );
+    }
+    assert_eq!(outcome(&send_as(address, &new, "removed")).await, FENCED);
+    assert_eq!(outcome(&send_as(address, &other, "other")).await, "202");
+    assert_eq!(
+        texts(&mut client).await,
+        ["old", "s", "s", "s", "s", "t", "other"]
+    );
 }
 
 #[tokio::test]
 async fn a_session_with_a_replaced_role_publishes_nothing_even_after_reconnecting() {
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let address = gateway.address();
     let old = fence(address, "p").await;
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
@@ -203,7 +202,7 @@ async fn malformed_epochs_get_400_and_those_that_were_never_given_are_fenced() {
 
 #[tokio::test]
 async fn duplicates_are_recognized_before_the_epoch_even_after_a_kill() {
-    let gateway = DiskGateway::start("hub_shards = 3").await;
+    let gateway = DiskGateway::start("").await;
     let first_fence = |address| fence_request(address, "p").header(REQUEST_ID, "start");
     let old = epoch_from(first_fence(gateway.address())).await;
     assert_eq!(

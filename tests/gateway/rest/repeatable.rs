@@ -40,121 +40,118 @@ fn response_summary(answer: &HttpResponse, result: &str) -> (u16, Vec<String>, S
 
 #[tokio::test]
 async fn a_retry_always_gets_the_first_response_and_changes_nothing() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut client = gateway.reliable("u").await;
-        let id = id_of(&client);
-        let rule = format!("permissions/sendToGroup/connections/{id}?targetName=g");
-        let member = format!("groups/g/connections/{id}");
-        let nobody = "permissions/sendToGroup/connections/nobody?targetName=g";
-        let all = "{\"groups\":[\"h\"]}";
-        let to_connection = format!("connections/{id}/:send");
-        let groups = format!("connections/{id}/groups");
-        // Each operation, with the request that undoes it.
-        let operations = [
-            ("POST", ":send", "m", 202, None),
-            ("POST", "groups/g/:send", "m", 202, None),
-            ("POST", "users/u/:send", "m", 202, None),
-            ("POST", &*to_connection, "m", 202, None),
-            ("PUT", &*member, "", 200, Some(("DELETE", &*member))),
-            ("DELETE", &*member, "", 204, Some(("PUT", &*member))),
-            (
-                "PUT",
-                "users/u/groups/g",
-                "",
-                200,
-                Some(("DELETE", "users/u/groups/g")),
-            ),
-            (
-                "DELETE",
-                "users/u/groups/g",
-                "",
-                204,
-                Some(("PUT", "users/u/groups/g")),
-            ),
-            (
-                "DELETE",
-                "users/u/groups",
-                "",
-                204,
-                Some(("PUT", "users/u/groups/g")),
-            ),
-            ("DELETE", &*groups, "", 204, Some(("PUT", &*member))),
-            (
-                "POST",
-                ":addToGroups",
-                all,
-                200,
-                Some(("DELETE", "users/u/groups")),
-            ),
-            (
-                "POST",
-                ":removeFromGroups",
-                all,
-                200,
-                Some(("PUT", "users/u/groups/h")),
-            ),
-            ("PUT", &*rule, "", 200, Some(("DELETE", &*rule))),
-            ("DELETE", &*rule, "", 204, Some(("PUT", &*rule))),
-            ("DELETE", nobody, "", 204, None),
-            ("PUT", nobody, "", 404, None),
-            ("PUT", "groups/g/connections/nobody", "", 404, None),
-            ("PUT", "users/nobody/groups/g", "", 404, None),
-            ("POST", ":send?messageTtlSeconds=301", "m", 400, None),
-        ];
-        for (n, (method, path, body, status, undoing)) in operations.into_iter().enumerate() {
-            let content_type = if body.starts_with('{') {
-                "application/json"
-            } else {
-                "text/plain"
-            };
-            let ask = repeatable(&gateway, method, path, &n.to_string());
-            let ask = ask.header("content-type", content_type).body(body);
-            let first = response_summary(&ask.send().await, "accepted");
-            assert_eq!(first.0, status, "{method} {path}: {}", first.2);
-            if let Some((method, path)) = undoing {
-                let undone = rest_request(&gateway, method, path).send().await.status;
-                assert!(undone < 300, "{method} {path}");
-            }
-            let is_there =
-                async |path: &str| rest_request(&gateway, "HEAD", path).send().await.status;
-            let state = async || {
-                (
-                    is_there("groups/g").await,
-                    is_there("groups/h").await,
-                    is_there(&rule).await,
-                )
-            };
-            let before = state().await;
-            for _ in 0..2 {
-                assert_eq!(
-                    response_summary(&ask.send().await, "accepted"),
-                    first,
-                    "{method} {path}"
-                );
-            }
-            assert_eq!(state().await, before, "{method} {path}");
+    let gateway = Gateway::start().await;
+    let mut client = gateway.reliable("u").await;
+    let id = id_of(&client);
+    let rule = format!("permissions/sendToGroup/connections/{id}?targetName=g");
+    let member = format!("groups/g/connections/{id}");
+    let nobody = "permissions/sendToGroup/connections/nobody?targetName=g";
+    let all = "{\"groups\":[\"h\"]}";
+    let to_connection = format!("connections/{id}/:send");
+    let groups = format!("connections/{id}/groups");
+    // Each operation, with the request that undoes it.
+    let operations = [
+        ("POST", ":send", "m", 202, None),
+        ("POST", "groups/g/:send", "m", 202, None),
+        ("POST", "users/u/:send", "m", 202, None),
+        ("POST", &*to_connection, "m", 202, None),
+        ("PUT", &*member, "", 200, Some(("DELETE", &*member))),
+        ("DELETE", &*member, "", 204, Some(("PUT", &*member))),
+        (
+            "PUT",
+            "users/u/groups/g",
+            "",
+            200,
+            Some(("DELETE", "users/u/groups/g")),
+        ),
+        (
+            "DELETE",
+            "users/u/groups/g",
+            "",
+            204,
+            Some(("PUT", "users/u/groups/g")),
+        ),
+        (
+            "DELETE",
+            "users/u/groups",
+            "",
+            204,
+            Some(("PUT", "users/u/groups/g")),
+        ),
+        ("DELETE", &*groups, "", 204, Some(("PUT", &*member))),
+        (
+            "POST",
+            ":addToGroups",
+            all,
+            200,
+            Some(("DELETE", "users/u/groups")),
+        ),
+        (
+            "POST",
+            ":removeFromGroups",
+            all,
+            200,
+            Some(("PUT", "users/u/groups/h")),
+        ),
+        ("PUT", &*rule, "", 200, Some(("DELETE", &*rule))),
+        ("DELETE", &*rule, "", 204, Some(("PUT", &*rule))),
+        ("DELETE", nobody, "", 204, None),
+        ("PUT", nobody, "", 404, None),
+        ("PUT", "groups/g/connections/nobody", "", 404, None),
+        ("PUT", "users/nobody/groups/g", "", 404, None),
+        ("POST", ":send?messageTtlSeconds=301", "m", 400, None),
+    ];
+    for (n, (method, path, body, status, undoing)) in operations.into_iter().enumerate() {
+        let content_type = if body.starts_with('{') {
+            "application/json"
+        } else {
+            "text/plain"
+        };
+        let ask = repeatable(&gateway, method, path, &n.to_string());
+        let ask = ask.header("content-type", content_type).body(body);
+        let first = response_summary(&ask.send().await, "accepted");
+        assert_eq!(first.0, status, "{method} {path}: {}", first.2);
+        if let Some((method, path)) = undoing {
+            let undone = rest_request(&gateway, method, path).send().await.status;
+            assert!(undone < 300, "{method} {path}");
         }
-        assert_eq!(
-            texts(&mut client).await,
-            ["m", "m", "m"],
-            "of the sends, one went to a group without members"
-        );
+        let is_there = async |path: &str| rest_request(&gateway, "HEAD", path).send().await.status;
+        let state = async || {
+            (
+                is_there("groups/g").await,
+                is_there("groups/h").await,
+                is_there(&rule).await,
+            )
+        };
+        let before = state().await;
+        for _ in 0..2 {
+            assert_eq!(
+                response_summary(&ask.send().await, "accepted"),
+                first,
+                "{method} {path}"
+            );
+        }
+        assert_eq!(state().await, before, "{method} {path}");
     }
+    assert_eq!(
+        texts(&mut client).await,
+        ["m", "m", "m"],
+        "of the sends, one went to a group without members"
+    );
 }
 
 #[tokio::test]
 async fn a_refusal_stays_also_when_there_is_no_reason_for_it_any_more() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let put = |id: &str| repeatable(&gateway, "PUT", "users/u/groups/g", id);
-        let asked = put("1");
-        let first = response_summary(&asked.send().await, "accepted");
-        assert_eq!(first.0, 404);
-        let _client = gateway.json("u").await;
-        assert_eq!(response_summary(&asked.send().await, "accepted"), first);
-        expect(&gateway, "HEAD", "groups/g", 404).await;
-        assert_eq!(put("2").send().await.status, 200);
-        assert_eq!(response_summary(&asked.send().await, "accepted"), first);
-    }
+    let gateway = Gateway::start().await;
+    let put = |id: &str| repeatable(&gateway, "PUT", "users/u/groups/g", id);
+    let asked = put("1");
+    let first = response_summary(&asked.send().await, "accepted");
+    assert_eq!(first.0, 404);
+    let _client = gateway.json("u").await;
+    assert_eq!(response_summary(&asked.send().await, "accepted"), first);
+    expect(&gateway, "HEAD", "groups/g", 404).await;
+    assert_eq!(put("2").send().await.status, 200);
+    assert_eq!(response_summary(&asked.send().await, "accepted"), first);
 }
 
 #[tokio::test]

@@ -4,31 +4,30 @@ use super::*;
 
 #[tokio::test]
 async fn a_message_goes_to_all_a_group_a_user_or_a_connection() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut ann = gateway
-            .session(RELIABLE, &Token::user("ann").group("ops"))
-            .await;
-        let mut other_ann = gateway.json("ann").await;
-        let mut bob = gateway
-            .session(RELIABLE, &Token::user("b/o b").group("ops"))
-            .await;
-        send_text(&gateway, ":send", "all").await;
-        send_text(&gateway, "groups/ops/:send", "group").await;
-        send_text(&gateway, "users/ann/:send", "user").await;
-        send_text(&gateway, "users/b%2Fo%20b/:send", "other").await;
-        send_text(
-            &gateway,
-            &format!("connections/{}/:send", id_of(&ann)),
-            "connection",
-        )
+    let gateway = Gateway::start().await;
+    let mut ann = gateway
+        .session(RELIABLE, &Token::user("ann").group("ops"))
         .await;
-        assert_eq!(
-            texts(&mut ann).await,
-            ["all", "group", "user", "connection"]
-        );
-        assert_eq!(texts(&mut other_ann).await, ["all", "user"]);
-        assert_eq!(texts(&mut bob).await, ["all", "group", "other"]);
-    }
+    let mut other_ann = gateway.json("ann").await;
+    let mut bob = gateway
+        .session(RELIABLE, &Token::user("b/o b").group("ops"))
+        .await;
+    send_text(&gateway, ":send", "all").await;
+    send_text(&gateway, "groups/ops/:send", "group").await;
+    send_text(&gateway, "users/ann/:send", "user").await;
+    send_text(&gateway, "users/b%2Fo%20b/:send", "other").await;
+    send_text(
+        &gateway,
+        &format!("connections/{}/:send", id_of(&ann)),
+        "connection",
+    )
+    .await;
+    assert_eq!(
+        texts(&mut ann).await,
+        ["all", "group", "user", "connection"]
+    );
+    assert_eq!(texts(&mut other_ann).await, ["all", "user"]);
+    assert_eq!(texts(&mut bob).await, ["all", "group", "other"]);
 }
 
 #[tokio::test]
@@ -272,7 +271,7 @@ async fn a_body_at_the_limit_is_accepted_and_one_byte_more_is_too_large() {
 
 #[tokio::test]
 async fn excluded_connections_are_left_out_of_all_and_groups_alone() {
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let mut a = gateway
         .session(RELIABLE, &Token::user("u").group("g"))
         .await;

@@ -13,37 +13,36 @@ fn to_all(texts: impl IntoIterator<Item = impl Into<String>>) -> Value {
 
 #[tokio::test]
 async fn each_receiver_gets_its_messages_in_order() {
-    for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut ann = member_at(gateway.address(), RELIABLE, Token::user("ann")).await;
-        let mut bob = gateway.reliable("bob").await;
-        let body = json!({"messages": [
+    let gateway = Gateway::start().await;
+    let mut ann = member_at(gateway.address(), RELIABLE, Token::user("ann")).await;
+    let mut bob = gateway.reliable("bob").await;
+    let body = json!({"messages": [
             {"group": "g", "data": {"n": 1}, "metadata": {"Trace": "a,b"}, "noEcho": true},
             {"user": "bob", "dataType": "text", "data": "user", "ttlSeconds": 300},
             {"connection": id_of(&ann), "dataType": "binary", "data": "AP8="},
             {"connection": "nobody", "data": 0},
             {"group": null, "dataType": "text", "data": "all"},
         ], "settle": []});
-        assert_eq!(
-            outcome(&transaction_request(gateway.address(), &body)).await,
-            "202"
-        );
-        let expected = [
-            json!({"sequenceId": 1, "type": "message", "from": "group", "group": "g", "dataType": "json",
+    assert_eq!(
+        outcome(&transaction_request(gateway.address(), &body)).await,
+        "202"
+    );
+    let expected = [
+        json!({"sequenceId": 1, "type": "message", "from": "group", "group": "g", "dataType": "json",
                    "data": {"n": 1}, "metadata": {"Trace": "a,b"}}),
-            json!({"sequenceId": 2, "type": "message", "from": "server", "dataType": "binary", "data": "AP8="}),
-            from_server(3, "all"),
-        ];
-        assert_eq!(ann.drain().await, expected);
-        assert_eq!(
-            bob.drain().await,
-            [from_server(1, "user"), from_server(2, "all")]
-        );
-    }
+        json!({"sequenceId": 2, "type": "message", "from": "server", "dataType": "binary", "data": "AP8="}),
+        from_server(3, "all"),
+    ];
+    assert_eq!(ann.drain().await, expected);
+    assert_eq!(
+        bob.drain().await,
+        [from_server(1, "user"), from_server(2, "all")]
+    );
 }
 
 #[tokio::test]
 async fn concurrent_transactions_of_100_messages_do_not_interleave() {
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let mut client = gateway.json("u").await;
     let parts = |number: usize| (0..100).map(move |part| format!("{number}.{part}"));
     let requests = Vec::from_iter((0..8).map(|number| {
@@ -174,7 +173,7 @@ async fn a_failed_append_publishes_nothing_and_can_be_retried() {
 
 #[tokio::test]
 async fn a_retry_after_a_kill_is_a_duplicate() {
-    let gateway = DiskGateway::start("hub_shards = 3").await;
+    let gateway = DiskGateway::start("").await;
     let identity = member_at(gateway.address(), RELIABLE, Token::user("u"))
         .await
         .identity();

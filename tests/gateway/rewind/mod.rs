@@ -18,7 +18,7 @@ macro_rules! with_history {
         crate::gateway::exactly_once::on_every_store!(
             $name,
             $scenario,
-            "hubs_max = 2\nhub_shards = 2\nhistory_bytes_max = 8388608\nhistory = [\
+            "hubs_max = 2\nhistory_bytes_max = 8388608\nhistory = [\
              { groups = 'short', messages_max = 3 }, { groups = 'lobby', rewind_on_join = '2' }, \
              { groups = 'brief', seconds = 1 }, { groups = 'room.**', messages_max = 10000 }]"
         );

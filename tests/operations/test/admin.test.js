@@ -71,7 +71,7 @@ test("dev needs no key, refuses DNS rebinding, and keeps its port after a kill",
 });
 
 test("the API shows hubs, connections, groups, outboxes, throughput and ended sessions", async (t) => {
-  const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10\nhub_shards = 3\nsession_retention_seconds = 3600" });
+  const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10\nsession_retention_seconds = 3600" });
   const [ada, zoe] = [await gateway.client("Ada L", ["lobby"]), await gateway.client("zoe", ["lobby", HOSTILE])];
   await gateway.client("x".repeat(257), [], "other");
   await publish(ada, HOSTILE, 4);

@@ -1,4 +1,4 @@
-//! Simulates appends, their failures, and the delivery of durable records to the shards.
+//! Simulates appends, their failures, and the delivery of durable records to the hubs.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ impl World {
         records: Vec<Arc<Record>>,
     ) {
         let append_outcome = self.draw_outcome(records.len());
-        if let Appender::Hub(shard, appending) = &appender {
+        if let Appender::Hub(appending) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
-            let is_in_doubt = |append: &AppendId| doubts.contains(&(*shard, *append));
+            let is_in_doubt = |append: &AppendId| doubts.contains(append);
             match append_outcome.failure() {
                 Some(FailureCertainty::Definite) if appending.ids().iter().any(is_in_doubt) => {
                     self.cover(Path::RetryRefused)
                 }
                 Some(FailureCertainty::Indefinite) => {
-                    doubts.extend(appending.ids().iter().map(|append| (*shard, *append)));
+                    doubts.extend(appending.ids());
                 }
                 _ => {}
             }
@@ -107,9 +107,7 @@ impl World {
                 self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Hub(shard, appending) => {
-                self.on_append_finished(at, shard, appending, outcome)
-            }
+            Appender::Hub(appending) => self.on_append_finished(at, appending, outcome),
         }
     }
 
@@ -207,29 +205,25 @@ impl World {
     pub(crate) fn on_sync_done(&mut self, hub: usize) {
         self.hubs[hub].log.sync();
         self.update_oracle(hub);
-        (0..self.nodes.len()).for_each(|node| self.schedule_tails(HubLocation { node, hub }));
-    }
-
-    pub(crate) fn schedule_tails(&mut self, at: HubLocation) {
-        for shard in 0..self.nodes[at].shards.len() {
-            self.schedule_tail(at, shard);
-        }
+        (0..self.nodes.len()).for_each(|node| self.schedule_tail(HubLocation { node, hub }));
     }
 
     fn readable_count(&self, hub: usize) -> usize {
         self.hubs[hub].log.durable_count()
     }
 
-    fn schedule_tail(&mut self, at: HubLocation, shard: usize) {
+    pub(crate) fn schedule_tail(&mut self, at: HubLocation) {
         let readable = self.readable_count(at.hub);
-        let node = &mut self.nodes[at].shards[shard];
+        let Some(node) = &mut self.nodes[at].task else {
+            return;
+        };
         if node.cursor < readable && !node.is_tail_scheduled {
             node.is_tail_scheduled = true;
-            self.schedule_for(at, self.profile.tail_ms, HubEvent::Tail { shard });
+            self.schedule_for(at, self.profile.tail_ms, HubEvent::Tail);
         }
     }
 
-    pub(crate) fn tail(&mut self, at: HubLocation, shard: usize) {
+    pub(crate) fn tail(&mut self, at: HubLocation) {
         let most = self.random.pick(&[1, 3, 20, 200]);
         // A reopened tail may return records that were already read.
         let reread_count = if self.random.permille(20) {
@@ -242,7 +236,7 @@ impl World {
         }
         let readable = self.readable_count(at.hub);
         let log = &self.hubs[at.hub].log;
-        let state = &mut self.nodes[at].shards[shard];
+        let state = self.nodes[at].task_mut();
         state.is_tail_scheduled = false;
         if self.profile.is_cluster && state.cursor < log.first_index() {
             self.cover(Path::BehindTrim);
@@ -269,9 +263,9 @@ impl World {
                 self.cover(path);
             }
         }
-        self.nodes[at].shards[shard].batch.extend(records);
-        self.schedule_run(at, shard);
-        self.schedule_tail(at, shard);
+        self.nodes[at].task_mut().batch.extend(records);
+        self.schedule_run(at);
+        self.schedule_tail(at);
     }
 }
 
@@ -320,10 +314,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             .key
             .ack
             .map_or(String::new(), |ack| format!("!{}", ack.ack_id));
-        format!(
-            "{description} {session} {}.{}{ack}",
-            record.key.append.shard, record.key.append.counter
-        )
+        format!("{description} {session} {}{ack}", record.key.append.counter)
     };
     records.iter().map(one).collect::<Vec<_>>().join(", ")
 }

@@ -9,7 +9,7 @@
 //!
 //! The application manages one group in each hub, which clients neither join nor leave. The checker sees
 //! these membership changes as requests without an ack, and can't tell when they were executed. So this
-//! module also checks the shard's state directly.
+//! module also checks the hub's state directly.
 
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
@@ -257,37 +257,7 @@ impl World {
                 Seen::Leave(change)
             });
         }
-        let shard = match &action {
-            Action::Close {
-                selection:
-                    Selection {
-                        audience: Audience::Connection(id),
-                        ..
-                    },
-                ..
-            }
-            | Action::Add {
-                selection:
-                    Selection {
-                        audience: Audience::Connection(id),
-                        ..
-                    },
-                ..
-            }
-            | Action::Remove {
-                selection:
-                    Selection {
-                        audience: Audience::Connection(id),
-                        ..
-                    },
-                ..
-            } => self.nodes[at].shard_of(id),
-            Action::ChangePermission { connection_id, .. } => {
-                self.nodes[at].shard_of(connection_id)
-            }
-            _ => number as usize % self.nodes[at].shards.len(),
-        };
-        self.send_command(at, shard, Some(number), Some(key), action, None);
+        self.send_command(at, Some(number), Some(key), action, None);
     }
 
     /// Grants or revokes a permission of a random session.
@@ -313,7 +283,6 @@ impl World {
             .random
             .pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
-        let shard = self.nodes[at].shard_of(&connection_id);
         let action = Action::ChangePermission {
             connection_id,
             permission,
@@ -321,7 +290,7 @@ impl World {
             allow,
         };
         if self.random.permille(500) {
-            return self.send_command(at, shard, None, None, action, None);
+            return self.send_command(at, None, None, action, None);
         }
         self.next_request += 1;
         let number = self.next_request;
@@ -331,15 +300,11 @@ impl World {
 
     pub(crate) fn session_exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
         let alone = &self.nodes[HubLocation { node: 0, hub }];
-        let shard = alone
-            .shards
-            .get(alone.shard_of(connection_id))
-            .map(|shard| shard.hub());
         let fold = self.hubs[hub]
             .observer
             .as_ref()
             .map(|observer| &observer.fold)
-            .or(shard);
+            .or(alone.hub());
         fold.is_some_and(|fold| fold.has_session_in(&Audience::Connection(connection_id.clone())))
     }
 
@@ -355,7 +320,6 @@ impl World {
     pub(crate) fn send_command(
         &mut self,
         at: HubLocation,
-        shard: usize,
         pending: Option<u64>,
         request: Option<IdempotencyKey>,
         action: Action,
@@ -369,14 +333,13 @@ impl World {
             action,
             producer,
         };
-        self.send(at, shard, Input::Command(Box::new(command)), None);
+        self.send(at, Input::Command(Box::new(command)), None);
     }
 
-    /// Handles a shard's response to a command.
+    /// Handles a hub's response to a command.
     pub(crate) fn on_command_done(
         &mut self,
         at: HubLocation,
-        shard: usize,
         command: u64,
         outcome: Result<CommandOutcome, CommandError>,
     ) {
@@ -456,7 +419,7 @@ impl World {
         let publisher = publisher.filter(|_| is_first && answer.is_ok());
         if let Some(audience) = closed {
             self.cover(Path::ClosedByApplication);
-            if self.nodes[at].shards[shard].hub().has_session_in(&audience) {
+            if self.nodes[at].task().hub().has_session_in(&audience) {
                 self.fail(Failure::Driver(format!(
                     "{audience:?} still exists after it was closed"
                 )));
@@ -468,7 +431,7 @@ impl World {
             } else {
                 Path::RemovedByApplication
             });
-            self.check_membership(at, shard, &targets, is_add);
+            self.check_membership(at, &targets, is_add);
         }
         if let Some(name) = publisher {
             let event = acked(&name, ACK_ID, None);
@@ -481,17 +444,17 @@ impl World {
         }
     }
 
-    /// Checks that the targets on this shard are in the managed group if `is_in`, and otherwise not.
-    fn check_membership(&mut self, at: HubLocation, shard: usize, targets: &[String], is_in: bool) {
+    /// Checks that the targets are in the managed group if `is_in`, and otherwise not.
+    fn check_membership(&mut self, at: HubLocation, targets: &[String], is_in: bool) {
         let Ok(lounge) = GroupName::new(MANAGED_GROUP) else {
             return;
         };
-        let shard = self.nodes[at].shards[shard].hub();
-        let members = shard.list_members(&lounge, None, usize::MAX);
+        let hub = self.nodes[at].task().hub();
+        let members = hub.list_members(&lounge, None, usize::MAX);
         let is_wrong = |name: &&String| {
             let id = ConnectionId::new(name);
             let is_member = members.iter().any(|member| member.connection_id == id);
-            shard.has_session_in(&Audience::Connection(id)) && is_member != is_in
+            hub.has_session_in(&Audience::Connection(id)) && is_member != is_in
         };
         if let Some(name) = targets.iter().find(is_wrong) {
             let failure = format!("{name} is in the application's group: {}", !is_in);

@@ -1,6 +1,6 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
-use oncewire_protocol::hub::{Hub, ShardId};
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{DeliveryCounts, Offset};
 use oncewire_protocol::wire::ConnectionId;
 
@@ -31,7 +31,7 @@ impl World {
     }
 
     /// Checks an accepted resume. Its gateway must have held the live session at some offset between
-    /// `arrived_at`, which the shard had applied when the resume arrived, and the offset that it has applied
+    /// `arrived_at`, which the hub had applied when the resume arrived, and the offset that it has applied
     /// now.
     ///
     /// The session may have ended since then, and another gateway may have sent its `disconnected` event. A
@@ -39,15 +39,14 @@ impl World {
     pub(crate) fn check_resume(
         &mut self,
         at: HubLocation,
-        shard: usize,
         id: &ConnectionId,
         arrived_at: Option<Offset>,
     ) {
-        if self.is_lagging(at, shard) {
+        if self.is_lagging(at) {
             self.cover(Path::ResumedWhileLagging);
         }
         let boot = self.nodes[at].boot();
-        let applied = self.nodes[at].shards[shard].hub().applied_offset();
+        let applied = self.nodes[at].task().hub().applied_offset();
         let session = self.hubs[at.hub].oracle.sessions.get(id);
         if !session.is_some_and(|session| session.was_held_by(boot, arrived_at, applied)) {
             let what = format!(
@@ -57,20 +56,22 @@ impl World {
         }
     }
 
-    /// Audits every shard of every gateway.
+    /// Audits every hub of every gateway.
     pub(crate) fn audit_all(&mut self) {
         for at in HubLocation::all(self.nodes.len()) {
-            (0..self.nodes[at].shards.len()).for_each(|shard| self.audit(at, shard));
+            self.audit(at);
         }
     }
 
-    /// Checks that a shard's audit balances. Unless the shard is in the middle of a replay or a record, also
+    /// Checks that a hub's audit balances. Unless the hub is in the middle of a replay or a record, also
     /// compares its counts with the oracle's.
-    pub(crate) fn audit(&mut self, at: HubLocation, shard: usize) {
-        let shard = self.nodes[at].shards[shard].hub();
+    pub(crate) fn audit(&mut self, at: HubLocation) {
+        let Some(hub) = self.nodes[at].hub() else {
+            return;
+        };
         let mut counts = DeliveryCounts::default();
         let mut cursor = Some(0);
-        while let Some((batch, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
+        while let Some((batch, next)) = cursor.map(|cursor| hub.audit_sessions(cursor)) {
             counts += batch;
             cursor = next;
         }
@@ -80,10 +81,10 @@ impl World {
         {
             return self.fail(Failure::Imbalance(format!("{at}: {counts:?}")));
         }
-        if !shard.is_live() || shard.has_pending_records() {
+        if !hub.is_live() || hub.has_pending_records() {
             return;
         }
-        match compare(shard, counts.owed, &self.hubs[at.hub].oracle) {
+        match compare(hub, counts.owed, &self.hubs[at.hub].oracle) {
             Ok(true) => self.coverage.increment(Path::AuditCompared),
             Ok(false) => {}
             Err(what) => self.fail(Failure::Oracle(format!("{at}: {what}"))),
@@ -91,31 +92,26 @@ impl World {
     }
 }
 
-/// Compares a shard's counts with the oracle's at the shard's offset. Returns true if any message was owed.
-fn compare(shard: &Hub, owed: u64, oracle: &Oracle) -> Result<bool, String> {
-    let applied = shard.applied_offset();
+/// Compares a hub's counts with the oracle's at the hub's offset. Returns true if any message was owed.
+fn compare(hub: &Hub, owed: u64, oracle: &Oracle) -> Result<bool, String> {
+    let applied = hub.applied_offset();
     let count_applied = |messages: &[Delivery]| {
         messages.partition_point(|message| Some(message.offset) <= applied) as u64
     };
-    let ShardId { index, count } = shard.id();
-    let published = shard.audit_hub().published;
+    let published = hub.audit_hub().published;
     let expected = count_applied(&oracle.published);
-    if index == 0 && published != expected {
+    if published != expected {
         return Err(format!(
             "{published} messages were published up to {applied:?}, not {expected}"
         ));
     }
     let mut expected = 0;
-    for (_, session) in oracle
-        .sessions
-        .iter()
-        .filter(|(id, _)| ShardId::index_for(id, count) == index)
-    {
+    for session in oracle.sessions.values() {
         expected += count_applied(&session.deliveries);
     }
     if owed != expected {
         return Err(format!(
-            "shard {index} owes {owed} at {applied:?}, not {expected}"
+            "the hub owes {owed} at {applied:?}, not {expected}"
         ));
     }
     Ok(owed > 0)

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{
-    CheckpointLoader, CheckpointStep, Checkpointer, HubConfig, RestoredHub,
-};
+use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, HubConfig, RestoredHub};
 use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
 use oncewire_protocol::session::MemoryBudget;
 
 use crate::Failure;
 use crate::coverage::Path;
-use crate::node::{HubLocation, HubNode};
-use crate::process::ShardNode;
+use crate::node::HubLocation;
+use crate::process::HubTask;
 use crate::world::{HubEvent, World};
 
 /// A checkpoint write in flight.
@@ -20,38 +18,33 @@ pub struct CheckpointWrite {
     changes: Vec<CheckpointChange>,
     /// True if the changes will be stored.
     is_stored: bool,
-    /// True if the write will be reported to the shard as successful.
+    /// True if the write will be reported to the hub as successful.
     is_ok: bool,
 }
 
 impl World {
-    /// Runs one checkpoint step on a shard. If that starts a round, schedules all shards of the hub.
-    pub(crate) fn step_checkpoint(&mut self, at: HubLocation, shard: usize) {
+    /// Runs one checkpoint step on a hub.
+    pub(crate) fn step_checkpoint(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
-        let HubNode {
-            shards,
+        let HubTask {
+            driver,
             checkpointer,
             ..
-        } = &mut self.nodes[at];
-        let Some(rounds) = checkpointer else { return };
-        let was_in_round = rounds.is_in_round();
-        let changes = shards[shard].driver.checkpoint_step(|shard| {
-            // The hub's clock has not started until the shard is live.
-            if shard.is_live() {
-                rounds.step(now, shard)
+        } = self.nodes[at].task_mut();
+        let changes = driver.checkpoint_step(|hub| {
+            // The hub's clock has not started until it is live.
+            if hub.is_live() {
+                checkpointer.step(now, hub)
             } else {
                 CheckpointStep::Idle
             }
         });
-        if rounds.is_in_round() && !was_in_round {
-            (0..self.nodes[at].shards.len()).for_each(|shard| self.schedule_run(at, shard));
-        }
         if let Some(changes) = changes {
-            self.write_checkpoint(at, shard, changes);
+            self.write_checkpoint(at, changes);
         }
     }
 
-    fn write_checkpoint(&mut self, at: HubLocation, shard: usize, changes: Vec<CheckpointChange>) {
+    fn write_checkpoint(&mut self, at: HubLocation, changes: Vec<CheckpointChange>) {
         for change in &changes {
             match change {
                 CheckpointChange::Save {
@@ -66,49 +59,39 @@ impl World {
             && !self.random.permille(self.profile.checkpoint_failed);
         let is_stored = is_ok || self.random.permille(300);
         self.trace.line(self.now_us, || {
-            format!(
-                "  checkpoint by {at}/{shard}: {} {is_ok}",
-                describe_keys(&changes)
-            )
+            format!("  checkpoint by {at}: {} {is_ok}", describe_keys(&changes))
         });
-        self.nodes[at].shards[shard].write = Some(CheckpointWrite {
+        self.nodes[at].task_mut().write = Some(CheckpointWrite {
             changes,
             is_stored,
             is_ok,
         });
-        self.schedule_for(
-            at,
-            self.profile.checkpoint_ms,
-            HubEvent::CheckpointWritten { shard },
-        );
+        self.schedule_for(at, self.profile.checkpoint_ms, HubEvent::CheckpointWritten);
     }
 
-    pub(crate) fn on_checkpoint_written(&mut self, at: HubLocation, shard: usize) {
+    pub(crate) fn on_checkpoint_written(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at];
         let Some(CheckpointWrite {
             changes,
             is_stored,
             is_ok,
-        }) = node.shards[shard].write.take()
+        }) = node.task_mut().write.take()
         else {
             return;
         };
-        let term = node.shards[shard].hub().term();
+        let term = node.task().hub().term();
         let boot = node.boot();
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
-        let trim = node
-            .checkpointer
-            .as_mut()
-            .and_then(|state| state.on_write_done(now, shard as u16, is_ok));
+        let trim = node.task_mut().checkpointer.on_write_done(now, is_ok);
         if !is_ok {
             self.cover(Path::CheckpointFailed);
         }
         if let Some(before) = trim {
             self.cover(Path::LogTrimmed);
-            let log_start = self.nodes[at].shards[shard].hub().log_start();
+            let log_start = self.nodes[at].task().hub().log_start();
             let trimmed_before = log_start.map_or(before, |log_start| log_start.min(before));
             if self.hubs[at.hub]
                 .oracle
@@ -126,39 +109,37 @@ impl World {
         if self.is_gone(at.hub, boot) {
             self.cover(Path::FormerLeaderWrote);
         }
-        self.nodes[at].shards[shard].driver.on_checkpoint_written();
-        self.schedule_run(at, shard);
+        self.nodes[at].task_mut().driver.on_checkpoint_written();
+        self.schedule_run(at);
     }
 
-    /// Stores a random part of each write that is in flight when a process dies.
+    /// Stores a random part of the write that is in flight when a process dies.
     pub(crate) fn lose_checkpoint_writes(&mut self, at: HubLocation) {
-        for shard in 0..self.nodes[at].shards.len() {
-            let Some(CheckpointWrite { mut changes, .. }) =
-                self.nodes[at].shards[shard].write.take()
-            else {
-                continue;
-            };
-            self.cover(Path::CrashWithCheckpoint);
-            let term = self.nodes[at].shards[shard].hub().term();
-            let stored_permille = self.random.pick(&[0, 1000, 500]);
-            changes.retain(|_| self.random.permille(stored_permille));
-            self.hubs[at.hub].log.change_checkpoints(term, changes);
-        }
+        let Some(task) = &mut self.nodes[at].task else {
+            return;
+        };
+        let Some(CheckpointWrite { mut changes, .. }) = task.write.take() else {
+            return;
+        };
+        self.cover(Path::CrashWithCheckpoint);
+        let term = self.nodes[at].task().hub().term();
+        let stored_permille = self.random.pick(&[0, 1000, 500]);
+        changes.retain(|_| self.random.permille(stored_permille));
+        self.hubs[at.hub].log.change_checkpoints(term, changes);
     }
 
-    /// Restores a hub's shards and checkpointer from the stored checkpoints.
+    /// Restores a hub from the stored checkpoints.
     pub(crate) fn restore(
         &mut self,
         hub: usize,
         settings: &HubConfig,
-        shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
-    ) -> Option<(Vec<ShardNode>, Checkpointer)> {
-        match self.try_restore(hub, settings, shards, boot, budget) {
+    ) -> Option<HubTask> {
+        match self.try_restore(hub, settings, boot, budget) {
             Ok((
                 RestoredHub {
-                    shards,
+                    hub: restored,
                     checkpointer,
                     applied,
                 },
@@ -175,8 +156,7 @@ impl World {
                 }
                 let steps = self.profile.fold_steps();
                 let log = &self.hubs[hub].log;
-                let node = |shard| ShardNode::new(shard, log, cursor, steps);
-                Some((shards.into_iter().map(node).collect(), checkpointer))
+                Some(HubTask::new(restored, checkpointer, log, cursor, steps))
             }
             Err(error) => {
                 self.fail(Failure::Unrestorable(error.to_string()));
@@ -189,7 +169,6 @@ impl World {
         &mut self,
         hub: usize,
         settings: &HubConfig,
-        shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
     ) -> Result<(RestoredHub, usize), CheckpointError> {
@@ -215,7 +194,7 @@ impl World {
             restoring.load(&key, covers, bytes)?;
         }
         let log = &self.hubs[hub].log;
-        let mut resolving = restoring.into_resolver(settings, shards, boot, budget, log.end())?;
+        let mut resolving = restoring.into_resolver(settings, boot, budget, log.end())?;
         while let Some(offset) = resolving.first_missing_offset() {
             let Some(record) = log.record_at(offset) else {
                 return Err(CheckpointError::MissingMessage);

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::driver::ReplaySummary;
 use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{Body, HubTime, IdempotencyKey, Record, RequestDigest, Time};
 
@@ -29,7 +28,7 @@ const WINDOW_SECONDS: u32 = 90;
 const LONG_WINDOW_SECONDS: u32 = 1_000_000;
 
 /// The expiry time of a message in microseconds, by the key of each record that contains it.
-type ExpiryByRecord = BTreeMap<(u128, u16, u64), u64>;
+type ExpiryByRecord = BTreeMap<(u128, u64), u64>;
 
 /// The state of the gateway's clocks, and of the checks that depend on time.
 #[derive(Default)]
@@ -50,10 +49,6 @@ pub struct Clocks {
 #[derive(Debug, Default)]
 pub struct HubClock {
     time: Option<HubTime>,
-    /// The number of shards that are still replaying the log. The clock starts when it reaches zero.
-    shards_folding: u16,
-    /// The latest time in the log that the finished shards have reported.
-    latest_log_time: Time,
     /// The hub's time and the world's time when the previous process ended.
     previous_boot_end: Option<(Time, u64)>,
 }
@@ -73,17 +68,8 @@ impl World {
     }
 
     /// Resets a hub's clock for a new process.
-    pub(crate) fn open_hub_clock(&mut self, at: HubLocation, shards: u16) {
-        let HubClock {
-            previous_boot_end: before,
-            ..
-        } = self.nodes[at].clock;
-        self.nodes[at].clock = HubClock {
-            time: None,
-            shards_folding: shards,
-            latest_log_time: Time::default(),
-            previous_boot_end: before,
-        };
+    pub(crate) fn open_hub_clock(&mut self, at: HubLocation) {
+        self.nodes[at].clock.time = None;
     }
 
     /// Stops a hub's clock when its process ends.
@@ -119,23 +105,8 @@ impl World {
         self.now_us + self.clocks.forward_jumps_ms * 1000
     }
 
-    /// Handles the end of a shard's replay. After the last shard, starts the hub's clock and appends the boot
-    /// record.
-    pub(crate) fn on_shard_folded(&mut self, at: HubLocation, folded: ReplaySummary) {
-        let HubClock {
-            shards_folding: folding,
-            latest_log_time: last,
-            ..
-        } = &mut self.nodes[at].clock;
-        *folding -= 1;
-        *last = folded.time.max(*last);
-        if *folding == 0 {
-            let last = *last;
-            self.start_hub_time(at, last);
-        }
-    }
-
-    fn start_hub_time(&mut self, at: HubLocation, last: Time) {
+    /// Starts a hub's clock after its replay, and appends the boot record. `last` is the latest time in the log.
+    pub(crate) fn start_hub_time(&mut self, at: HubLocation, last: Time) {
         let time = HubTime::start(self.boot_time(at), last);
         if last > self.boot_time(at) {
             self.cover(Path::BootBehindLog);
@@ -175,11 +146,7 @@ impl World {
             _ => return,
         };
         if ttl_seconds > 0 {
-            let key = (
-                record.key.append.boot.0,
-                record.key.append.shard,
-                record.key.append.counter,
-            );
+            let key = (record.key.append.boot.0, record.key.append.counter);
             let skew_us = if self.profile.is_cluster {
                 (SKEW_MS_MAX + 10) * 1000
             } else {
@@ -244,9 +211,8 @@ impl World {
             let at = HubLocation { node: 0, hub: *hub };
             let now = self.hub_time(at);
             self.nodes[at]
-                .shards
-                .iter()
-                .any(|shard| shard.hub().is_duplicate_request(key, now))
+                .hub()
+                .is_some_and(|hub| hub.is_duplicate_request(key, now))
         };
         // Repeatable requests are evicted by count, not by age.
         let is_short = |(_, key): &&(usize, IdempotencyKey)| {

@@ -44,7 +44,8 @@ impl World {
         let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else {
             return;
         };
-        let seen = self.nodes[at].shards[0]
+        let seen = self.nodes[at]
+            .task()
             .hub()
             .applied_offset()
             .map_or(0, |applied| applied.0 + 1);
@@ -112,7 +113,7 @@ impl World {
     /// ones. A gateway is isolated while it can't read the log.
     pub(crate) fn check_peers(&mut self, at: HubLocation) {
         let own = self.nodes[at].boot();
-        for other in self.nodes[at].shards[0].hub().nodes() {
+        for other in self.nodes[at].task().hub().nodes() {
             let node = self
                 .nodes
                 .iter()
@@ -124,13 +125,11 @@ impl World {
                 Some(_) => self.profile.false_suspicion,
             };
             if other.is_live && other.boot != own && self.random.permille(often) {
-                self.send(at, 0, Input::DeclareGone(other.boot), None);
+                self.send(at, Input::DeclareGone(other.boot), None);
             }
         }
         let is_isolated = self.nodes[at.node].reads_blocked_until > self.now_us;
-        for shard in 0..self.nodes[at].shards.len() {
-            self.send(at, shard, Input::SetIsolated(is_isolated), None);
-        }
+        self.send(at, Input::SetIsolated(is_isolated), None);
         self.schedule_for(at, (500, 1_500), HubEvent::CheckPeers);
     }
 
@@ -142,9 +141,9 @@ impl World {
             .is_some_and(|observer| !observer.is_live(boot))
     }
 
-    /// Returns true if a shard in a cluster has not applied all records of the log.
-    pub(crate) fn is_lagging(&self, at: HubLocation, shard: usize) -> bool {
-        let applied = self.nodes[at].shards[shard].hub().applied_offset();
+    /// Returns true if a hub in a cluster has not applied all records of the log.
+    pub(crate) fn is_lagging(&self, at: HubLocation) -> bool {
+        let applied = self.nodes[at].task().hub().applied_offset();
         self.hubs[at.hub]
             .observer
             .as_ref()
@@ -163,23 +162,22 @@ impl World {
         }
     }
 
-    /// Compares a shard with the observer, if both have folded the same records.
-    pub(crate) fn compare_fold(&mut self, at: HubLocation, shard: usize) {
+    /// Compares a hub with the observer, if both have folded the same records.
+    pub(crate) fn compare_fold(&mut self, at: HubLocation) {
         let Some(observer) = self.hubs[at.hub]
             .observer
             .as_ref()
-            .filter(|_| !self.is_lagging(at, shard))
+            .filter(|_| !self.is_lagging(at))
         else {
             return;
         };
-        let shard = self.nodes[at].shards[shard].hub();
-        let (Some(own), Some(observed)) = (
-            shard.comparable_state(shard.id()),
-            observer.fold.comparable_state(shard.id()),
-        ) else {
+        let hub = self.nodes[at].task().hub();
+        let (Some(own), Some(observed)) =
+            (hub.comparable_state(), observer.fold.comparable_state())
+        else {
             return;
         };
-        if shard.oldest_awaited_release().is_some() {
+        if hub.oldest_awaited_release().is_some() {
             self.cover(Path::ReleaseAwaited);
         }
         self.cover(Path::FoldsCompared);

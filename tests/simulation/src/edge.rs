@@ -21,7 +21,7 @@ use crate::world::{Event, World};
 pub enum GatewayEnd {
     /// The upgrade request has not arrived.
     AwaitingUpgrade,
-    /// The upgrade waits for a shard to open or resume the session.
+    /// The upgrade waits for a hub to open or resume the session.
     Attaching,
     /// The socket is attached, or was.
     Serving(Box<AttachedSocket>),
@@ -80,7 +80,6 @@ impl World {
                 let reconnection_token = subprotocol
                     .is_reliable()
                     .then(|| token(connection_id.as_str(), epoch));
-                let shard = self.nodes[at].shard_of(&connection_id);
                 let state = self.accept(at.hub, &connection_id);
                 let session = NewSession {
                     identity: SessionIdentity {
@@ -98,7 +97,6 @@ impl World {
                 };
                 self.send(
                     at,
-                    shard,
                     OpenRequest {
                         open_id: open,
                         session,
@@ -124,7 +122,6 @@ impl World {
                     return self.refuse(conn);
                 }
                 let connection_id = ConnectionId::new(&connection_id);
-                let shard = self.nodes[at].shard_of(&connection_id);
                 // Faults make honest clients look like they are in a reconnect loop, so skip the delay for
                 // that.
                 let resuming = ResumeRequest {
@@ -135,7 +132,7 @@ impl World {
                     has_waited: true,
                     options: ResumeOptions::default(),
                 };
-                self.send(at, shard, Input::Resume(resuming), None);
+                self.send(at, Input::Resume(resuming), None);
             }
         }
     }
@@ -149,7 +146,7 @@ impl World {
 
     pub(crate) fn on_attached(
         &mut self,
-        (at, shard): (HubLocation, usize),
+        at: HubLocation,
         conn: u64,
         outcome: Result<Attachment, OpenError>,
     ) {
@@ -163,13 +160,12 @@ impl World {
                 if attachment.outbox.lock().message_count() > bound {
                     self.cover(Path::RestoredOverLimit);
                 }
-                self.start_serving(conn, shard, attachment);
+                self.start_serving(conn, attachment);
             }
             Ok(Attachment { session, outbox }) => {
                 // The socket went away while its session was being opened.
                 self.send(
                     at,
-                    shard,
                     Input::SocketClosed {
                         session,
                         end: SocketEnd::Lost,
@@ -193,7 +189,7 @@ impl World {
         }
     }
 
-    fn start_serving(&mut self, conn: u64, shard: usize, attachment: Attachment) {
+    fn start_serving(&mut self, conn: u64, attachment: Attachment) {
         let Some(state) = self.conns.get(&conn) else {
             return;
         };
@@ -213,7 +209,7 @@ impl World {
                 ..
             } => (ConnectionId::new(connection_id), *subprotocol, None),
         };
-        self.serve(conn, shard, attachment, name);
+        self.serve(conn, attachment, name);
         self.reply(conn, UpgradeResponse::Switched);
     }
 

@@ -122,11 +122,11 @@ pub struct FaultProfile {
     pub append_ms: (u64, u64),
     /// The duration of a sync.
     pub sync_ms: (u64, u64),
-    /// The delay until a shard reads a durable record.
+    /// The delay until a hub reads a durable record.
     pub tail_ms: (u64, u64),
-    /// The delay until a shard handles an input.
-    pub shard_ms: (u64, u64),
-    /// The maximum number of inputs in one turn of a shard, not counting log records. Their records are
+    /// The delay until a hub handles an input.
+    pub turn_ms: (u64, u64),
+    /// The maximum number of inputs in one turn of a hub, not counting log records. Their records are
     /// appended in one call, and fail together.
     pub turn_inputs: u64,
     /// The probability that an append definitely fails.
@@ -151,8 +151,6 @@ pub struct FaultProfile {
     pub wants_disconnected: [bool; 2],
     /// The pause between two actions of a client.
     pub pause_ms: (u64, u64),
-    /// Shards of each hub.
-    pub shards: [u16; 2],
     /// Settings of each hub.
     pub settings: [HubConfig; 2],
     /// The memory budget for messages.
@@ -217,7 +215,7 @@ impl FaultProfile {
             append_ms: (0, random.pick(&[1, 5, 40])),
             sync_ms: (0, if is_slow { 200 } else { 10 }),
             tail_ms: (0, random.pick(&[1, 10, 50])),
-            shard_ms: (0, turn_ms),
+            turn_ms: (0, turn_ms),
             turn_inputs: if turn_ms > 2 { 8 } else { random.pick(&[1, 8]) },
             append_refused: often(random, store_is_bad, 120),
             append_in_doubt: often(random, store_is_bad, 350),
@@ -230,7 +228,6 @@ impl FaultProfile {
             notification_ms: (0, random.pick(&[5, 500, 10_000])),
             wants_disconnected: [random.permille(700), random.permille(700)],
             pause_ms: (5, random.pick(&[100, 300, 800])),
-            shards: [random.pick(&[1, 2]), random.pick(&[1, 2, 2])],
             settings: [settings(random), settings(random)],
             budget_bytes: if random.permille(850) {
                 BUDGET_BYTES
@@ -263,7 +260,7 @@ impl FaultProfile {
         self.response_lost = 0;
         self.append_refused = self.append_refused.min(50);
         self.append_in_doubt = self.append_in_doubt.min(50);
-        self.shard_ms = (0, 2);
+        self.turn_ms = (0, 2);
         self.budget_bytes = BUDGET_BYTES;
         self.clients = 4;
         self.has_malicious_client = false;
@@ -346,7 +343,7 @@ impl FaultProfile {
         self.faults.iter().any(|(on, _)| *on == fault)
     }
 
-    /// Returns the number of steps that a shard folds before it yields. That is a few records, or some tens
+    /// Returns the number of steps that a hub folds before it yields. That is a few records, or some tens
     /// in a fast world, where startup must finish before the outboxes fill.
     pub fn fold_steps(&self) -> usize {
         if self.is_fast { 1_200 } else { 60 }

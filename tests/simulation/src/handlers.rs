@@ -32,8 +32,8 @@ pub struct Handlers {
     accepted: BTreeMap<ConnectionId, AcceptedSession>,
     /// The events that a handler was called with, to count repeated calls.
     called_events: BTreeSet<String>,
-    /// Unconfirmed `disconnected` events, with the shards that sent them.
-    pending_disconnects: BTreeMap<ConnectionId, (HubLocation, usize)>,
+    /// Unconfirmed `disconnected` events, with the gateways that sent them.
+    pending_disconnects: BTreeMap<ConnectionId, HubLocation>,
     /// The boot that last sent each `disconnected` event.
     notifiers: BTreeMap<ConnectionId, BootId>,
     /// The sessions whose `disconnected` event the application has confirmed.
@@ -46,7 +46,6 @@ struct PendingCall {
     /// True if the session has moved. The response must have no effect, so it is not recorded for the
     /// checker.
     is_dropped: bool,
-    shard: usize,
     call: CallId,
     connection_id: ConnectionId,
     /// The marker in the event's payload.
@@ -90,13 +89,7 @@ impl World {
     }
 
     /// Starts a handler call for a user event.
-    pub(crate) fn call_handler(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        call: CallId,
-        event: UserEvent,
-    ) {
+    pub(crate) fn call_handler(&mut self, at: HubLocation, call: CallId, event: UserEvent) {
         let UserEvent {
             subject: EventSubject { identity, state },
             id,
@@ -143,7 +136,6 @@ impl World {
             PendingCall {
                 at,
                 is_dropped: false,
-                shard,
                 call,
                 connection_id,
                 marker,
@@ -159,7 +151,6 @@ impl World {
         let PendingCall {
             at,
             is_dropped,
-            shard,
             call,
             connection_id,
             marker,
@@ -168,7 +159,6 @@ impl World {
         if is_dropped {
             return self.send(
                 at,
-                shard,
                 Input::CallDone {
                     call,
                     response: answer,
@@ -211,7 +201,6 @@ impl World {
         }));
         self.send(
             at,
-            shard,
             Input::CallDone {
                 call,
                 response: answer,
@@ -243,7 +232,7 @@ impl World {
         Ok(HandlerResponse { reply, state })
     }
 
-    /// Handles a `connected` event from a shard.
+    /// Handles a `connected` event from a hub.
     pub(crate) fn connected(&mut self, connected: ConnectedEvent) {
         let ConnectedEvent { subject, id, .. } = connected;
         self.cover(Path::ConnectedNotified);
@@ -272,16 +261,11 @@ impl World {
         }));
     }
 
-    /// Handles a `disconnected` event from a shard.
-    pub(crate) fn disconnected(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        disconnected: &Disconnected,
-    ) {
+    /// Handles a `disconnected` event from a hub.
+    pub(crate) fn disconnected(&mut self, at: HubLocation, disconnected: &Disconnected) {
         let id = disconnected.subject.identity.connection_id.clone();
         let node = &self.nodes[at];
-        let state = node.shards[shard].hub();
+        let state = node.task().hub();
         if self.is_gone(at.hub, node.boot()) {
             // The leader must send the event, regardless of what this boot still does.
             return;
@@ -327,9 +311,7 @@ impl World {
         {
             self.record_notification("disconnected", &disconnected.subject, disconnected.id());
         }
-        self.handlers
-            .pending_disconnects
-            .insert(id.clone(), (at, shard));
+        self.handlers.pending_disconnects.insert(id.clone(), at);
         if self.profile.is_healed || self.random.permille(700) {
             self.schedule_in(
                 self.profile.notification_ms,
@@ -338,15 +320,15 @@ impl World {
         }
     }
 
-    /// Confirms a `disconnected` event, and sometimes all other pending ones of its shard.
+    /// Confirms a `disconnected` event, and sometimes all other pending ones of its hub and gateway.
     pub(crate) fn on_disconnect_confirmed(&mut self, connection_id: ConnectionId) {
-        let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else {
+        let Some(at) = self.handlers.pending_disconnects.remove(&connection_id) else {
             return;
         };
         let mut confirmed = vec![connection_id];
         if self.random.permille(300) {
             self.handlers.pending_disconnects.retain(|id, notifier| {
-                let is_another = *notifier != (at, shard);
+                let is_another = *notifier != at;
                 if !is_another {
                     confirmed.push(id.clone());
                 }
@@ -356,7 +338,7 @@ impl World {
         self.handlers
             .confirmed_disconnects
             .extend(confirmed.iter().cloned());
-        self.send(at, shard, Input::Notified(confirmed), None);
+        self.send(at, Input::Notified(confirmed), None);
     }
 
     /// Drops the calls and notifications in flight of a process that died.
@@ -373,7 +355,7 @@ impl World {
             .handlers
             .pending_disconnects
             .values()
-            .any(|(at, _)| at.node == node)
+            .any(|at| at.node == node)
         {
             self.cover(Path::EndUnconfirmed);
         }
@@ -382,7 +364,7 @@ impl World {
             .retain(|_, calling| calling.at.node != node);
         self.handlers
             .pending_disconnects
-            .retain(|_, (at, _)| at.node != node);
+            .retain(|_, at| at.node != node);
     }
 
     /// Schedules the confirmation of all pending `disconnected` events.
@@ -405,7 +387,7 @@ impl World {
             ));
         }
         let at = HubLocation::all(self.nodes.len())
-            .find(|at| self.nodes[*at].sum(Hub::pending_notifications) > 0)?;
+            .find(|at| self.nodes[*at].count(Hub::pending_notifications) > 0)?;
         Some(format!("{at}: `disconnected` events are pending"))
     }
 

@@ -206,7 +206,9 @@ impl World {
     /// Describes a resource that a gateway still holds but no longer needs, if any.
     fn find_leak(&mut self) -> Option<String> {
         for at in HubLocation::all(self.nodes.len()) {
-            (0..self.nodes[at].shards.len()).for_each(|shard| self.compare_fold(at, shard));
+            if self.nodes[at].task.is_some() {
+                self.compare_fold(at);
+            }
             let hub = &self.nodes[at];
             let is_its = |actor: &&Actor| match actor {
                 Actor::Honest(client) => client.hub == at.hub,
@@ -214,7 +216,7 @@ impl World {
                 Actor::Malicious(_) | Actor::Raw(_) => false,
             };
             let clients = self.actors.iter().flatten().filter(is_its).count();
-            let sessions = hub.sum(Hub::session_count);
+            let sessions = hub.count(Hub::session_count);
             if sessions != clients {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
@@ -230,7 +232,7 @@ impl World {
                 is_far || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
             // The leader keeps a subscription's timer even if the message that needed it has ended.
-            let has_subscriptions = hub.sum(Hub::subscription_count) > 0;
+            let has_subscriptions = hub.count(Hub::subscription_count) > 0;
             if !has_subscriptions
                 && hub
                     .first_timer()
@@ -241,7 +243,7 @@ impl World {
             let held: usize = self
                 .nodes
                 .iter()
-                .map(|node| node.hubs[at.hub].sum(|shard| shard.holder_counts().local))
+                .map(|node| node.hubs[at.hub].count(|hub| hub.holder_counts().local))
                 .sum();
             if held != clients {
                 return Some(format!(

@@ -1,4 +1,4 @@
-//! Coverage counting for shard inputs and their results.
+//! Coverage counting for hub inputs and their results.
 
 use oncewire_protocol::hub::{AppendId, Attachment, Input, OpenError};
 use oncewire_protocol::session::SharedOutbox;
@@ -58,7 +58,7 @@ impl World {
                 let is_its = |id: &AppendId| matches!(id, AppendId::Batch { session, .. } if *session == key);
                 let has_its = |append: &Append| match &append.appender {
                     Appender::Boot => false,
-                    Appender::Hub(_, appending) => appending.ids().iter().any(is_its),
+                    Appender::Hub(appending) => appending.ids().iter().any(is_its),
                 };
                 if self.nodes[at].appends.iter().any(has_its) {
                     self.cover(Path::TakeoverWithRequests);

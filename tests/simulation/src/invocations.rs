@@ -21,13 +21,7 @@ pub type CalledInvocations = BTreeSet<(ConnectionId, u64)>;
 impl World {
     /// Starts the handler call for an invocation, and checks that its response is not in the log already. An
     /// aborted call responds too, since a real abort may come too late.
-    pub(crate) fn invoke_handler(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        call: CallId,
-        event: &UserEvent,
-    ) {
+    pub(crate) fn invoke_handler(&mut self, at: HubLocation, call: CallId, event: &UserEvent) {
         let id = &event.subject.identity.connection_id;
         let payload = &event.payload.bytes;
         let is_honest = payload.starts_with(INVOCATION_ID_PREFIX.as_bytes());
@@ -53,26 +47,16 @@ impl World {
         self.schedule_for(
             at,
             self.profile.handler_ms,
-            HubEvent::InvocationDone {
-                shard,
-                call,
-                is_honest,
-            },
+            HubEvent::InvocationDone { call, is_honest },
         );
     }
 
-    pub(crate) fn on_invocation_done(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        call: CallId,
-        is_honest: bool,
-    ) {
+    pub(crate) fn on_invocation_done(&mut self, at: HubLocation, call: CallId, is_honest: bool) {
         let mut response = self.draw_response();
         if let Ok(response) = &mut response {
             // The checker follows the state of the malicious client's session, but does not see invocations.
             response.state.take_if(|_| !is_honest);
         }
-        self.send(at, shard, Input::CallDone { call, response }, None);
+        self.send(at, Input::CallDone { call, response }, None);
     }
 }

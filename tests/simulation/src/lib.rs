@@ -1,6 +1,6 @@
 //! A deterministic simulation of the protocol crate, with fault injection.
 //!
-//! A *world* is one simulated run. It has a gateway, whose shards and sockets use the same driver as the real
+//! A *world* is one simulated run. It has a gateway, whose hubs and sockets use the same driver as the real
 //! one, logs with a durable prefix, an unreliable network, honest clients that behave like the official SDKs,
 //! and a malicious client. There are no threads, no async and no real clock. All randomness comes from one
 //! seed, so the seed reproduces a failure.

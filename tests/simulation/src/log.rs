@@ -18,8 +18,8 @@ pub const EPOCH: LogEpoch = LogEpoch(u128::MAX);
 pub enum Appender {
     /// The process itself, for its `Booted` record.
     Boot,
-    /// A shard.
-    Hub(usize, AppendHandle),
+    /// The hub.
+    Hub(AppendHandle),
 }
 
 /// The outcome of an append.
@@ -80,7 +80,7 @@ pub struct Log {
     backups: Vec<(usize, usize, Checkpoints)>,
     durable_count: usize,
     next_offset: u64,
-    keys: BTreeSet<(u128, u16, u64)>,
+    keys: BTreeSet<(u128, u64)>,
 }
 
 /// The covered offset and the bytes of each checkpoint, by term and key.
@@ -98,13 +98,13 @@ impl Log {
             bytes: record.encode(),
         });
         let key = record.key.append;
-        !self.keys.insert((key.boot.0, key.shard, key.counter))
+        !self.keys.insert((key.boot.0, key.counter))
     }
 
-    /// Returns true if the log has a record that the same shard proposed later in the same boot.
+    /// Returns true if the log has a record that was proposed later in the same boot.
     pub fn has_later_record(&self, record: &Record) -> bool {
         let key = record.key.append;
-        let later = (key.boot.0, key.shard, key.counter + 1)..=(key.boot.0, key.shard, u64::MAX);
+        let later = (key.boot.0, key.counter + 1)..=(key.boot.0, u64::MAX);
         self.keys.range(later).next().is_some()
     }
 
@@ -244,9 +244,7 @@ impl Log {
         }
         self.durable_count = self.stored.len();
         let keys = self.stored.iter().map(|stored| stored.record.key.append);
-        self.keys = keys
-            .map(|key| (key.boot.0, key.shard, key.counter))
-            .collect();
+        self.keys = keys.map(|key| (key.boot.0, key.counter)).collect();
     }
 
     /// Reads everything back from its bytes, as a new process does.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{AppendId, Checkpointer, Hub, ShardId};
+use oncewire_protocol::hub::{AppendId, Hub};
 use oncewire_protocol::log::{BootId, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -14,7 +14,7 @@ use crate::clocks::HubClock;
 use crate::log::{Append, Log};
 use crate::observer::Observer;
 use crate::oracle::Oracle;
-use crate::process::ShardNode;
+use crate::process::HubTask;
 
 /// Hubs in each world.
 pub const HUBS: usize = 2;
@@ -69,9 +69,8 @@ pub struct Node {
 /// The state of a hub in one gateway process.
 #[derive(Default)]
 pub struct HubNode {
-    pub shards: Vec<ShardNode>,
-    /// The coordinator of the shards' checkpoint rounds.
-    pub checkpointer: Option<Checkpointer>,
+    /// `None` while the process is down.
+    pub task: Option<HubTask>,
     pub clock: HubClock,
     boot: u128,
     /// The record that begins the boot.
@@ -81,7 +80,7 @@ pub struct HubNode {
     /// The time at which the newest append completes.
     pub last_append_us: u64,
     /// Appends of which some attempt was in doubt.
-    pub in_doubt: BTreeSet<(usize, AppendId)>,
+    pub in_doubt: BTreeSet<AppendId>,
 }
 
 impl HubLocation {
@@ -131,22 +130,37 @@ impl HubNode {
         BootId(self.boot)
     }
 
-    /// The shard of a session.
-    pub fn shard_of(&self, connection_id: &ConnectionId) -> usize {
-        usize::from(ShardId::index_for(connection_id, self.shards.len() as u16))
+    /// Returns the hub, unless the process is down.
+    pub fn hub(&self) -> Option<&Hub> {
+        self.task.as_ref().map(HubTask::hub)
     }
 
-    /// Sums `count` over the shards.
-    pub fn sum(&self, count: impl Fn(&Hub) -> usize) -> usize {
-        self.shards.iter().map(|shard| count(shard.hub())).sum()
+    /// Returns the hub's task. The process must be up.
+    #[expect(
+        clippy::expect_used,
+        reason = "the events of a process that has ended are dropped"
+    )]
+    pub fn task(&self) -> &HubTask {
+        self.task.as_ref().expect("the process is up")
     }
 
-    /// Returns the earliest deadline of the shards' timers.
+    /// Like `task`, for changes.
+    #[expect(
+        clippy::expect_used,
+        reason = "the events of a process that has ended are dropped"
+    )]
+    pub fn task_mut(&mut self) -> &mut HubTask {
+        self.task.as_mut().expect("the process is up")
+    }
+
+    /// Returns `count` of the hub, or 0 if the process is down.
+    pub fn count(&self, count: impl Fn(&Hub) -> usize) -> usize {
+        self.hub().map_or(0, count)
+    }
+
+    /// Returns the earliest deadline of the hub's timers.
     pub fn first_timer(&self) -> Option<Time> {
-        self.shards
-            .iter()
-            .filter_map(|shard| shard.driver.poll_timeout(None))
-            .min()
+        self.task.as_ref()?.driver.poll_timeout(None)
     }
 
     /// Describes the hub's unfinished work, if any.
@@ -154,16 +168,15 @@ impl HubNode {
         if !self.appends.is_empty() || log.needs_sync() {
             return Some("appends in flight");
         }
-        self.shards.iter().find_map(|shard| {
-            if !shard.hub().is_live() {
-                Some("a shard is not live")
-            } else if shard.cursor < log.durable_count() || shard.has_backlog() {
-                Some("a shard is behind")
-            } else if !shard.hub().are_ack_floors_flushed() {
-                Some("a shard has ack floors to append")
-            } else {
-                None
-            }
-        })
+        let task = self.task.as_ref()?;
+        if !task.hub().is_live() {
+            Some("the hub is not live")
+        } else if task.cursor < log.durable_count() || task.has_backlog() {
+            Some("the hub is behind")
+        } else if !task.hub().are_ack_floors_flushed() {
+            Some("the hub has ack floors to append")
+        } else {
+            None
+        }
     }
 }

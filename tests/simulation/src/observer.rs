@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Hub, HubConfig, Input, ShardId};
+use oncewire_protocol::hub::{Hub, HubConfig, Input};
 use oncewire_protocol::log::{Audience, Body, BootId, EndReason, Offset, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -12,7 +12,7 @@ use crate::coverage::Path;
 
 /// An independent reader of a cluster's log.
 pub struct Observer {
-    /// A shard that applies each record as it is stored. It never restarts and never appends.
+    /// A hub that applies each record as it is stored. It never restarts and never appends.
     pub fold: Hub,
     /// Boots that are or were live.
     started_boots: BTreeSet<BootId>,
@@ -24,7 +24,7 @@ pub struct Observer {
 impl Observer {
     pub fn new(settings: HubConfig) -> Self {
         let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
-        let fold = Hub::new(settings, ShardId::UNSHARDED, BootId(0), budget);
+        let fold = Hub::new(settings, BootId(0), budget);
         Self {
             fold,
             started_boots: BTreeSet::new(),

@@ -15,13 +15,8 @@ use crate::world::{HubEvent, World};
 pub type ReceivedEvents = BTreeMap<MembershipChange, String>;
 
 impl World {
-    /// Checks an event from a shard, and schedules the handler's response.
-    pub(crate) fn on_presence_event(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        event: &PresenceNotification,
-    ) {
+    /// Checks an event from a hub, and schedules the handler's response.
+    pub(crate) fn on_presence_event(&mut self, at: HubLocation, event: &PresenceNotification) {
         let session = &event.subject.identity.connection_id;
         let id = event.event_id().to_string();
         let change = (
@@ -60,10 +55,7 @@ impl World {
         self.schedule_for(
             at,
             delay_ms,
-            HubEvent::PresenceEventDone {
-                shard,
-                key: event.key(),
-            },
+            HubEvent::PresenceEventDone { key: event.key() },
         );
     }
 

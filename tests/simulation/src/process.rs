@@ -1,12 +1,12 @@
-//! The gateway's process: its shards, their inboxes and their scheduling. Each shard is run by the same
-//! driver as in the real gateway.
+//! The gateway's process: its hubs, their inboxes and their scheduling. Each hub is run by the same driver
+//! as in the real gateway.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput};
-use oncewire_protocol::hub::{CallKind, CommandId, Hub, HubConfig, Input, OpenId};
+use oncewire_protocol::hub::{CallKind, Checkpointer, CommandId, Hub, HubConfig, Input, OpenId};
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
 use oncewire_protocol::wire::ConnectionId;
@@ -17,15 +17,16 @@ use crate::checkpoints::CheckpointWrite;
 use crate::coverage::Path;
 use crate::fault_profile::ack_window_ids;
 use crate::log::{Appender, EPOCH, Log};
-use crate::node::{HubLocation, HubNode};
+use crate::node::HubLocation;
 use crate::world::{Event, HubEvent, World};
 
 /// The time limit for a graceful shutdown.
 const DRAIN_TIMEOUT_MS: u64 = 5_000;
 
-/// A shard's driver and its pending inputs.
-pub struct ShardNode {
+/// A hub's driver and its pending inputs.
+pub struct HubTask {
     pub(crate) driver: HubDriver,
+    pub(crate) checkpointer: Checkpointer,
     inbox: VecDeque<InboxItem>,
     is_run_scheduled: bool,
     pub(crate) is_tail_scheduled: bool,
@@ -43,7 +44,7 @@ pub struct ShardNode {
     is_drained: bool,
 }
 
-/// An item in a shard's inbox.
+/// An item in a hub's inbox.
 enum InboxItem {
     /// An input, with the outbox of the socket that it comes from.
     Input(Input, Option<SharedOutbox>),
@@ -51,11 +52,17 @@ enum InboxItem {
     Drain,
 }
 
-impl ShardNode {
-    /// Creates a shard that reads the log from index `cursor`, and yields after `fold_steps` steps.
-    pub fn new(mut shard: Hub, log: &Log, cursor: usize, fold_steps: usize) -> Self {
-        shard.set_fold_steps_max(fold_steps);
-        let from = shard
+impl HubTask {
+    /// Creates the task of a hub that reads the log from index `cursor`, and yields after `fold_steps` steps.
+    pub fn new(
+        mut hub: Hub,
+        checkpointer: Checkpointer,
+        log: &Log,
+        cursor: usize,
+        fold_steps: usize,
+    ) -> Self {
+        hub.set_fold_steps_max(fold_steps);
+        let from = hub
             .applied_offset()
             .map_or(Offset(0), |applied| Offset(applied.0 + 1));
         let last = log
@@ -64,7 +71,8 @@ impl ShardNode {
             .and_then(|index| log.offset_at(index));
         let end = last.map_or(Offset(0), |last| Offset(last.0 + 1));
         Self {
-            driver: HubDriver::new(shard, from, end, true),
+            driver: HubDriver::new(hub, from, end, true),
+            checkpointer,
             inbox: VecDeque::new(),
             is_run_scheduled: false,
             is_tail_scheduled: false,
@@ -78,7 +86,7 @@ impl ShardNode {
         }
     }
 
-    /// The shard itself.
+    /// The hub itself.
     pub fn hub(&self) -> &Hub {
         self.driver.hub()
     }
@@ -110,12 +118,6 @@ impl World {
         for at in HubLocation::all_on_node(node) {
             let boot =
                 BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
-            // Sometimes restart with a different number of shards.
-            let count = if self.random.permille(150) {
-                3 - self.profile.shards[at.hub]
-            } else {
-                self.profile.shards[at.hub]
-            };
             // Existing sessions keep the window that they were opened with.
             let ack_window_ids = ack_window_ids(&mut self.random);
             let settings = HubConfig {
@@ -127,20 +129,16 @@ impl World {
                 return;
             }
             self.nodes[at].start_boot(boot);
-            self.open_hub_clock(at, count);
-            let Some((shards, checkpointer)) =
-                self.restore(at.hub, &settings, count, boot, &budget)
-            else {
+            self.open_hub_clock(at);
+            let Some(task) = self.restore(at.hub, &settings, boot, &budget) else {
                 return;
             };
-            self.nodes[at].shards = shards;
-            self.nodes[at].checkpointer = Some(checkpointer);
-            for shard in 0..usize::from(count) {
-                let takes = self.profile.wants_disconnected[at.hub];
-                self.send(at, shard, Input::SetNotifyDisconnected(takes), None);
-                self.send(at, shard, Input::SetEpoch(EPOCH), None);
-            }
-            self.schedule_tails(at);
+            self.nodes[at].task = Some(task);
+            let takes = self.profile.wants_disconnected[at.hub];
+            self.send(at, Input::SetNotifyDisconnected(takes), None);
+
+            self.send(at, Input::SetEpoch(EPOCH), None);
+            self.schedule_tail(at);
             if self.profile.is_cluster {
                 self.check_peers(at);
             }
@@ -182,8 +180,7 @@ impl World {
             self.lose_checkpoint_writes(at);
             self.hubs[at.hub].log.crash(kept_records);
             self.update_oracle(at.hub);
-            self.nodes[at].shards.clear();
-            self.nodes[at].checkpointer = None;
+            self.nodes[at].task = None;
         }
         self.drop_all_sockets(node);
         let stays_away = self.nodes.len() > 1 && !self.profile.is_fast && self.random.permille(400);
@@ -203,22 +200,20 @@ impl World {
         let Some(since_ms) = self.nodes[node].draining_since_ms else {
             self.nodes[node].draining_since_ms = Some(self.now_ms());
             for at in HubLocation::all_on_node(node) {
-                for shard in 0..self.nodes[at].shards.len() {
-                    self.enqueue(at, shard, InboxItem::Drain);
-                }
+                self.enqueue(at, InboxItem::Drain);
             }
             return self.schedule_in((1, 20), retry);
         };
-        let has_ended = |shard: &ShardNode| shard.is_drained && shard.hub().is_live();
+        let has_ended = |task: &HubTask| task.is_drained && task.hub().is_live();
         let is_done = self.nodes[node]
             .hubs
             .iter()
-            .all(|hub| hub.shards.iter().all(has_ended));
+            .all(|hub| hub.task.as_ref().is_none_or(has_ended));
         if (is_done && !self.profile.is_cluster) || self.now_ms() - since_ms > DRAIN_TIMEOUT_MS {
             return self.end_process(node);
         }
         for at in HubLocation::all_on_node(node).filter(|_| is_done) {
-            self.send(at, 0, Input::DeclareGone(self.nodes[at].boot()), None);
+            self.send(at, Input::DeclareGone(self.nodes[at].boot()), None);
         }
         self.schedule_in((1, 20), retry);
     }
@@ -229,54 +224,48 @@ impl World {
         }
     }
 
-    /// Puts an input into a shard's inbox.
-    pub(crate) fn send(
-        &mut self,
-        at: HubLocation,
-        shard: usize,
-        input: Input,
-        outbox: Option<SharedOutbox>,
-    ) {
-        self.enqueue(at, shard, InboxItem::Input(input, outbox));
+    /// Puts an input into a hub's inbox.
+    pub(crate) fn send(&mut self, at: HubLocation, input: Input, outbox: Option<SharedOutbox>) {
+        self.enqueue(at, InboxItem::Input(input, outbox));
     }
 
-    fn enqueue(&mut self, at: HubLocation, shard: usize, item: InboxItem) {
-        if let Some(node) = self.nodes[at].shards.get_mut(shard) {
+    fn enqueue(&mut self, at: HubLocation, item: InboxItem) {
+        if let Some(node) = &mut self.nodes[at].task {
             node.inbox.push_back(item);
-            self.schedule_run(at, shard);
+            self.schedule_run(at);
         }
     }
 
-    /// Queues the result of an append for its shard.
+    /// Queues the result of an append for its hub.
     pub(crate) fn on_append_finished(
         &mut self,
         at: HubLocation,
-        shard: usize,
         appending: AppendHandle,
         outcome: Result<(), FailureCertainty>,
     ) {
-        self.nodes[at].shards[shard]
+        self.nodes[at]
+            .task_mut()
             .finished_appends
             .push_back((appending, outcome));
-        self.schedule_run(at, shard);
+        self.schedule_run(at);
     }
 
-    /// Schedules a turn for a shard, unless one is already scheduled.
-    pub(crate) fn schedule_run(&mut self, at: HubLocation, shard: usize) {
-        self.schedule_run_in(at, shard, self.profile.shard_ms);
+    /// Schedules a turn for a hub, unless one is already scheduled.
+    pub(crate) fn schedule_run(&mut self, at: HubLocation) {
+        self.schedule_run_in(at, self.profile.turn_ms);
     }
 
-    fn schedule_run_in(&mut self, at: HubLocation, shard: usize, range_ms: (u64, u64)) {
-        let node = &mut self.nodes[at].shards[shard];
+    fn schedule_run_in(&mut self, at: HubLocation, range_ms: (u64, u64)) {
+        let node = self.nodes[at].task_mut();
         if !std::mem::replace(&mut node.is_run_scheduled, true) {
-            self.schedule_for(at, range_ms, HubEvent::Run { shard });
+            self.schedule_for(at, range_ms, HubEvent::Run);
         }
     }
 
-    /// Runs one turn of a shard.
-    pub(crate) fn run_shard(&mut self, at: HubLocation, shard: usize) {
+    /// Runs one turn of a hub.
+    pub(crate) fn run_turn(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
-        let node = &mut self.nodes[at].shards[shard];
+        let node = self.nodes[at].task_mut();
         node.is_run_scheduled = false;
         let has_records = !node.batch.is_empty() || node.hub().has_pending_records();
         if !node.driver.accepts_records() {
@@ -285,46 +274,46 @@ impl World {
         } else if !node.batch.is_empty() {
             let batch = std::mem::take(&mut node.batch);
             self.trace.line(self.now_us, || {
-                format!("  {at}/{shard} <- {}", summarize_batch(&batch))
+                format!("  {at} <- {}", summarize_batch(&batch))
             });
             node.driver.handle(now, Input::Records(batch));
         }
-        let node = &mut self.nodes[at].shards[shard];
+        let node = self.nodes[at].task_mut();
         if let Some((appending, outcome)) = node.finished_appends.pop_front() {
             node.driver.append_done(now, appending, outcome);
         }
         for _ in 0..self.random.within((1, self.profile.turn_inputs)) {
-            let Some(item) = self.nodes[at].shards[shard].inbox.pop_front() else {
+            let Some(item) = self.nodes[at].task_mut().inbox.pop_front() else {
                 break;
             };
-            self.handle_item(at, shard, now, item);
+            self.handle_item(at, now, item);
         }
-        self.nodes[at].shards[shard].driver.run_due_work(now);
-        self.run_driver_outputs(at, shard);
+        self.nodes[at].task_mut().driver.run_due_work(now);
+        self.run_driver_outputs(at);
         if !self.nodes[at.node].is_up {
             return;
         }
         if has_records {
-            self.compare_subscriptions(at, shard);
+            self.compare_subscriptions(at);
         }
         if self.profile.is_cluster && self.random.permille(20) {
-            self.compare_fold(at, shard);
+            self.compare_fold(at);
         }
-        let node = &mut self.nodes[at].shards[shard];
+        let node = self.nodes[at].task_mut();
         node.driver.end_turn();
         node.is_drained |= node.driver.is_drained();
-        self.step_checkpoint(at, shard);
-        self.set_timer(at, shard);
-        let node = &self.nodes[at].shards[shard];
+        self.step_checkpoint(at);
+        self.set_timer(at);
+        let node = self.nodes[at].task();
         if node.driver.needs_turn() {
-            self.schedule_run_in(at, shard, (0, 1));
+            self.schedule_run_in(at, (0, 1));
         } else if node.has_backlog() {
-            self.schedule_run(at, shard);
+            self.schedule_run(at);
         }
     }
 
-    fn handle_item(&mut self, at: HubLocation, shard: usize, now: Time, item: InboxItem) {
-        let node = &mut self.nodes[at].shards[shard];
+    fn handle_item(&mut self, at: HubLocation, now: Time, item: InboxItem) {
+        let node = self.nodes[at].task_mut();
         let InboxItem::Input(input, outbox) = item else {
             return node.driver.drain(now);
         };
@@ -336,63 +325,48 @@ impl World {
             );
         }
         self.count_input(at, &input, outbox.as_ref());
-        self.trace.line(self.now_us, || {
-            format!("  {at}/{shard} <- {}", describe(&input))
-        });
-        self.nodes[at].shards[shard].driver.handle(now, input);
+        self.trace
+            .line(self.now_us, || format!("  {at} <- {}", describe(&input)));
+        self.nodes[at].task_mut().driver.handle(now, input);
     }
 
     /// Executes the driver's outputs.
-    fn run_driver_outputs(&mut self, at: HubLocation, shard: usize) {
-        while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
+    fn run_driver_outputs(&mut self, at: HubLocation) {
+        while let Some(output) = self.nodes[at].task_mut().driver.poll_output() {
             match output {
                 HubOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
-                HubOutput::Replayed(folded) => self.on_shard_folded(at, folded),
-                HubOutput::Live if shard == 0 => {
-                    self.schedule_for(at, (0, 0), HubEvent::CheckRules)
-                }
-                HubOutput::Live => {}
+                HubOutput::Replayed(folded) => self.start_hub_time(at, folded.time),
+                HubOutput::Live => self.schedule_for(at, (0, 0), HubEvent::CheckRules),
                 HubOutput::Append(appending, records) => {
-                    self.append(at, Appender::Hub(shard, appending), records);
+                    self.append(at, Appender::Hub(appending), records);
                 }
                 HubOutput::Opened(OpenId(conn), outcome) => {
-                    let node = &mut self.nodes[at].shards[shard];
+                    let node = self.nodes[at].task_mut();
                     let is_live = node.hub().is_live();
                     let resume = node.resuming.remove(&conn);
                     self.count_opened(is_live, resume.is_some(), &outcome);
                     if let Some((connection_id, arrived_at)) = resume.filter(|_| outcome.is_ok()) {
-                        self.check_resume(at, shard, &connection_id, arrived_at);
+                        self.check_resume(at, &connection_id, arrived_at);
                     }
-                    self.schedule_for(
-                        at,
-                        (0, 1),
-                        HubEvent::Attached {
-                            shard,
-                            conn,
-                            outcome,
-                        },
-                    );
+                    self.schedule_for(at, (0, 1), HubEvent::Attached { conn, outcome });
                 }
                 HubOutput::CommandDone(CommandId(command), outcome) => {
-                    self.on_command_done(at, shard, command, outcome);
+                    self.on_command_done(at, command, outcome);
                 }
                 HubOutput::Call(call, event) if call.kind == CallKind::Invocation => {
-                    self.invoke_handler(at, shard, call, &event);
+                    self.invoke_handler(at, call, &event);
                 }
-                HubOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
+                HubOutput::Call(call, event) => self.call_handler(at, call, *event),
                 HubOutput::Connected(connected) => self.connected(*connected),
-                HubOutput::Disconnected(disconnected) => {
-                    self.disconnected(at, shard, &disconnected)
-                }
+                HubOutput::Disconnected(disconnected) => self.disconnected(at, &disconnected),
                 HubOutput::Ended(_) => {}
                 HubOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
-                HubOutput::Scan(scan) => self.start_scan(at, shard, scan),
-                HubOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
-                HubOutput::StartRecordStale if shard == 0 => {
+                HubOutput::Scan(scan) => self.start_scan(at, scan),
+                HubOutput::PresenceEvent(event) => self.on_presence_event(at, &event),
+                HubOutput::StartRecordStale => {
                     self.cover(Path::StartTooLate);
                     self.append_node_started(at);
                 }
-                HubOutput::StartRecordStale => {}
                 HubOutput::DeclaredGone => {
                     self.cover(Path::OwnEndRead);
                     return self.end_process(at.node);
@@ -401,53 +375,40 @@ impl World {
         }
     }
 
-    /// Notifies the shards that have new sequence acks.
+    /// Notifies the hubs that have new sequence acks.
     pub(crate) fn notify_sequence_acks(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
         for at in HubLocation::all(self.nodes.len()) {
-            for shard in 0..self.nodes[at].shards.len() {
-                if self.nodes[at].shards[shard]
-                    .driver
-                    .poll_wakeup(&mut context)
-                    .is_ready()
-                {
-                    self.send(at, shard, Input::Wakeup, None);
-                }
+            if let Some(task) = &self.nodes[at].task
+                && task.driver.poll_wakeup(&mut context).is_ready()
+            {
+                self.send(at, Input::Wakeup, None);
             }
         }
     }
 
-    fn set_timer(&mut self, at: HubLocation, shard: usize) {
+    fn set_timer(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
-        let HubNode {
-            shards,
-            checkpointer,
-            ..
-        } = &mut self.nodes[at];
-        let node = &mut shards[shard];
-        let step = checkpointer
-            .as_ref()
-            .and_then(|rounds| rounds.poll_timeout(node.driver.hub()));
+        let node = self.nodes[at].task_mut();
+        let step = node.checkpointer.poll_timeout(node.driver.hub());
         let timeout = node.driver.poll_timeout(step);
         if node.timer != timeout {
             node.timer = timeout;
             if let Some(deadline) = timeout {
                 let at_us = self.now_us + deadline.0.saturating_sub(now.0) * 1000;
-                self.schedule_at(
-                    at_us,
-                    self.event_for(at, HubEvent::Timer { shard, deadline }),
-                );
+                self.schedule_at(at_us, self.event_for(at, HubEvent::Timer { deadline }));
             }
         }
     }
 
-    pub(crate) fn fire_timer(&mut self, at: HubLocation, shard: usize, deadline: Time) {
-        if self.nodes[at].shards[shard]
+    pub(crate) fn fire_timer(&mut self, at: HubLocation, deadline: Time) {
+        if self.nodes[at]
+            .task_mut()
             .timer
             .take_if(|timer| *timer == deadline)
             .is_some()
         {
-            self.schedule_run(at, shard);
+            self.schedule_run(at);
         }
     }
 }

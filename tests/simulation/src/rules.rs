@@ -130,10 +130,10 @@ impl World {
             is_agreed: is_healed || self.random.permille(800),
             may_delete: is_healed || self.random.permille(500),
         };
-        let status = self.nodes[at].shards[0].hub().rules_status();
+        let status = self.nodes[at].task().hub().rules_status();
         let pause_ms = match status.next_action(&wanted) {
             Some(action) => {
-                self.send_command(at, 0, None, None, action, None);
+                self.send_command(at, None, None, action, None);
                 (50, 300)
             }
             None if is_healed => (2_000, 4_000),

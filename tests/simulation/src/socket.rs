@@ -26,7 +26,6 @@ use crate::world::{Event, Task, World};
 pub struct AttachedSocket {
     pub(crate) attachment: Attachment,
     pub(crate) connection_id: ConnectionId,
-    shard: usize,
     subprotocol: Subprotocol,
     link: Link,
     reader: SocketReader,
@@ -50,7 +49,7 @@ pub struct AttachedSocket {
 enum ReaderState {
     /// The reader is processing frames.
     Active(ReaderGuard),
-    /// The reader discards its input. Afterwards it reports `pending_end` to the shard, if set.
+    /// The reader discards its input. Afterwards it reports `pending_end` to the hub, if set.
     Discarding {
         _guard: ReaderGuard,
         pending_end: Option<SocketEnd>,
@@ -73,7 +72,6 @@ impl AttachedSocket {
     pub fn new(
         attachment: Attachment,
         connection_id: ConnectionId,
-        shard: usize,
         subprotocol: Subprotocol,
         publishes_to: Option<RawTarget>,
         [reader_waker, writer_waker]: [Waker; 2],
@@ -83,7 +81,6 @@ impl AttachedSocket {
         Self {
             attachment,
             connection_id,
-            shard,
             subprotocol,
             reader: SocketReader {
                 encoding: subprotocol.encoding(),
@@ -215,19 +212,12 @@ impl World {
     pub(crate) fn serve(
         &mut self,
         conn: u64,
-        shard: usize,
         attachment: Attachment,
         (connection_id, subprotocol, publishes_to): (ConnectionId, Subprotocol, Option<RawTarget>),
     ) {
         let wakers = [Task::Reader, Task::Writer].map(|task| self.waker(conn, task));
-        let serving = AttachedSocket::new(
-            attachment,
-            connection_id,
-            shard,
-            subprotocol,
-            publishes_to,
-            wakers,
-        );
+        let serving =
+            AttachedSocket::new(attachment, connection_id, subprotocol, publishes_to, wakers);
         if let Some(state) = self.conns.get_mut(&conn) {
             state.gateway = GatewayEnd::Serving(Box::new(serving));
             self.schedule_read(conn);
@@ -300,7 +290,6 @@ impl World {
             return;
         };
         let at = *at;
-        let shard = serving.shard;
         serving.is_read_scheduled = false;
         let mut context = Context::from_waker(&serving.reader_waker);
         let is_over = serving.link.poll_reader_stop(&mut context).is_ready() || serving.is_broken;
@@ -370,10 +359,9 @@ impl World {
         if !requests.is_empty() {
             let outbox = serving.attachment.outbox.clone();
             let input = submit(&serving.attachment, requests);
-            self.send(at, shard, input, Some(outbox));
+            self.send(at, input, Some(outbox));
         }
-        pong.into_iter()
-            .for_each(|pong| self.send(at, shard, pong, None));
+        pong.into_iter().for_each(|pong| self.send(at, pong, None));
         self.refill(conn);
         match end {
             Some(end) => self.end_reading(conn, end),
@@ -395,7 +383,7 @@ impl World {
         match telling {
             NotifyOrder::Immediately => {
                 self.report_end(conn, Some(pending_end));
-                // Drop the guard last: the shard must be notified before the writer sees that the reader is
+                // Drop the guard last: the hub must be notified before the writer sees that the reader is
                 // done.
                 drop(guard);
             }
@@ -417,7 +405,7 @@ impl World {
         }
     }
 
-    /// Reports `end` to the shard, if set, and closes the socket once its reader and writer are both done.
+    /// Reports `end` to the hub, if set, and closes the socket once its reader and writer are both done.
     fn report_end(&mut self, conn: u64, end: Option<SocketEnd>) {
         let Some(state) = self.conns.get(&conn) else {
             return;
@@ -430,15 +418,9 @@ impl World {
             (ReaderState::Done, WriterState::Done)
         );
         let at = state.at;
-        let shard = serving.shard;
         let Attachment { session, outbox } = serving.attachment.clone();
         if let Some(end) = end {
-            self.send(
-                at,
-                shard,
-                Input::SocketClosed { session, end },
-                Some(outbox),
-            );
+            self.send(at, Input::SocketClosed { session, end }, Some(outbox));
         }
         if is_over {
             self.close_gateway_end(conn);

@@ -15,17 +15,17 @@ use crate::world::{HubEvent, World};
 
 impl World {
     /// Schedules a scan. A long delay lets a trim, or the deletion of its subscription, overtake it.
-    pub(crate) fn start_scan(&mut self, at: HubLocation, shard: usize, scan: Box<LogScan>) {
+    pub(crate) fn start_scan(&mut self, at: HubLocation, scan: Box<LogScan>) {
         let longest_ms = if self.profile.is_healed {
             5
         } else {
             self.random.pick(&[5, 5, 100, 2_000])
         };
-        self.schedule_for(at, (0, longest_ms), HubEvent::Scan { shard, scan });
+        self.schedule_for(at, (0, longest_ms), HubEvent::Scan { scan });
     }
 
-    /// Passes records to a scan, and returns it to its shard. The store may fail after any record.
-    pub(crate) fn finish_scan(&mut self, at: HubLocation, shard: usize, mut scan: Box<LogScan>) {
+    /// Passes records to a scan, and returns it to its hub. The store may fail after any record.
+    pub(crate) fn finish_scan(&mut self, at: HubLocation, mut scan: Box<LogScan>) {
         let fails = !self.profile.is_healed && self.random.permille(100);
         let count_max = if fails {
             self.random.pick(&[0, 1, 10])
@@ -58,7 +58,7 @@ impl World {
         } else {
             Path::ScanDone
         });
-        self.send(at, shard, Input::Scanned(scan), None);
+        self.send(at, Input::Scanned(scan), None);
     }
 
     /// Passes the answer to a pull to its consumer.
@@ -101,17 +101,17 @@ impl World {
         }
     }
 
-    /// Compares a shard's subscriptions with the oracle's, if both have applied the same records.
-    pub(crate) fn compare_subscriptions(&mut self, at: HubLocation, shard: usize) {
+    /// Compares a hub's subscriptions with the oracle's, if both have applied the same records.
+    pub(crate) fn compare_subscriptions(&mut self, at: HubLocation) {
         let oracle = &self.hubs[at.hub].oracle;
-        let shard = self.nodes[at].shards[shard].hub();
-        if !shard.is_live()
-            || shard.applied_offset() != Some(oracle.last_offset)
-            || shard.has_pending_records()
+        let hub = self.nodes[at].task().hub();
+        if !hub.is_live()
+            || hub.applied_offset() != Some(oracle.last_offset)
+            || hub.has_pending_records()
         {
             return;
         }
-        match oracle.subscriptions.compare(shard, EPOCH) {
+        match oracle.subscriptions.compare(hub, EPOCH) {
             Ok(()) => self.coverage.increment(Path::SubscriptionsCompared),
             Err(what) => self.fail(Failure::Oracle(format!("{at}: {what}"))),
         }

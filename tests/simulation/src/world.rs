@@ -44,19 +44,18 @@ pub enum HubEvent {
     LateLanding(Vec<Arc<Record>>),
     /// The record that begins the boot is appended again.
     Boot,
-    /// A shard reads durable records.
-    Tail { shard: usize },
-    /// A shard's write of checkpoints is done.
-    CheckpointWritten { shard: usize },
-    /// A shard's scan of the log is done.
-    Scan { shard: usize, scan: Box<LogScan> },
-    /// A shard's turn.
-    Run { shard: usize },
-    /// A shard's timer.
-    Timer { shard: usize, deadline: Time },
-    /// A shard's response to an open or resume reaches the edge.
+    /// A hub reads durable records.
+    Tail,
+    /// A hub's write of checkpoints is done.
+    CheckpointWritten,
+    /// A hub's scan of the log is done.
+    Scan { scan: Box<LogScan> },
+    /// A hub's turn.
+    Run,
+    /// A hub's timer.
+    Timer { deadline: Time },
+    /// A hub's response to an open or resume reaches the edge.
     Attached {
-        shard: usize,
         conn: u64,
         outcome: Result<Attachment, OpenError>,
     },
@@ -65,13 +64,9 @@ pub enum HubEvent {
     /// The gateway compares the hub's rules with its configuration.
     CheckRules,
     /// The event handler responds to an invocation.
-    InvocationDone {
-        shard: usize,
-        call: CallId,
-        is_honest: bool,
-    },
+    InvocationDone { call: CallId, is_honest: bool },
     /// The event handler responds to a `joined` or `left` event.
-    PresenceEventDone { shard: usize, key: NotificationKey },
+    PresenceEventDone { key: NotificationKey },
 }
 
 /// A scheduled event. Events for a process carry its generation, so that they are dropped if it has ended.
@@ -343,26 +338,20 @@ impl World {
             HubEvent::Sync => self.on_sync_done(at.hub),
             HubEvent::LateLanding(records) => self.land_late(at, &records),
             HubEvent::Boot => self.append_booted(at),
-            HubEvent::Tail { shard } => self.tail(at, shard),
-            HubEvent::CheckpointWritten { shard } => self.on_checkpoint_written(at, shard),
-            HubEvent::Scan { shard, scan } => self.finish_scan(at, shard, scan),
-            HubEvent::Run { shard } => self.run_shard(at, shard),
-            HubEvent::Timer { shard, deadline } => self.fire_timer(at, shard, deadline),
-            HubEvent::Attached {
-                shard,
-                conn,
-                outcome,
-            } => self.on_attached((at, shard), conn, outcome),
+            HubEvent::Tail => self.tail(at),
+            HubEvent::CheckpointWritten => self.on_checkpoint_written(at),
+            HubEvent::Scan { scan } => self.finish_scan(at, scan),
+            HubEvent::Run => self.run_turn(at),
+            HubEvent::Timer { deadline } => self.fire_timer(at, deadline),
+            HubEvent::Attached { conn, outcome } => self.on_attached(at, conn, outcome),
             HubEvent::CheckPeers => self.check_peers(at),
             HubEvent::CheckRules => self.check_rules(at),
-            HubEvent::PresenceEventDone { shard, key } => {
-                self.send(at, shard, Input::PresenceEventsDone(vec![key]), None)
+            HubEvent::PresenceEventDone { key } => {
+                self.send(at, Input::PresenceEventsDone(vec![key]), None)
             }
-            HubEvent::InvocationDone {
-                shard,
-                call,
-                is_honest,
-            } => self.on_invocation_done(at, shard, call, is_honest),
+            HubEvent::InvocationDone { call, is_honest } => {
+                self.on_invocation_done(at, call, is_honest)
+            }
         }
     }
 

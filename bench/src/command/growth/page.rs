@@ -229,7 +229,7 @@ fn sections(load: &str) -> [(&'static str, String, &'static [Chart]); 5] {
         (
             "Threads",
             "Deliveries go to 1,000 subscribers in bursts of 8. Publishes come from 64 clients in bursts of 16, and have no subscribers.\n\
-             The hub has one shard. **On a machine with two cores, the second thread shares its core with the load.**"
+             **On a machine with two cores, the second thread shares its core with the load.**"
                 .to_owned(),
             &[Chart::Throughput, Chart::ThreadCost],
         ),

@@ -1,7 +1,7 @@
 use std::task::Waker;
 
 use super::*;
-use crate::hub::{HubConfig, NewSession, OpenRequest, ShardId};
+use crate::hub::{HubConfig, NewSession, OpenRequest};
 use crate::log::{BootId, SessionIdentity};
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{
@@ -41,12 +41,7 @@ struct Fixture {
 impl Fixture {
     /// Creates a driver whose log already has `records` records.
     fn new(records: u64, is_log_persistent: bool) -> Self {
-        let hub = Hub::new(
-            settings(),
-            ShardId::UNSHARDED,
-            BOOT,
-            Arc::new(MemoryBudget::new(usize::MAX)),
-        );
+        let hub = Hub::new(settings(), BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
         let driver = HubDriver::new(hub, Offset(0), Offset(records), is_log_persistent);
         Self {
             driver,
@@ -351,12 +346,7 @@ fn checkpoint_steps_stop_when_draining_starts() {
 
 #[test]
 fn pending_records_are_applied_turn_by_turn_and_block_new_ones() {
-    let mut hub = Hub::new(
-        settings(),
-        ShardId::UNSHARDED,
-        BOOT,
-        Arc::new(MemoryBudget::new(usize::MAX)),
-    );
+    let mut hub = Hub::new(settings(), BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
     hub.set_fold_steps_max(1);
     let driver = HubDriver::new(hub, Offset(0), Offset(3), true);
     let mut fixture = Fixture {

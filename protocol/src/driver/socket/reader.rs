@@ -20,11 +20,11 @@ pub struct SocketReader {
 /// The result of one read from the socket.
 #[derive(Debug, Default)]
 pub struct ReadBatch {
-    /// The requests to pass to the shard, in order.
+    /// The requests to pass to the hub, in order.
     pub requests: Vec<Request>,
-    /// The latest of the shard's WebSocket pings that the client answered in this read. The shard queues a
+    /// The latest of the hub's WebSocket pings that the client answered in this read. The hub queues a
     /// ping behind replies such as acks, so the pong proves that they have reached the client. The caller
-    /// must pass this to the shard after `requests`.
+    /// must pass this to the hub after `requests`.
     pub pong: Option<Ping>,
     /// Set if this was the last read.
     pub end: Option<ReadEnd>,
@@ -43,7 +43,7 @@ pub enum ReadEnd {
     Aborted,
 }
 
-/// The point at which the shard is notified that a socket has ended.
+/// The point at which the hub is notified that a socket has ended.
 ///
 /// If the client may still be sending, the reader *drains* the connection: it reads and discards the
 /// remaining input until the writer finishes. Closing a connection with unread bytes would reset it, and the
@@ -59,12 +59,12 @@ pub enum NotifyOrder {
 }
 
 impl SocketReader {
-    /// Decodes one complete client message and adds it to `batch`, for the shard. Two kinds of message are
+    /// Decodes one complete client message and adds it to `batch`, for the hub. Two kinds of message are
     /// not added, but handled immediately:
     ///
     /// * A `ping` message of the subprotocol.
     /// * A sequence ack, unless it names an id that the log never assigned. That is a sign of lost history
-    ///   (R12), which the shard must handle.
+    ///   (R12), which the hub must handle.
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -96,7 +96,7 @@ impl SocketReader {
     }
 }
 
-/// Wraps requests in a shard input. Until they are resolved, they count against the socket's limits on
+/// Wraps requests in a hub input. Until they are resolved, they count against the socket's limits on
 /// pending requests (R9).
 pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
     let bytes = requests.iter().map(|request| request.bytes).sum();
@@ -109,7 +109,7 @@ pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
 
 impl ReadEnd {
     /// Handles the end of reading. Passes a client's close frame to the writer, or asks the writer to close
-    /// the socket if a partly received message was dropped. Returns the `SocketEnd` to report to the shard,
+    /// the socket if a partly received message was dropped. Returns the `SocketEnd` to report to the hub,
     /// and when to report it.
     pub fn start_close(self, attachment: &Attachment, link: &Link) -> (SocketEnd, NotifyOrder) {
         match self {
@@ -127,7 +127,7 @@ impl ReadEnd {
                     Some(code) if code == CloseCode::Normal as u16 => SocketEnd::ClosedNormally,
                     Some(_) => SocketEnd::Closed,
                 };
-                // Notify the shard before the writer echoes the close frame. Otherwise a client that has
+                // Notify the hub before the writer echoes the close frame. Otherwise a client that has
                 // received the echo could find its session still open.
                 (end, NotifyOrder::Immediately)
             }

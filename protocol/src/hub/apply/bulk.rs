@@ -2,7 +2,7 @@
 //! They are *bulk records*: each may change very many sessions. A batch is limited in *steps*, units of work
 //! of about 20 ns.
 //!
-//! Adding many sessions to groups, removing them or closing them in one go would block the shard. No other
+//! Adding many sessions to groups, removing them or closing them in one go would block the hub. No other
 //! record is applied between batches, and the bulk record counts as applied only after its last batch.
 
 use std::collections::BTreeSet;

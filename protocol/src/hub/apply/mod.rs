@@ -55,12 +55,10 @@ pub fn validate(
 }
 
 /// Checks a record against the session that it names. Returns `Verdict::Ignored` if the session has already
-/// executed the record's ack id, or if the record has a `Condition` that the session does not meet. The
-/// verdict matters only in the shard that has the session.
+/// executed the record's ack id, or if the record has a `Condition` that the session does not meet.
 ///
-/// `session` is `None` if this shard has no such session, or if the session was restored from a checkpoint
-/// that already includes the record. A record with a condition is then ignored, and the ack id is not
-/// checked.
+/// `session` is `None` if there is no such session, or if the session was restored from a checkpoint that
+/// already includes the record. A record with a condition is then ignored, and the ack id is not checked.
 ///
 /// The ack id must not be checked for such a restored session, which already lists the record's own ack id as
 /// executed. The record would look like a duplicate, and recipients whose checkpoint does not include it yet

@@ -233,7 +233,7 @@ pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<Session
     narrowed.unwrap_or_else(|| sessions.keys_in(&selection.audience))
 }
 
-/// Returns the union of the index lookups, or `None` if together they yield more keys than the shard has
+/// Returns the union of the index lookups, or `None` if together they yield more keys than the hub has
 /// sessions. Scanning all sessions is then cheaper.
 fn candidates_from_indexes(
     sessions: &SessionTable,

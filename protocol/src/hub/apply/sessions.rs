@@ -6,8 +6,8 @@ use crate::hub::{ApplyContext, Change, EndCause};
 use crate::log::{Opened, Ownership, Published, Release};
 
 /// Creates a session, held and owned by the boot that appended the record. If the record has a rewind for the
-/// session's initial groups, delivers it. Does nothing if the session already exists or belongs to another
-/// shard, or if its chunk was restored from a checkpoint that already includes the record.
+/// session's initial groups, delivers it. Does nothing if the session already exists, or if its chunk was
+/// restored from a checkpoint that already includes the record.
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else {
         return;

@@ -1,7 +1,7 @@
 //! The hub-wide state of the fold, and the validation that precedes each record's effect.
 //!
-//! This state depends only on the log, so it is the same in every shard and on every gateway. It contains no
-//! sessions, so duplicate ack ids are detected by the session's shard instead.
+//! This state depends only on the log, so it is the same on every gateway. It contains no sessions, so
+//! duplicate ack ids are detected in the session instead.
 
 use super::messages::MessageSource;
 use super::verdict::{IgnoreReason, Verdict};
@@ -278,7 +278,7 @@ impl HubState {
     ///
     /// * A client publishes to a companion group.
     /// * The record's message id has been used, and has not expired by `now`. The fold checks the id again,
-    ///   because another shard or gateway may be appending the same id.
+    ///   because another gateway may be appending the same id.
     /// * The memory for hub-wide state is full, and the record would add to that state. It does so if it has
     ///   a new message id, starts a stream, creates or enlarges a subscription, is a join in a hub with
     ///   presence rules, or deletes a group's history, which a retained log must remember.
@@ -609,7 +609,6 @@ mod tests {
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
         let boot = AppendKey {
             boot: BootId(1),
-            shard: 0,
             counter,
             resolved_below: 0,
         };

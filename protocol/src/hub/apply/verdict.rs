@@ -13,8 +13,8 @@ pub struct ValidatedRecord {
     pub offset: Offset,
     pub record: Arc<Record>,
     pub verdict: Verdict,
-    /// The session that the record names, if it was in this shard before the record. `None` also if the
-    /// session was restored from a checkpoint that already includes the record.
+    /// The session that the record names, if it existed before the record. `None` also if the session was
+    /// restored from a checkpoint that already includes the record.
     pub session: Option<SessionKey>,
     /// The sessions that the record addresses through its `Selection`, found before it changed any of them.
     pub recipients: Vec<SessionKey>,
@@ -27,8 +27,8 @@ impl ValidatedRecord {
         self.verdict == Verdict::TakesEffect
     }
 
-    /// Returns true if this shard appended the record and may act on the verdict, for example by answering
-    /// the request. `proposer` is this shard's generator of record keys. Returns false if the record was
+    /// Returns true if this gateway appended the record and may act on the verdict, for example by answering
+    /// the request. `proposer` is this gateway's generator of record keys. Returns false if the record was
     /// ignored because this boot is gone. The boot's pending requests are then left to the next owner of
     /// their session.
     pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {

@@ -1,6 +1,6 @@
 //! The settings that determine when checkpoints are written.
 
-/// Thresholds that start a *round*, the writing of one checkpoint, and limits on its work. A shard does that
+/// Thresholds that start a *round*, the writing of one checkpoint, and limits on its work. A hub does that
 /// work in short *steps*, between its turns.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointConfig {

@@ -53,6 +53,13 @@ impl Default for Inventory {
     }
 }
 
+impl Inventory {
+    /// Returns the total size of the stored chunks, in bytes.
+    pub fn chunk_bytes(&self) -> u64 {
+        self.chunks.iter().map(|chunk| chunk.bytes).sum()
+    }
+}
+
 impl StoredChunk {
     /// Returns the low 64 bits of the hash, as kept in the hub part, or 0 if the hash is unknown.
     pub fn short_hash(&self) -> u64 {

@@ -1,31 +1,29 @@
 //! Saves a hub's state so that its log can be trimmed, and restores it.
 //!
-//! [`checkpointer`] explains the algorithm. This file converts one shard's state to checkpoint form.
+//! [`checkpointer`] explains the algorithm. This file converts a hub's state to checkpoint form.
 
 pub mod checkpointer;
 pub mod config;
 pub mod inventory;
 pub mod restore;
-mod rounds;
+mod round;
+mod schedule;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Hub, ShardId};
+use super::Hub;
 use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
 use crate::session::{Session, SharedMessage};
 
 impl Hub {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, for tests to
-    /// compare. It has the hub part, and those of this shard's chunks that belong to `shard_id`. Returns
-    /// `None` unless `is_at_single_offset` holds, for example while a record is partly applied.
+    /// compare. It has the hub part and the chunks. Returns `None` unless `is_at_single_offset` holds, for
+    /// example while a record is partly applied.
     ///
     /// Unacknowledged messages, unconfirmed requests and the sessions' counts for the delivery audit are left
     /// out, because the holder learns of acks and pongs before the other gateways do.
-    pub fn comparable_state(
-        &self,
-        shard_id: ShardId,
-    ) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
+    pub fn comparable_state(&self) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> = self
             .sessions
             .by_chunk()
@@ -33,19 +31,15 @@ impl Hub {
             .copied()
             .chain(self.features.chunks())
             .collect();
-        let chunks = chunks
-            .into_iter()
-            .filter(|chunk| shard_id.owns_chunk(*chunk))
-            .map(|chunk| {
-                let mut chunk = self.chunk_to_checkpoint(chunk);
-                chunk.ended_counts = None;
-                for session in &mut chunk.sessions {
-                    (session.unacknowledged, session.unconfirmed, session.counts) =
-                        Default::default();
-                    session.has_revision.clear();
-                }
-                chunk
-            });
+        let chunks = chunks.into_iter().map(|chunk| {
+            let mut chunk = self.chunk_to_checkpoint(chunk);
+            chunk.ended_counts = None;
+            for session in &mut chunk.sessions {
+                (session.unacknowledged, session.unconfirmed, session.counts) = Default::default();
+                session.has_revision.clear();
+            }
+            chunk
+        });
         self.is_at_single_offset().then(|| {
             let mut hub = self.state.to_checkpoint();
             // Gateways may divide the same history into different pages, so compare a hash of the history
@@ -114,7 +108,7 @@ impl Hub {
             .filter_map(|key| self.sessions.get(*key))
     }
 
-    /// Returns true if this boot is responsible for checkpoints and the shard can be checkpointed now.
+    /// Returns true if this boot is responsible for checkpoints and the hub can be checkpointed now.
     fn can_checkpoint(&self) -> bool {
         self.role.leads(&self.state) && self.is_at_single_offset()
     }
@@ -125,7 +119,7 @@ impl Hub {
         self.role.leader_since().unwrap_or(Offset(0))
     }
 
-    /// Returns true if the shard's whole state reflects the same offset. That is not so in these cases:
+    /// Returns true if the hub's whole state reflects the same offset. That is not so in these cases:
     ///
     /// * After a restore, some chunks were saved at an offset that the fold has not reached again yet.
     /// * A bulk record is partly applied.

@@ -1,14 +1,13 @@
-//! Restores a hub's shards from a checkpoint and the log.
+//! Restores a hub from a checkpoint and the log.
 //!
 //! 1. `CheckpointLoader` loads every part of the checkpoint, in any order.
 //! 2. `MessageResolver` reads records until it has every message that a session needs: its unacknowledged
 //!    messages, and its stored responses to invocations.
-//! 3. `RestoredHub` contains the shards, ready to fold the rest of the log.
+//! 3. `RestoredHub` contains the hub, ready to fold the rest of the log.
 //!
-//! The number of shards may differ from when the checkpoint was written. Each part of a checkpoint *covers*
-//! an offset: that of the last record that it includes. The shards fold the log after the offset covered by
-//! the *hub part*, the state that belongs to no session. A chunk may cover a later offset, and its sessions
-//! then skip the records that it already includes.
+//! Each part of a checkpoint *covers* an offset: that of the last record that it includes. The hub folds the
+//! log after the offset covered by the *hub part*, the state that belongs to no session. A chunk may cover a
+//! later offset, and its sessions then skip the records that it already includes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,11 +18,9 @@ use bytes::Bytes;
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::StoredPages;
 use crate::hub::features::history::buffers::StoredHistoryPages;
-use crate::hub::features::presence::directory::Directory;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
-    Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, ShardId,
-    classify,
+    Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, classify,
 };
 use crate::log::{
     BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint,
@@ -51,7 +48,8 @@ pub struct CheckpointLoader {
 /// The second stage of a restore: reads the log to rebuild the messages that the sessions need.
 #[derive(Debug)]
 pub struct MessageResolver {
-    shards: Vec<(Hub, NeededMessages)>,
+    hub: Hub,
+    needed: NeededMessages,
     /// The parts of the checkpoint that the first stage has loaded.
     parts: CheckpointLoader,
 }
@@ -59,11 +57,11 @@ pub struct MessageResolver {
 /// A hub in the state of its checkpoint.
 #[derive(Debug)]
 pub struct RestoredHub {
-    /// The shards, in index order.
-    pub shards: Vec<Hub>,
+    /// The hub.
+    pub hub: Hub,
     /// The checkpointer, initialized with the parts that are already stored.
     pub checkpointer: Checkpointer,
-    /// The shards must fold the log after this offset, or the whole log if it is `None`.
+    /// The hub must fold the log after this offset, or the whole log if it is `None`.
     pub applied: Option<Offset>,
 }
 
@@ -114,9 +112,8 @@ impl CheckpointLoader {
         Ok(())
     }
 
-    /// Moves to the next stage, once all parts are loaded. `shards` is the number of shards to create.
-    /// `log_end` is the offset after the log's last record. A checkpoint that includes later records does not
-    /// belong to this log.
+    /// Moves to the next stage, once all parts are loaded. `log_end` is the offset after the log's last
+    /// record. A checkpoint that includes later records does not belong to this log.
     ///
     /// # Errors
     /// Fails if a part cannot be decoded, if a chunk is missing or older than the version that the hub part
@@ -124,7 +121,6 @@ impl CheckpointLoader {
     pub fn into_resolver(
         mut self,
         config: &HubConfig,
-        shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
         log_end: Offset,
@@ -156,37 +152,24 @@ impl CheckpointLoader {
         if self.coverage().max_offset() >= Some(log_end) {
             return Err(CheckpointError::AheadOfLog);
         }
-        let new_shard = |index| {
-            let id = ShardId {
-                index,
-                count: shards,
-            };
-            let shard = Hub::new(config.clone(), id, boot, Arc::clone(budget));
-            let own_chunks = self
-                .chunks
-                .iter()
-                .filter(|(chunk, _)| id.owns_chunk(**chunk));
-            let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
-            let message_refs: Vec<MessageRef> = sessions
-                .clone()
-                .flat_map(SessionCheckpoint::message_refs)
-                .collect();
-            if message_refs
-                .iter()
-                .any(|message_ref| message_ref.offset >= log_end)
-            {
-                return Err(CheckpointError::AheadOfLog);
-            }
-            let mut needed = NeededMessages::new(message_refs, &copies, &shard.budget)?;
-            needed.set_revisions(sessions.flat_map(SessionCheckpoint::refs_with_revision));
-            needed.read_history(&self.history_pages, &shard.budget);
-            Ok((shard, needed))
-        };
-        let shards = (0..shards.max(1))
-            .map(new_shard)
-            .collect::<Result<_, CheckpointError>>()?;
+        let sessions = self.chunks.values().flat_map(|(_, chunk)| &chunk.sessions);
+        let message_refs: Vec<MessageRef> = sessions
+            .clone()
+            .flat_map(SessionCheckpoint::message_refs)
+            .collect();
+        if message_refs
+            .iter()
+            .any(|message_ref| message_ref.offset >= log_end)
+        {
+            return Err(CheckpointError::AheadOfLog);
+        }
+        let hub = Hub::new(config.clone(), boot, Arc::clone(budget));
+        let mut needed = NeededMessages::new(message_refs, &copies, &hub.budget)?;
+        needed.set_revisions(sessions.flat_map(SessionCheckpoint::refs_with_revision));
+        needed.read_history(&self.history_pages, &hub.budget);
         Ok(MessageResolver {
-            shards,
+            hub,
+            needed,
             parts: self,
         })
     }
@@ -238,21 +221,16 @@ impl CheckpointLoader {
 impl MessageResolver {
     /// Returns the offset of the first missing message, or `None` if all have been found.
     pub fn first_missing_offset(&self) -> Option<Offset> {
-        self.shards
-            .iter()
-            .filter_map(|(_, needed)| needed.first_missing_offset())
-            .min()
+        self.needed.first_missing_offset()
     }
 
     /// Rebuilds the missing messages that `record` contains. Pass records in log order, starting at
     /// `first_missing_offset`.
     pub fn read(&mut self, offset: Offset, record: &Record) {
-        for (shard, needed) in &mut self.shards {
-            needed.read(offset, record, &shard.budget);
-        }
+        self.needed.read(offset, record, &self.hub.budget);
     }
 
-    /// Builds the shards, once all messages have been found.
+    /// Builds the hub, once all messages have been found.
     ///
     /// # Errors
     /// Fails if a message or a page is missing. The hub must not be used then.
@@ -260,61 +238,58 @@ impl MessageResolver {
         if self.first_missing_offset().is_some() {
             return Err(CheckpointError::MissingMessage);
         }
-        let Self { mut shards, parts } = self;
-        for (shard, _) in &mut shards {
-            if let Some((applied, hub)) = &parts.hub {
-                let state = HubState::restore(
-                    *applied,
-                    hub,
-                    &parts.requests,
-                    &parts.history_pages,
-                    shard.proposer.boot(),
-                );
-                shard.state = state.ok_or(CheckpointError::Invalid(
-                    "list of requests or history pages",
-                ))?;
-            }
-            shard.proposer.advance_time(shard.state.time());
-            shard.sessions.set_coverage(parts.coverage());
+        let Self {
+            mut hub,
+            needed,
+            parts,
+        } = self;
+        if let Some((applied, hub_part)) = &parts.hub {
+            let boot = hub.proposer.boot();
+            let state = HubState::restore(
+                *applied,
+                hub_part,
+                &parts.requests,
+                &parts.history_pages,
+                boot,
+            );
+            hub.state = state.ok_or(CheckpointError::Invalid(
+                "list of requests or history pages",
+            ))?;
         }
-        let shard_count = shards.len();
-        for ((shard, _), directory) in shards.iter_mut().zip(Directory::for_shards(shard_count)) {
-            shard.features.presence.set_directory(directory);
-        }
+        hub.proposer.advance_time(hub.state.time());
+        hub.sessions.set_coverage(parts.coverage());
         for (chunk, (_, checkpoint)) in parts.chunks {
-            let (shard, needed) = &mut shards[usize::from(chunk) % shard_count];
-            restore_chunk(shard, chunk, checkpoint, needed);
+            restore_chunk(&mut hub, chunk, checkpoint, &needed);
         }
         let applied = parts.hub.map(|(applied, _)| applied);
-        let checkpointer = Checkpointer::new(shard_count as u16, config, applied, parts.stored);
-        let shards = shards.into_iter().map(|(shard, _)| shard).collect();
+        let checkpointer = Checkpointer::new(config, applied, parts.stored);
         Ok(RestoredHub {
-            shards,
+            hub,
             checkpointer,
             applied,
         })
     }
 }
 
-/// Adds a chunk's sessions and feature state to its shard.
+/// Adds a chunk's sessions and feature state to the hub.
 fn restore_chunk(
-    shard: &mut Hub,
+    hub: &mut Hub,
     chunk: u16,
     mut checkpoint: ChunkCheckpoint,
     needed: &NeededMessages,
 ) {
-    shard.features.restore(chunk, &mut checkpoint);
+    hub.features.restore(chunk, &mut checkpoint);
     for session in checkpoint.sessions {
-        let key = shard
+        let key = hub
             .sessions
             .restore(session, |message_ref| needed.get(message_ref));
-        shard.effects.changes.push(Change::Added(key));
+        hub.effects.changes.push(Change::Added(key));
     }
-    // `Time(0)` is a placeholder: the shard makes no decisions before this boot's start record is applied.
-    shard.dispatcher(Time(0)).react_to_changes();
+    // `Time(0)` is a placeholder: the hub makes no decisions before this boot's start record is applied.
+    hub.dispatcher(Time(0)).react_to_changes();
 }
 
-/// The messages that a shard's sessions refer to.
+/// The messages that a hub's sessions refer to.
 #[derive(Debug)]
 struct NeededMessages {
     /// The location in the log of each needed message, in log order and without duplicates.

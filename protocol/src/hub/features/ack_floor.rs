@@ -6,7 +6,7 @@
 //! acknowledged a quarter of its outbox limit. No request waits for it. When a record is appended for one of
 //! a session's requests, that record also carries the session's floor.
 //!
-//! The floors are listed in `Acked` records, of which each shard has at most one in flight. A session is
+//! The floors are listed in `Acked` records, of which each hub has at most one in flight. A session is
 //! queued when its floor moves. A *round* writes the floors of all sessions that were queued at its start, in
 //! several records if there are many. A failed record is not retried, because the next record supersedes it.
 
@@ -38,7 +38,7 @@ pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
     }
 }
 
-/// A shard's state for writing ack floors.
+/// A hub's state for writing ack floors.
 #[derive(Debug, Default)]
 pub struct AckFloors {
     /// The sessions whose ack floor has moved and has yet to be written.
@@ -55,14 +55,14 @@ pub struct AckFloors {
 /// An `Acked` record that is being appended.
 #[derive(Debug)]
 struct InFlight {
-    /// The record's *counter*: its number among this shard's appends.
+    /// The record's *counter*: its number among this gateway's appends.
     counter: u64,
     /// The sessions that it lists, each identified by the offset of its `Opened` record.
     sessions: Vec<Offset>,
 }
 
 impl AckFloors {
-    /// Returns the queue of sessions whose ack floor has moved. The queue wakes the shard's driver when it
+    /// Returns the queue of sessions whose ack floor has moved. The queue wakes the hub's driver when it
     /// stops being empty, or when a floor must be written without delay.
     pub fn queue(&self) -> &Arc<AckFloorQueue> {
         &self.queue
@@ -111,8 +111,9 @@ impl AckFloors {
         }
     }
 
-    /// Handles a record of this shard that has been read back. If it is an `Acked` record that takes effect,
-    /// counts its floors in the statistics. Continues the round if it is the `Acked` record in flight.
+    /// Handles a record of this gateway that has been read back. If it is an `Acked` record that takes
+    /// effect, counts its floors in the statistics. Continues the round if it is the `Acked` record in
+    /// flight.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::Acked { ack_floors } = &validated.record.body else {
             return;
@@ -130,10 +131,10 @@ impl AckFloors {
         }
     }
 
-    /// Handles the failed append of the `Acked` record that has number `counter` among this shard's appends.
-    /// Ends the round, and queues the record's sessions for a later round. If the process is stopping, there
-    /// is no later round: all unwritten floors are dropped, and the next boot redelivers the messages that
-    /// they cover.
+    /// Handles the failed append of the `Acked` record that has number `counter` among this gateway's
+    /// appends. Ends the round, and queues the record's sessions for a later round. If the process is
+    /// stopping, there is no later round: all unwritten floors are dropped, and the next boot redelivers the
+    /// messages that they cover.
     pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
         let Some(failed) = self
             .in_flight

@@ -1,7 +1,7 @@
 //! The hub's features, and the dispatch of records, changes and timers to them.
 //!
 //! A feature is a module, usually with a struct whose fields are private. It has no access to the whole
-//! shard, only to an `ApplyContext` (the apply side) or a `LiveContext` (the live side):
+//! hub, only to an `ApplyContext` (the apply side) or a `LiveContext` (the live side):
 //!
 //! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
 //!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
@@ -144,7 +144,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
     }
 }
 
-/// The state of the features in one shard, except for their hub-wide state.
+/// The state of the features, except for their hub-wide state.
 #[derive(Debug)]
 pub struct Features {
     /// Writes the sessions' ack floors to the log (R14).
@@ -319,7 +319,7 @@ impl Features {
         }
     }
 
-    /// Reacts to a record that this shard proposed, after it was applied or ignored. If a retried append
+    /// Reacts to a record that this gateway proposed, after it was applied or ignored. If a retried append
     /// stored the record twice, this is called only for the first copy.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
@@ -336,7 +336,6 @@ impl Features {
             FeatureTimer::LogStart => self.retention.on_timer(ctx),
             FeatureTimer::MessageIds => self.publish_state.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
-            FeatureTimer::Presence => self.presence.on_timer(ctx),
             FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),
             FeatureTimer::Subscription(id) => self.subscriptions.on_timer(id),
             FeatureTimer::Report => reports::on_timer(ctx),

@@ -1,4 +1,4 @@
-//! The shard's side of the retry guard: tracks executed requests, sends the pings whose pongs confirm that
+//! The hub's side of the retry guard: tracks executed requests, sends the pings whose pongs confirm that
 //! their acks have arrived, and writes those confirmations to the log.
 //!
 //! A ping follows the acks on the same socket, so its pong proves that the client has received them. The

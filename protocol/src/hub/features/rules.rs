@@ -83,7 +83,7 @@ impl HubRules {
     }
 
     /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in *steps*, the unit in which a
-    /// shard counts its work. The cost must be counted because it can be high: clients choose the group
+    /// hub counts its work. The cost must be counted because it can be high: clients choose the group
     /// names, and the number of rules has no limit.
     #[inline]
     pub fn history_rule_steps(&self, group: &str) -> usize {

@@ -1,4 +1,4 @@
-//! The shard's side of event handler (webhook) calls and notifications.
+//! The hub's side of event handler (webhook) calls and notifications.
 //!
 //! ```text
 //! user event   -> Output::Call -> handler -> Input::CallDone -> `Handled` record -> reply, new state, ack
@@ -26,8 +26,8 @@ use crate::log::{
 use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
 
-/// The limit on pending `disconnected` notifications per shard. At this limit, or when they fill their share
-/// of the memory budget, further sessions end without a notification.
+/// The limit on pending `disconnected` notifications per hub. At this limit, or when they fill their share of
+/// the memory budget, further sessions end without a notification.
 ///
 /// The limit is checked when a session's end is proposed, but the notification counts only once that record
 /// is applied. So ending many sessions at once, as a shutdown does, can exceed the limit.

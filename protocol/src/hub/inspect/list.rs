@@ -1,6 +1,6 @@
-//! Paged listings of a shard's sessions, groups and group members.
+//! Paged listings of a hub's sessions, groups and group members.
 //!
-//! Each call returns one page, so that the shard can serve other work in between (R15). Pages are ordered by
+//! Each call returns one page, so that the hub can serve other work in between (R15). Pages are ordered by
 //! name, so an entry that exists from the first call to the last is returned exactly once.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
-/// has no such limit: each call visits all of the group's members in this shard.
+/// has no such limit: each call visits all of the group's members.
 pub const LIST_PAGE_MAX: usize = 512;
 
 /// One page of a listing.
@@ -72,8 +72,8 @@ pub struct Member {
 }
 
 impl Hub {
-    /// Returns up to `count_max` of a group's members in this shard, in connection id order, starting after
-    /// the id `after`. Sessions that are finishing their last requests or ending are left out.
+    /// Returns up to `count_max` of a group's members, in connection id order, starting after the id `after`.
+    /// Sessions that are finishing their last requests or ending are left out.
     pub fn list_members(
         &self,
         group: &GroupName,
@@ -128,7 +128,7 @@ impl Hub {
         })
     }
 
-    /// Returns the page of groups after the name `after`, each with its number of members in this shard.
+    /// Returns the page of groups after the name `after`, each with its number of members.
     pub fn list_groups(&self, after: Option<&GroupName>) -> Page<(GroupName, usize), GroupName> {
         paginate(self.sessions.groups(), after, |group, members| {
             Some((group.clone(), members.len()))

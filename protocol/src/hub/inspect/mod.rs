@@ -1,4 +1,4 @@
-//! Ways to look at a shard without changing it.
+//! Ways to look at a hub without changing it.
 
 pub mod list;
 mod query;

@@ -1,34 +1,27 @@
-//! Answers the driver's and the application's questions about a shard's current state.
+//! Answers the driver's and the application's questions about a hub's current state.
 
 use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, Hub, PageError, PageReader,
-    Purpose, RulesStatus, SessionHandle, ShardId, SubscriptionDetails, SubscriptionStatus,
-    commands,
+    CommandId, HistorySize, HistoryView, HolderCounts, Hub, PageError, PageReader, Purpose,
+    RulesStatus, SessionHandle, SubscriptionDetails, SubscriptionStatus,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
-    Permission, PublishCounts, Refusal, Selection, Time,
+    Permission, PublishCounts, Time,
 };
-use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
 
 impl Hub {
-    /// Returns this shard's id.
-    pub fn id(&self) -> ShardId {
-        self.sessions.shard_id()
-    }
-
-    /// Returns true if the shard accepts sockets: this boot's start record has taken effect, and the log has
+    /// Returns true if the hub accepts sockets: this boot's start record has taken effect, and the log has
     /// not declared the boot gone.
     pub fn is_live(&self) -> bool {
         self.role.is_live()
     }
 
-    /// Returns true if the shard accepts sockets, and has no sessions and no pending work. An idle shard may
+    /// Returns true if the hub accepts sockets, and has no sessions and no pending work. An idle hub may
     /// be closed and later restored from its log.
     pub fn is_idle(&self) -> bool {
         let has_no_work = self.features.is_idle()
@@ -57,12 +50,12 @@ impl Hub {
     }
 
     /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has
-    /// no history rule. The history is the same in all shards.
+    /// no history rule.
     pub fn history(&self, group: &GroupName, now: Time) -> Option<HistoryView<'_>> {
         self.state.history_view(group, now.max(self.state.time()))
     }
 
-    /// Returns the size of the hub's history, which is the same in all shards.
+    /// Returns the size of the hub's history.
     pub fn history_size(&self) -> HistorySize {
         self.state.history().size()
     }
@@ -77,8 +70,8 @@ impl Hub {
     /// Returns the log start, or `None` if the hub has neither log retention nor subscriptions. The log must
     /// not be trimmed past it (R13).
     ///
-    /// The caller may trim up to this shard's applied offset, or up to the log start if there is one and it
-    /// is lower. Records that this shard has not applied yet can't make that unsafe:
+    /// The caller may trim up to this gateway's applied offset, or up to the log start if there is one and it
+    /// is lower. Records that this gateway has not applied yet can't make that unsafe:
     ///
     /// * An existing log start never decreases.
     /// * If a later record gives the hub a log start, that start is not before the record.
@@ -125,7 +118,7 @@ impl Hub {
             .map_or(0, |subscriptions| subscriptions.len())
     }
 
-    /// Returns a subscription's settings and counts, which are the same in all shards.
+    /// Returns a subscription's settings and counts.
     pub fn subscription(&self, name: &SubscriptionName) -> Option<SubscriptionStatus> {
         Some(self.status_of(self.state.subscriptions()?.get(name)?))
     }
@@ -175,33 +168,22 @@ impl Hub {
         self.state.streams().len()
     }
 
-    /// Returns this shard's contribution to the delivery audit's counts of published messages and duplicate
-    /// requests. The caller adds up the results of all shards. Only shard 0 includes the counts from the log,
-    /// which are equal in all shards. Every shard adds the duplicates that it has answered without a record,
-    /// and has not yet logged in a `Report` record.
+    /// Returns the delivery audit's counts of published messages and duplicate requests. They include the
+    /// duplicates that this gateway has answered without a record, and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {
-        let logged = if self.id().index == 0 {
-            self.state.counts()
-        } else {
-            PublishCounts::default()
-        };
-        PublishCounts {
-            suppressed: logged
-                .suppressed
-                .saturating_add(self.reports.unlogged_duplicates(&self.proposals)),
-            ..logged
-        }
+        let mut counts = self.state.counts();
+        let unlogged = self.reports.unlogged_duplicates(&self.proposals);
+        counts.suppressed = counts.suppressed.saturating_add(unlogged);
+        counts
     }
 
-    /// Returns the delivery audit's counts for some of this shard's live and ended sessions, and the `cursor`
-    /// for the next call. Start with a `cursor` of 0, and add up the counts until the returned cursor is
-    /// `None`.
+    /// Returns the delivery audit's counts for some of the live and ended sessions, and the `cursor` for the
+    /// next call. Start with a `cursor` of 0, and add up the counts until the returned cursor is `None`.
     pub fn audit_sessions(&self, cursor: u16) -> (DeliveryCounts, Option<u16>) {
         self.features.ended_counts.audit(&self.sessions, cursor)
     }
 
-    /// Returns the delivery audit's counts for one session. Returns `None` if it has ended or is not in this
-    /// shard.
+    /// Returns the delivery audit's counts for one session. Returns `None` if there is no such session.
     pub fn audit_session(&self, id: &ConnectionId) -> Option<DeliveryCounts> {
         let session = &self.sessions[self.sessions.key_of(id)?];
         Some(audit::balance(session, self.sessions.owed_to(session)))
@@ -228,7 +210,7 @@ impl Hub {
         self.state.time()
     }
 
-    /// Returns the approximate size of the records applied since the shard was created or restored, in bytes.
+    /// Returns the approximate size of the records applied since the hub was created or restored, in bytes.
     pub fn applied_bytes(&self) -> u64 {
         self.state.applied_bytes()
     }
@@ -246,16 +228,7 @@ impl Hub {
     /// Returns true if `audience` contains a session in `Phase::Live`, that is, one that is neither finishing
     /// its last requests nor ending. Sessions without a socket count.
     pub fn has_session_in(&self, audience: &Audience) -> bool {
-        let is_live = |key| self.sessions[key].phase == Phase::Live;
-        match audience {
-            Audience::All => self
-                .sessions
-                .values()
-                .any(|session| session.phase == Phase::Live),
-            Audience::Group(group) => self.sessions.keys_in_group(group.as_str()).any(is_live),
-            Audience::User(user_id) => self.sessions.keys_of_user(user_id.as_str()).any(is_live),
-            Audience::Connection(id) => self.sessions.find_live(id).is_some(),
-        }
+        self.sessions.has_live_in(audience)
     }
 
     /// Returns true if the session exists, is neither finishing its last requests nor ending, and has
@@ -271,9 +244,8 @@ impl Hub {
             .is_some_and(|session| session.permissions.allows(permission, group))
     }
 
-    /// Finds the user's oldest session in this shard that [`Input::Evict`](crate::hub::Input::Evict) would
-    /// end. Returns the offset of its `Opened` record, and its id.
-    pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
+    /// Finds the user's oldest session that [`Input::Evict`](crate::hub::Input::Evict) would end.
+    pub fn oldest_evictable(&self, user_id: &UserId) -> Option<ConnectionId> {
         let sessions = self
             .sessions
             .keys_of_user(user_id.as_str())
@@ -282,7 +254,7 @@ impl Hub {
         let evictable =
             sessions.filter(|session| expiry::is_evictable(session, own_boot, &self.handoffs));
         let oldest = evictable.min_by_key(|session| session.opened_offset)?;
-        Some((oldest.opened_offset, oldest.identity.connection_id.clone()))
+        Some(oldest.identity.connection_id.clone())
     }
 
     /// Returns true if the hub remembers the request with this key at `now`, so that it would not be executed
@@ -294,36 +266,7 @@ impl Hub {
         )
     }
 
-    /// Checks that the selected sessions in this shard can join `groups`. The group limits for the
-    /// application's requests are twice those for a client's own joins, so a client cannot make the
-    /// application's request fail by joining many groups itself.
-    ///
-    /// # Errors
-    /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
-    /// length of their names.
-    pub fn check_group_limits(
-        &self,
-        selection: &Selection,
-        groups: &[GroupName],
-    ) -> Result<(), Refusal> {
-        commands::check_group_limits(&self.sessions, &self.config, selection, groups)
-    }
-
-    /// Checks that adding this shard's selected sessions to `groups` stays within
-    /// `MEMBERSHIPS_PER_REQUEST_MAX` and the memory budget. Assumes that every shard selects as many sessions
-    /// as this one. Returns the number of bytes to reserve for all shards together.
-    ///
-    /// # Errors
-    /// Returns `TooManyMemberships` if the request is too large, and `Unavailable` if memory is short.
-    pub fn check_memberships(
-        &self,
-        selection: &Selection,
-        groups: &[GroupName],
-    ) -> Result<usize, CommandError> {
-        commands::check_memberships(&self.sessions, &self.budget, selection, groups)
-    }
-
-    /// Returns the `AppendKey` that identifies the record which the shard has proposed for the command `id`.
+    /// Returns the `AppendKey` that identifies the record which the hub has proposed for the command `id`.
     /// Call it right after passing the command to `handle`, because only the newest proposed record is
     /// examined. Returns `None` if the command has no record of its own: it was answered at once, or is a
     /// duplicate that waits for the original request's outcome.
@@ -370,7 +313,7 @@ impl Hub {
         self.state.nodes().leader()
     }
 
-    /// Returns this shard's session counts by holder.
+    /// Returns the session counts by holder.
     pub fn holder_counts(&self) -> HolderCounts {
         self.sessions.ownership().counts()
     }

@@ -1,4 +1,4 @@
-//! A shard's statistics, for metrics.
+//! A hub's statistics, for metrics.
 //!
 //! The counters are plain integers that the driver publishes once per iteration of its loop, so a delivery
 //! needs no atomic operation. The fold does not depend on the counters.
@@ -57,17 +57,17 @@ impl StreamStats {
     }
 }
 
-/// A shard's statistics since the last `take_stats`. Unless a field says otherwise, each event is counted by
-/// only one shard of one gateway, and replaying the log counts nothing.
+/// A hub's statistics since the last `take_stats`. Unless a field says otherwise, each event is counted by
+/// only one gateway, and replaying the log counts nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Messages that were published through this shard and took effect.
+    /// Messages that were published through this gateway and took effect.
     pub incoming: Traffic,
     /// Messages that were queued for a socket, redelivered ones included.
     pub outgoing: Traffic,
     /// Messages that were unacknowledged when their session got a new socket.
     pub redelivered: u64,
-    /// Ack floors that this shard wrote in `Acked` records.
+    /// Ack floors that this gateway wrote in `Acked` records.
     pub ack_floors: u64,
     /// Requests that were delayed by a rate limit.
     pub throttled: u64,
@@ -121,7 +121,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Counts a record that this shard proposed and has now read back. `verdict` says if the record takes
+    /// Counts a record that this gateway proposed and has now read back. `verdict` says if the record takes
     /// effect.
     pub(in crate::hub) fn record_verdict(&mut self, body: &Body, verdict: Verdict) {
         match verdict {

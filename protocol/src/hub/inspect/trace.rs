@@ -1,6 +1,6 @@
 //! Hooks for tracing individual messages through the fold and to some of their receivers.
 //!
-//! An observer only watches, and cannot change the shard's state. The hooks pass no time, so an observer that
+//! An observer only watches, and cannot change the hub's state. The hooks pass no time, so an observer that
 //! measures durations must read a clock itself.
 
 use std::fmt::Debug;
@@ -10,7 +10,7 @@ use crate::hub::{RecordClass, SessionKey, SessionTable, ValidatedRecord, classif
 use crate::log::{Proposer, Record, SessionIdentity};
 use crate::session::DeliveryObserver;
 
-/// The maximum number of receivers that a shard traces for one message.
+/// The maximum number of receivers that a hub traces for one message.
 pub const OBSERVED_RECEIVERS_MAX: usize = 4;
 /// The maximum number of receivers examined to find those to trace. It exceeds the number traced because, in
 /// a cluster, most receivers are held by other gateways and can't be traced here.
@@ -20,12 +20,12 @@ const CANDIDATES_MAX: usize = 64;
 pub trait Observer: Debug + Send + Sync {
     /// Called before a record takes effect, except while the stored log is replayed at startup, and except
     /// for *bulk records*, which change many sessions or deliver many messages, and are applied in batches.
-    /// `is_own` is true if the calling shard proposed the record. Returns an observer if the record is to be
+    /// `is_own` is true if this gateway proposed the record. Returns an observer if the record is to be
     /// traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 
-/// Traces one record in one shard. Dropped when the record has taken effect.
+/// Traces one record. Dropped when the record has taken effect.
 pub trait FoldObserver {
     /// Called before the message is delivered, for up to `OBSERVED_RECEIVERS_MAX` of the receiving sessions
     /// that this gateway holds. Returns an observer if the delivery is to be traced.

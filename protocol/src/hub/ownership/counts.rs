@@ -1,4 +1,4 @@
-//! Counts a shard's sessions by holder. The counts are updated incrementally, so reading them visits no
+//! Counts a hub's sessions by holder. The counts are updated incrementally, so reading them visits no
 //! session (R15).
 
 use std::collections::BTreeMap;

@@ -5,6 +5,7 @@
 //! log never assigned, which would reveal a rollback (R12).
 
 use crate::hub::features::{history, invocations, reports, streams, subscriptions};
+use crate::hub::sessions::user_limit;
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
@@ -45,7 +46,7 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     let session = &mut ctx.sessions[key];
     // This gateway may have tried to end the session to make space for another of the same user, and stopped
     // counting it then. The resume reached the log first, so count the session again.
-    session.acquire_user_permit(&ctx.config.sessions);
+    session.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
     let is_held_here = session.ownership.is_held_by(ctx.boot);
     let mut outbox = session.outbox.lock();
     if !is_held_here {
@@ -116,7 +117,7 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
 /// * It is a `Released` record in which a session's holder names the session's current attachment. The
 ///   session has not moved, and the holder is reporting that it has lost the socket. This is noted in
 ///   `Session::lost_attachment`, so that any gateway may end the session to make space for its user (R5).
-/// * It is a `Released` record that this shard proposed. Its releases are no longer tracked as in flight.
+/// * It is a `Released` record that this gateway proposed. Its releases are no longer tracked as in flight.
 /// * It is a client's request that takes effect, and another boot appended it before handing the session over
 ///   to this one. The request's ack is sent from here, unless this boot has an `Attached` record in flight
 ///   for the session.

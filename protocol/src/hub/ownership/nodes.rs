@@ -1,7 +1,7 @@
 //! Tracks the gateways (nodes) that share a hub's log: which boots are *live* (have joined and are not gone),
 //! and which boot is the leader.
 //!
-//! This state is hub-wide and identical in all shards. It is empty for a log that is not shared.
+//! This state is hub-wide. It is empty for a log that is not shared.
 
 use std::collections::BTreeMap;
 

@@ -8,7 +8,7 @@ use crate::log::Offset;
 use crate::session::Session;
 use crate::wire::ConnectionId;
 
-/// A shard's pending attachments, releases and ownership changes.
+/// A hub's pending attachments, releases and ownership changes.
 #[derive(Debug, Default)]
 pub struct PendingHandoffs {
     /// The sessions whose `Attached` record is in flight.

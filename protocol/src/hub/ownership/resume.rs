@@ -52,7 +52,7 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
 }
 
 /// Attaches the resume's socket, refuses it, or lets it wait for an `Attached` record. Returns the session if
-/// the socket was attached immediately. `is_caught_up` is true if the shard has applied every record that any
+/// the socket was attached immediately. `is_caught_up` is true if the hub has applied every record that any
 /// gateway had applied when the socket arrived.
 fn try_resume(
     ctx: &mut LiveContext,

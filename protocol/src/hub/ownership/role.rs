@@ -30,7 +30,7 @@ impl Role {
         }
     }
 
-    /// Returns true from when this boot's start record takes effect until the boot is gone. A shard makes
+    /// Returns true from when this boot's start record takes effect until the boot is gone. A hub makes
     /// decisions only while it is live.
     pub fn is_live(&self) -> bool {
         self.is_live

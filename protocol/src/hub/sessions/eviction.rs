@@ -2,8 +2,8 @@
 //! rounds.
 //!
 //! An *eviction round* starts when the process is over its memory budget, and spans all of the process's
-//! shards (see [`EvictionParticipant`]). Each shard measures the memory of its sessions in a *usage scan*,
-//! and reports it. The round then picks the *victims*, the sessions to end, from all reports, and each shard
+//! hubs (see [`EvictionParticipant`]). Each hub measures the memory of its sessions in a *usage scan*,
+//! and reports it. The round then picks the *victims*, the sessions to end, from all reports, and each hub
 //! ends its own.
 
 use std::cmp::Reverse;
@@ -30,10 +30,10 @@ const SESSION_STEPS: usize = 20;
 /// another gateway can end, and an immediate new round would then find no victims either.
 const EVICTION_PAUSE_MS: u64 = 200;
 
-/// A shard's state in the eviction rounds.
+/// A hub's state in the eviction rounds.
 #[derive(Debug, Default)]
 pub struct Eviction {
-    /// The shard's membership in the rounds. Set once the shard is *live*: this boot's start record has been
+    /// The hub's membership in the rounds. Set once the hub is *live*: this boot's start record has been
     /// applied.
     participant: Option<EvictionParticipant>,
     /// The report of a usage scan in progress, and the connection id at which its next batch starts.
@@ -41,9 +41,9 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Joins the eviction rounds when the shard becomes live. A round wakes the shard through `wakeup`.
+    /// Joins the eviction rounds when the hub becomes live. A round wakes the hub through `wakeup`.
     ///
-    /// Also raises the memory budget, for one retention period, by the memory that the shard uses at this
+    /// Also raises the memory budget, for one retention period, by the memory that the hub uses at this
     /// point (R14). That memory holds data restored from the log. The data was within the budget before the
     /// restart, and clients need time to resume and acknowledge it.
     pub fn start(&mut self, ctx: &mut LiveContext, wakeup: &Arc<AckFloorQueue>) {
@@ -89,7 +89,7 @@ impl Eviction {
         }
     }
 
-    /// Does the work that an eviction round has for this shard, if any: ends victims, or starts a usage scan.
+    /// Does the work that an eviction round has for this hub, if any: ends victims, or starts a usage scan.
     /// Called after every input, so that no kind of load can delay a round.
     pub fn serve_round(&mut self, ctx: &mut LiveContext) {
         if let Some(report) = self.end_victims(ctx)
@@ -103,7 +103,7 @@ impl Eviction {
     /// Continues the usage scan in progress, if any: measures the next batch of sessions, and sets a timer
     /// for the following batch.
     ///
-    /// After the last batch, submits the report, and ends any victims that have been picked in this shard. If
+    /// After the last batch, submits the report, and ends any victims that have been picked in this hub. If
     /// the report completes a round that finds no victims, rounds pause for `EVICTION_PAUSE_MS`. Otherwise,
     /// once the round is over, another one starts if the process is still over its budget.
     pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
@@ -122,7 +122,7 @@ impl Eviction {
                 .set(ctx.now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
         }
         if let Some(report) = self.end_victims(ctx) {
-            // Another shard has already started the next round, so scan again from the first session.
+            // Another hub has already started the next round, so scan again from the first session.
             self.scan = Some((report, Bound::Unbounded));
             ctx.timers.set(ctx.now.plus_ms(1), Timer::UsageScan);
         }
@@ -136,7 +136,7 @@ impl Eviction {
             .for_each(EvictionParticipant::end_pause);
     }
 
-    /// Ends this shard's victims. Returns the report to fill, if a round asks for a usage scan.
+    /// Ends this hub's victims. Returns the report to fill, if a round asks for a usage scan.
     fn end_victims(&self, ctx: &mut LiveContext) -> Option<UsageReport> {
         let EvictionWork { victims, report } = self.participant.as_ref()?.take_work()?;
         for victim in victims {

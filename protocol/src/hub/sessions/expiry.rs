@@ -11,7 +11,7 @@ use crate::wire::ConnectionId;
 
 /// The maximum number of group memberships, summed over the expired sessions whose `Ended` record is in
 /// flight. Further expired sessions wait. A single session may exceed the limit if it is ended alone. The
-/// limit keeps the shard responsive: removing one membership takes about a microsecond.
+/// limit keeps the hub responsive: removing one membership takes about a microsecond.
 const EXPIRING_GROUPS_MAX: usize = 10_000;
 
 /// The queue of sessions whose retention has expired.
@@ -140,7 +140,7 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     if !ctx.role.is_live() || !is_evictable(session, ctx.boot, ctx.handoffs) {
         return;
     }
-    session.user_permit = None;
+    session.counts_against_user_limit = false;
     if ctx.role.is_responsible_for(session) {
         return end::end_session(ctx, key, EndReason::Expired, None);
     }
@@ -172,7 +172,7 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
         None => false,
     };
     !has_socket
-        && session.user_permit.is_some()
+        && session.counts_against_user_limit
         && !matches!(session.phase, Phase::Finishing(_))
         && !handoffs.is_attaching(session)
 }

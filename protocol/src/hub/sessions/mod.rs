@@ -1,4 +1,4 @@
-//! A shard's sessions: the table that holds them, and the decisions that this gateway makes about them, such
+//! A hub's sessions: the table that holds them, and the decisions that this gateway makes about them, such
 //! as admitting a request or ending a session.
 
 pub mod end;
@@ -9,8 +9,9 @@ pub mod requests;
 pub mod sockets;
 pub mod table;
 pub mod token_expiry;
+pub mod user_limit;
 
 slotmap::new_key_type! {
-    /// Identifies a session within its shard. The key of a removed session never matches a later session.
+    /// Identifies a session within its hub. The key of a removed session never matches a later session.
     pub struct SessionKey;
 }

@@ -68,11 +68,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead)
     };
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
-    let rates = (
-        ctx.rate_limits,
-        &*ctx.config.sessions.user_rates,
-        retention_ms,
-    );
+    let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
     let backlog = throttle.release(
         ctx.now,
         rates,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::user_limit;
 use super::{end, expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, retry_guard, subscriptions};
@@ -17,7 +18,7 @@ use crate::session::{
 };
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
-/// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
+/// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the hub does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
 /// the session's rewind can't be delivered.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
@@ -65,59 +66,55 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         rewind,
         token_expiry,
     };
-    let user_limit = ctx
-        .config
-        .sessions
-        .per_user
-        .as_ref()
-        .zip(opened.identity.user_id.as_ref());
-    match reserve(ctx, &opened) {
-        Some(_reservation) => {
-            let options = RecordOptions {
-                producer,
-                ..RecordOptions::default()
-            };
-            ctx.propose_with(
-                Body::Opened(opened),
-                options,
-                Purpose::Open {
-                    open_id,
-                    token,
-                    _reservation,
-                },
-            )
-        }
-        None if user_limit.is_some_and(|(users, user_id)| users.is_full(user_id)) => {
-            ctx.refuse_open(open_id, OpenError::UserAtCapacity);
-        }
-        None => ctx.refuse_open(open_id, OpenError::AtCapacity),
+    let user_id = &opened.identity.user_id;
+    if let Some(user_id) = user_id
+        && let Some(sessions_max) = ctx.config.sessions_per_user_max
+        && ctx
+            .user_limit
+            .is_reached(ctx.sessions, user_id, sessions_max)
+    {
+        return ctx.refuse_open(open_id, OpenError::UserAtCapacity);
+    }
+    let Some(_reservation) = reserve(ctx, &opened) else {
+        return ctx.refuse_open(open_id, OpenError::AtCapacity);
+    };
+    if let Some(user_id) = user_id {
+        ctx.user_limit.on_open_proposed(user_id);
+    }
+    let options = RecordOptions {
+        producer,
+        ..RecordOptions::default()
+    };
+    let purpose = Purpose::Open {
+        open_id,
+        token,
+        _reservation,
+    };
+    ctx.propose_with(Body::Opened(opened), options, purpose);
+}
+
+/// Stops counting a session as opening, once its `Opened` record has been read back or has definitely failed.
+pub fn on_open_resolved(ctx: &mut LiveContext, body: &Body) {
+    if let Body::Opened(opened) = body
+        && let Some(user_id) = &opened.identity.user_id
+    {
+        ctx.user_limit.on_open_resolved(user_id);
     }
 }
 
-/// Reserves capacity for a new session. Returns `None` if the process's or the user's session limit is
-/// reached, or the memory budget does not admit the session.
+/// Reserves capacity for a new session. Returns `None` if the process's session limit is reached, or the
+/// memory budget does not admit the session.
 fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
-    if ctx.budget.process_sessions() >= ctx.config.sessions.sessions_max {
+    if ctx.budget.process_sessions() >= ctx.config.sessions_max {
         return None;
     }
     let principal = Session::principal_of(&opened.identity);
     let _memory = ctx
         .budget
         .reserve_session(principal, Session::initial_state_bytes(opened))?;
-    let _user_permit = match ctx
-        .config
-        .sessions
-        .per_user
-        .as_ref()
-        .zip(opened.identity.user_id.as_ref())
-    {
-        Some((users, user_id)) => Some(users.try_acquire(user_id)?),
-        None => None,
-    };
     Some(SessionReservation {
         _charge: SessionCharge::new(ctx.budget, principal),
         _memory,
-        _user_permit,
     })
 }
 
@@ -126,7 +123,7 @@ fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
 /// responsible for it (R5).
 pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
-    session.acquire_user_permit(&ctx.config.sessions);
+    session.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
     if !session.identity.subprotocol.is_reliable() && !ctx.role.is_responsible_for(session) {
         // An unreliable session can't move from the boot that holds it, so this boot will never send its
         // messages.
@@ -176,10 +173,10 @@ pub fn attach_first(
 
 /// Attaches a socket that resumes a session, replacing the old socket if there is one.
 ///
-/// The resume's URL may name the last sequence id that the client has received. If this shard can't have sent
-/// that id, the log must have lost records, and the session is ended (R12). A shard that lags behind the log
-/// would take a valid id for such a loss, so the caller must first make sure that the shard knows the id or
-/// has caught up.
+/// The resume's URL may name the last sequence id that the client has received. If this gateway can't have
+/// sent that id, the log must have lost records, and the session is ended (R12). A gateway that lags behind
+/// the log would take a valid id for such a loss, so the caller must first make sure that the hub knows the
+/// id or has caught up.
 pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
     let ResumeRequest {
         open_id,
@@ -215,8 +212,8 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
 }
 
 /// Handles the sequence ids by which a resume's URL says what the client has received and acknowledged, if it
-/// has any. Returns false if the client names an id that this shard can't have sent, which reveals a rollback
-/// (R12).
+/// has any. Returns false if the client names an id that this gateway can't have sent, which reveals a
+/// rollback (R12).
 ///
 /// Otherwise frees the acknowledged messages, and cancels the outbox's *resume check*. That check looks for a
 /// rollback in the client's first sequence ack after a resume, and may hold back new messages until the ack

@@ -1,4 +1,4 @@
-//! The table that owns a shard's sessions and their indexes.
+//! The table that owns a hub's sessions and their indexes.
 //!
 //! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some
 //! sessions therefore already include the record that is being applied: their checkpoint *covers* it. The
@@ -13,7 +13,7 @@ use indexmap::IndexMap;
 use slotmap::SlotMap;
 
 use crate::hub::ownership::counts::OwnershipTracker;
-use crate::hub::{HubConfig, SessionKey, ShardId};
+use crate::hub::{HubConfig, SessionKey};
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MessageRef, Offset, Opened, Ownership, PresenceKind,
     SessionCheckpoint, chunk_of,
@@ -24,7 +24,7 @@ use crate::session::{
 use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A
-/// step is the unit of work by which the shard's scheduler limits how long it applies records without a
+/// step is the unit of work by which the hub's scheduler limits how long it applies records without a
 /// break.
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
@@ -39,7 +39,7 @@ pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<Default
 /// A join or a leave: the session as an event describes it, the group, and `Joined` or `Left`.
 pub type MembershipChange = (EventSubject, GroupName, PresenceKind);
 
-/// A group that has members in this shard.
+/// A group that has members.
 #[derive(Debug, Default)]
 pub struct Group {
     members: Members,
@@ -61,10 +61,9 @@ impl Deref for Group {
     }
 }
 
-/// A shard's sessions, indexed by connection id, `Opened` offset, chunk, group and user.
+/// A hub's sessions, indexed by connection id, `Opened` offset, chunk, group and user.
 #[derive(Debug)]
 pub struct SessionTable {
-    shard_id: ShardId,
     sessions: SlotMap<SessionKey, Session>,
     indexes: Indexes,
     /// Counts the sessions by holder, and tracks those that wait for their previous owner's release.
@@ -92,14 +91,8 @@ struct Indexes {
 }
 
 impl SessionTable {
-    pub fn new(
-        shard_id: ShardId,
-        boot: BootId,
-        config: &HubConfig,
-        budget: &Arc<MemoryBudget>,
-    ) -> Self {
+    pub fn new(boot: BootId, config: &HubConfig, budget: &Arc<MemoryBudget>) -> Self {
         Self {
-            shard_id,
             sessions: SlotMap::with_key(),
             indexes: Indexes::default(),
             ownership: OwnershipTracker::new(boot),
@@ -109,10 +102,6 @@ impl SessionTable {
             limits: (config.outbox, config.requests),
             budget: Arc::clone(budget),
         }
-    }
-
-    pub fn shard_id(&self) -> ShardId {
-        self.shard_id
     }
 
     pub fn len(&self) -> usize {
@@ -168,6 +157,10 @@ impl SessionTable {
             .copied()
     }
 
+    pub fn count_of_user(&self, user_id: &UserId) -> usize {
+        self.indexes.by_user.get(user_id).map_or(0, BTreeSet::len)
+    }
+
     /// Returns the keys of the sessions in an audience, in a deterministic order.
     pub fn keys_in(&self, audience: &Audience) -> Vec<SessionKey> {
         match audience {
@@ -175,6 +168,17 @@ impl SessionTable {
             Audience::Group(group) => self.keys_in_group(group.as_str()).collect(),
             Audience::User(user_id) => self.keys_of_user(user_id.as_str()).collect(),
             Audience::Connection(id) => self.key_of(id).into_iter().collect(),
+        }
+    }
+
+    /// Returns true if `audience` contains a session whose end has not been decided.
+    pub fn has_live_in(&self, audience: &Audience) -> bool {
+        let is_live = |key| self[key].phase == Phase::Live;
+        match audience {
+            Audience::All => self.sessions.keys().any(is_live),
+            Audience::Group(group) => self.keys_in_group(group.as_str()).any(is_live),
+            Audience::User(user_id) => self.keys_of_user(user_id.as_str()).any(is_live),
+            Audience::Connection(id) => self.find_live(id).is_some(),
         }
     }
 
@@ -421,8 +425,8 @@ impl UncoveredSessions<'_> {
             .filter(|session| self.contains_chunk(session.chunk))
     }
 
-    /// Returns the groups that have members in this shard, sorted by name. Members whose restored chunk
-    /// already includes the record count too.
+    /// Returns the groups that have members, sorted by name. Members whose restored chunk already includes
+    /// the record count too.
     pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
         self.table.indexes.by_group.keys()
     }
@@ -447,13 +451,12 @@ impl UncoveredSessions<'_> {
     }
 
     /// Creates the session of an `Opened` record, with `boot` as its holder and owner. Returns `None` if the
-    /// session exists, belongs to another shard, or is covered. If it is covered, its chunk's checkpoint
-    /// already includes the record, so the session has either been restored or has ended.
+    /// session exists or is covered. If it is covered, its chunk's checkpoint already includes the record, so
+    /// the session has either been restored or has ended.
     pub fn open(&mut self, opened: &Opened, boot: BootId) -> Option<SessionMut<'_>> {
         let id = &opened.identity.connection_id;
         let chunk = chunk_of(id);
-        let belongs_here = self.table.shard_id.owns_chunk(chunk);
-        if !belongs_here || !self.contains_chunk(chunk) || self.table.key_of(id).is_some() {
+        if !self.contains_chunk(chunk) || self.table.key_of(id).is_some() {
             return None;
         }
         let ownership = Ownership::new(boot, self.offset);

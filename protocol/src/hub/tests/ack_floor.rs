@@ -21,7 +21,7 @@ fn with_messages_max(messages_max: usize) -> World {
     )
 }
 
-/// Passes pending sequence acks to the shard, as the driver would.
+/// Passes pending sequence acks to the hub, as the driver would.
 fn process_acks(world: &mut World) {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     while world.hub.poll_wakeup(&mut context).is_ready() {

@@ -1,11 +1,11 @@
-//! The delivery audit. The models in `determinism` and `checkpoints` check it for random logs, any number of
-//! shards, and replays over chunks that already include some of the records.
+//! The delivery audit. The models in `determinism` and `checkpoints` check it for random logs, and for
+//! replays over chunks that already include some of the records.
 
 use std::sync::Arc;
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{ACK_FLOOR_DELAY_MS, Input, NewSession, REPORT_DELAY_MS, ShardId};
+use crate::hub::{ACK_FLOOR_DELAY_MS, Input, NewSession, REPORT_DELAY_MS};
 use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, PublishCounts, Record, Report, Rules};
 use crate::session::testing::shared_message;
 use crate::wire::{Subprotocol, Upstream};
@@ -113,7 +113,7 @@ fn every_way_out_of_an_outbox_is_counted_and_survives_restarts() {
             Some(balanced([2, 1, 1, 0]))
         );
         assert_eq!(world.hub.audit_session(&bob.id), None);
-        assert_eq!(audit_of([&world.hub]), balanced([3, 1, 1, 3]));
+        assert_eq!(audit_of(&world.hub), balanced([3, 1, 1, 3]));
         assert_eq!(world.hub.audit_hub().published, 4);
     }
 }
@@ -214,38 +214,11 @@ fn every_gateway_balances_at_once_and_agrees_after_the_ack_floors() {
     cluster.wait_ms(1_000);
     cluster[A].read_frames(&alice);
     cluster[A].send(&alice, [acknowledge(2)]);
-    assert_eq!(audit_of([&cluster[A].hub]), balanced([4, 1, 1, 0]));
-    assert_eq!(audit_of([&cluster[B].hub]), balanced([3, 0, 3, 0]));
+    assert_eq!(audit_of(&cluster[A].hub), balanced([4, 1, 1, 0]));
+    assert_eq!(audit_of(&cluster[B].hub), balanced([3, 0, 3, 0]));
     log_ack_floors(&mut cluster[A]);
     cluster.commit_all();
-    assert_eq!(audit_of([&cluster[B].hub]), balanced([4, 1, 1, 0]));
-}
-
-#[test]
-fn the_shares_of_two_shards_add_up_to_the_hub() {
-    let mut cluster = Cluster::with_two_shards().with_rules(Rules::default());
-    let _ = cluster.open(A, "alice");
-    let bob = cluster.open(B, "bob");
-    cluster[B].send(&bob, [publish(1, "g", "a"), publish(1, "g", "a")]);
-    cluster.commit_all();
-    assert_eq!(
-        audit_of(cluster.nodes.iter().map(|node| &node.hub)),
-        balanced([0, 0, 2, 0])
-    );
-    assert_eq!(
-        cluster[A].hub.audit_hub(),
-        PublishCounts {
-            published: 1,
-            suppressed: 0
-        }
-    );
-    assert_eq!(
-        cluster[B].hub.audit_hub(),
-        PublishCounts {
-            published: 0,
-            suppressed: 1
-        }
-    );
+    assert_eq!(audit_of(&cluster[B].hub), balanced([4, 1, 1, 0]));
 }
 
 #[test]
@@ -259,10 +232,10 @@ fn a_doubled_and_a_skipped_delivery_do_not_cancel_out_and_outlive_their_sessions
         .lock()
         .deliver(&shared_message("doubled"));
     world.hub.sessions[bob.attachment.session.key].owed += 1;
-    assert_eq!(audit_of([&world.hub]).imbalance, 2);
+    assert_eq!(audit_of(&world.hub).imbalance, 2);
     world.close_normally(&alice);
     world.restart_from_checkpoint();
-    let counts = audit_of([&world.hub]);
+    let counts = audit_of(&world.hub);
     assert_eq!((counts.owed, counts.delivered, counts.imbalance), (1, 1, 2));
 }
 
@@ -290,7 +263,7 @@ fn a_large_audit_takes_several_batches_and_counts_a_session_that_ends_in_between
 fn the_counts_take_at_most_20_bytes_per_session_in_a_checkpoint() {
     let mut world = World::with_rules(Rules::default());
     world.open("alice");
-    let (_, mut chunks) = world.hub.comparable_state(ShardId::UNSHARDED).unwrap();
+    let (_, mut chunks) = world.hub.comparable_state().unwrap();
     let mut bytes_with = |counts| {
         chunks[0].sessions[0].counts = counts;
         ChunkCheckpoint::encode(&chunks[0]).len()

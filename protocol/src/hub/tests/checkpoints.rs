@@ -1,5 +1,5 @@
 //! R11, R13: restoring a checkpoint and folding the records after it gives the same state as folding the
-//! whole log. This holds for any crash point, any partly stored round and any number of shards.
+//! whole log. This holds for any crash point and any partly stored round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,12 +23,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400), shards in 1u16..4) {
-        let mut world = World::new(shards);
+    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400)) {
+        let mut world = World::new();
         for action in &actions {
             world.perform(action);
         }
-        world.perform(&Action::Crash(1, 0));
+        world.perform(&Action::Crash(false));
     }
 }
 
@@ -39,53 +39,51 @@ proptest! {
     #[test]
     fn r8_executed_requests_survive_a_crash_after_any_checkpoint_write(
         requests in vec((0u8..24, 1usize..30, 0usize..3), 20..60),
-        stored_mask in any::<u8>(),
+        is_stored in any::<bool>(),
     ) {
-        let mut world = World::new(1);
+        let mut world = World::new();
         for (id, steps, writes) in requests {
             for id in [id, (id + 7) % 24] {
                 world.perform(&Action::Log(Step::Command(SelectionSpec::everybody(), Some(id), CommandKind::Refused)));
             }
-            world.perform(&Action::Fold(0, usize::MAX));
+            world.perform(&Action::Fold( usize::MAX));
             for _ in 0..steps {
-                world.perform(&Action::Step(0));
-                (0..writes).for_each(|_| world.perform(&Action::WriteDone(0, true, true)));
+                world.perform(&Action::Step);
+                (0..writes).for_each(|_| world.perform(&Action::WriteDone( true, true)));
             }
             if steps % 4 == 0 {
-                world.perform(&Action::Crash(1, stored_mask));
+                world.perform(&Action::Crash(is_stored));
             }
         }
-        world.perform(&Action::Crash(1, stored_mask));
+        world.perform(&Action::Crash(is_stored));
     }
 }
 
 #[derive(Debug, Clone)]
 enum Action {
     Log(Step),
-    /// A shard folds some records.
-    Fold(usize, usize),
-    /// A shard takes one step of a checkpoint round.
-    Step(usize),
-    /// A shard's write completes: stored, refused, or stored but reported as failed.
-    WriteDone(usize, bool, bool),
+    /// The hub folds some records.
+    Fold(usize),
+    /// The hub takes one step of a checkpoint round.
+    Step,
+    /// The hub's write completes: stored, refused, or stored but reported as failed.
+    WriteDone(bool, bool),
     /// A client sends a sequence ack that is not recorded in the log.
     Acknowledge(&'static str, u64),
-    /// A crash, with the number of shards after the restart and a bit mask of the in-flight writes that are
-    /// stored.
-    Crash(u16, u8),
+    /// A crash. The flag is true if the write in flight is stored.
+    Crash(bool),
 }
 
 fn action() -> impl Strategy<Value = Action> {
-    let shard = || 0usize..3;
     prop_oneof![
         20 => step().prop_map(Action::Log),
-        6 => (shard(), 1usize..40).prop_map(|(shard, records)| Action::Fold(shard, records)),
-        16 => shard().prop_map(Action::Step),
-        16 => (shard(), prop::bool::weighted(0.95), any::<bool>())
-            .prop_map(|(shard, is_ok, is_stored)| Action::WriteDone(shard, is_ok, is_ok || is_stored)),
+        6 => (1usize..40).prop_map(Action::Fold),
+        16 => Just(Action::Step),
+        16 => (prop::bool::weighted(0.95), any::<bool>())
+            .prop_map(|(is_ok, is_stored)| Action::WriteDone(is_ok, is_ok || is_stored)),
         2 => (prop::sample::select(SESSIONS.to_vec()), 0u64..200)
             .prop_map(|(id, sequence_id)| Action::Acknowledge(id, sequence_id)),
-        1 => (1u16..4, any::<u8>()).prop_map(|(shards, stored_mask)| Action::Crash(shards, stored_mask)),
+        1 => any::<bool>().prop_map(Action::Crash),
     ]
 }
 
@@ -95,11 +93,11 @@ struct World {
     /// Records before this index are trimmed.
     first_untrimmed: usize,
     store: BTreeMap<String, (Offset, Bytes)>,
-    shards: Vec<Hub>,
-    /// The number of records that each shard has folded.
-    folded: Vec<usize>,
+    hub: Hub,
+    /// The number of records that the hub has folded.
+    folded: usize,
     checkpointer: Checkpointer,
-    writes: Vec<Option<Vec<CheckpointChange>>>,
+    write: Option<Vec<CheckpointChange>>,
     /// The sequence acks since the last start that are not in the log.
     acknowledged: BTreeMap<&'static str, u64>,
     /// The number of completed rounds.
@@ -124,49 +122,50 @@ const CONFIG: CheckpointConfig = CheckpointConfig {
 const NOW: Time = Time(0);
 
 impl World {
-    fn new(shards: u16) -> Self {
+    fn new() -> Self {
         let mut world = Self {
             writer: LogWriter::new(7),
             first_untrimmed: 0,
             store: BTreeMap::new(),
-            shards: Vec::new(),
-            folded: Vec::new(),
+            hub: Hub::new(
+                settings(),
+                BootId(0),
+                Arc::new(MemoryBudget::new(usize::MAX)),
+            ),
+            folded: 0,
             checkpointer: Checkpointer::new(
-                1,
                 CONFIG,
                 None,
                 checkpoint::inventory::Inventory::default(),
             ),
-            writes: Vec::new(),
+            write: None,
             acknowledged: BTreeMap::new(),
             rounds: 0,
         };
         world.writer.window_requests = 7;
-        world.start(shards);
+        world.start();
         world
     }
 
     fn perform(&mut self, action: &Action) {
         match action {
             // Boot records are written by `start`, so this step becomes a crash.
-            Action::Log(Step::Boot) => self.crash(1, u8::MAX),
+            Action::Log(Step::Boot) => self.crash(true),
             Action::Log(step) => self.writer.apply_step(step),
-            Action::Fold(shard, records) => self.fold(shard % self.shards.len(), *records),
-            Action::Step(shard) => {
-                let shard = shard % self.shards.len();
-                if let CheckpointStep::Write(changes) = self.step(shard) {
-                    self.writes[shard] = Some(changes);
+            Action::Fold(records) => self.fold(*records),
+            Action::Step => {
+                if let CheckpointStep::Write(changes) = self.checkpointer.step(NOW, &self.hub) {
+                    self.write = Some(changes);
                 }
             }
-            Action::WriteDone(shard, is_ok, is_stored) => {
-                let shard = shard % self.shards.len();
-                let Some(changes) = self.writes[shard].take() else {
+            Action::WriteDone(is_ok, is_stored) => {
+                let Some(changes) = self.write.take() else {
                     return;
                 };
                 if *is_stored {
                     self.store(changes);
                 }
-                let trimmed = self.checkpointer.on_write_done(NOW, shard as u16, *is_ok);
+                let trimmed = self.checkpointer.on_write_done(NOW, *is_ok);
                 if let Some(before) = trimmed {
                     self.rounds += 1;
                     let count = self.writer.log.len();
@@ -176,20 +175,15 @@ impl World {
                 }
             }
             Action::Acknowledge(id, sequence_id) => {
-                for hub in &self.shards {
-                    if let Some(&key) = hub.sessions.by_connection_id().get(*id) {
-                        hub.sessions[key].outbox.lock().acknowledge(*sequence_id);
-                        let highest_acked = self.acknowledged.entry(id).or_default();
-                        *highest_acked = (*highest_acked).max(*sequence_id);
-                    }
+                let hub = &self.hub;
+                if let Some(&key) = hub.sessions.by_connection_id().get(*id) {
+                    hub.sessions[key].outbox.lock().acknowledge(*sequence_id);
+                    let highest_acked = self.acknowledged.entry(id).or_default();
+                    *highest_acked = (*highest_acked).max(*sequence_id);
                 }
             }
-            Action::Crash(shards, stored_mask) => self.crash(*shards, *stored_mask),
+            Action::Crash(is_stored) => self.crash(*is_stored),
         }
-    }
-
-    fn step(&mut self, shard: usize) -> CheckpointStep {
-        self.checkpointer.step(NOW, &self.shards[shard])
     }
 
     fn store(&mut self, changes: Vec<CheckpointChange>) {
@@ -207,16 +201,16 @@ impl World {
         }
     }
 
-    fn crash(&mut self, shards: u16, stored_mask: u8) {
-        for (shard, changes) in std::mem::take(&mut self.writes).into_iter().enumerate() {
-            if let Some(changes) = changes.filter(|_| stored_mask >> shard & 1 == 1) {
-                self.store(changes);
-            }
+    fn crash(&mut self, is_stored: bool) {
+        if let Some(changes) = self.write.take()
+            && is_stored
+        {
+            self.store(changes);
         }
         let before: BTreeMap<String, Vec<SequenceId>> = self
-            .shards
-            .iter()
-            .flat_map(|hub| hub.sessions.values())
+            .hub
+            .sessions
+            .values()
             .map(|session| {
                 (
                     session.identity.connection_id.to_string(),
@@ -224,12 +218,12 @@ impl World {
                 )
             })
             .collect();
-        self.start(shards);
+        self.start();
         self.check(&before);
     }
 
     /// Starts a process: restores the checkpoint, then folds the remaining records and its own boot record.
-    fn start(&mut self, shards: u16) {
+    fn start(&mut self) {
         let mut loader = CheckpointLoader::default();
         for (key, (covers, bytes)) in &self.store {
             loader.load(key, *covers, bytes.clone()).unwrap();
@@ -238,7 +232,7 @@ impl World {
         let boot = BootId(self.writer.boot.0 + 1);
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let mut resolver = loader
-            .into_resolver(&settings(), shards, boot, &budget, end)
+            .into_resolver(&settings(), boot, &budget, end)
             .unwrap();
         while let Some(offset) = resolver.first_missing_offset() {
             let at = (offset.0 / 3) as usize;
@@ -254,7 +248,7 @@ impl World {
             );
         }
         let RestoredHub {
-            shards,
+            hub,
             checkpointer,
             applied,
         } = resolver.finish(CONFIG).unwrap();
@@ -264,38 +258,34 @@ impl World {
             "a record was trimmed that is to be folded"
         );
         self.writer.apply_step(&Step::Boot);
-        self.folded = vec![from; shards.len()];
-        self.writes = vec![None; shards.len()];
-        self.shards = shards;
+        self.folded = from;
+        self.hub = hub;
         self.checkpointer = checkpointer;
-        for shard in 0..self.shards.len() {
-            self.fold(shard, usize::MAX);
-            assert!(self.shards[shard].is_live());
-        }
+        self.fold(usize::MAX);
+        assert!(self.hub.is_live());
     }
 
-    fn fold(&mut self, shard: usize, records: usize) {
-        let from = self.folded[shard];
+    fn fold(&mut self, records: usize) {
+        let from = self.folded;
         let to = self.writer.log.len().min(from.saturating_add(records));
         let batch = (from..to)
             .map(|at| (offset_of(at), Arc::clone(&self.writer.log[at])))
             .collect();
-        self.folded[shard] = to;
-        self.shards[shard].handle(NOW, Input::Records(batch));
-        while self.shards[shard].has_pending_records() {
-            self.shards[shard].handle(NOW, Input::Continue);
+        self.folded = to;
+        self.hub.handle(NOW, Input::Records(batch));
+        while self.hub.has_pending_records() {
+            self.hub.handle(NOW, Input::Continue);
         }
-        while let Some(output) = self.shards[shard].poll_output() {
+        while let Some(output) = self.hub.poll_output() {
             let is_notified = matches!(output, Output::Disconnected(_) | Output::Ended(_));
             assert!(is_notified, "there is nothing to decide");
         }
     }
 
-    /// Checks that the shards together match a single shard that has folded the whole log.
+    /// Checks that the hub matches one that has folded the whole log.
     fn check(&self, before: &BTreeMap<String, Vec<SequenceId>>) {
         let mut reference = Hub::new(
             settings(),
-            ShardId::UNSHARDED,
             self.writer.boot,
             Arc::new(MemoryBudget::new(usize::MAX)),
         );
@@ -307,23 +297,18 @@ impl World {
         while reference.has_pending_records() {
             reference.handle(NOW, Input::Continue);
         }
-        for hub in &self.shards {
-            assert_eq!(hub_part(hub), hub_part(&reference));
-        }
+        assert_eq!(hub_part(&self.hub), hub_part(&reference));
+        assert_eq!(members(&self.hub), members(&reference));
         assert_eq!(
-            members(&self.shards),
-            members(std::slice::from_ref(&reference))
+            pending_notifications(&self.hub),
+            pending_notifications(&reference)
         );
-        assert_eq!(
-            pending_notifications(&self.shards),
-            pending_notifications(std::slice::from_ref(&reference))
-        );
-        let counts = audit_of(&self.shards);
-        let expected_counts = audit_of([&reference]);
+        let counts = audit_of(&self.hub);
+        let expected_counts = audit_of(&reference);
         assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
         assert_eq!(counts.owed, expected_counts.owed);
-        let mut restored = state(&self.shards);
-        let mut expected = state(&[reference]);
+        let mut restored = state(&self.hub);
+        let mut expected = state(&reference);
         for (id, (session, messages, _)) in &mut expected {
             // Unlogged acks may be lost, but only acknowledged messages may be missing.
             let Some((restored, restored_messages, _)) = restored.get_mut(id) else {
@@ -365,85 +350,77 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 }
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
-fn hub_part(shard: &Hub) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
-    let requests = shard.state.pages().map(|pages| {
+fn hub_part(hub: &Hub) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
+    let requests = hub.state.pages().map(|pages| {
         pages
             .iter()
             .map(|(_, request)| *request)
             .collect::<Vec<_>>()
     });
     (
-        shard.applied_offset(),
-        shard.state.to_checkpoint(),
+        hub.applied_offset(),
+        hub.state.to_checkpoint(),
         requests.concat(),
     )
 }
 
-fn state(shards: &[Hub]) -> SessionStates {
+fn state(hub: &Hub) -> SessionStates {
     let mut state = SessionStates::new();
-    for hub in shards {
-        for key in hub.sessions.keys_where(|_| true) {
-            let session = &hub.sessions[key];
-            let outbox = session.outbox.lock();
-            let responses = session
-                .invocations
-                .iter()
-                .flat_map(|invocations| invocations.bodies());
-            let messages = outbox
-                .unacknowledged()
-                .map(|(_, message)| message)
-                .chain(responses);
-            let messages: Vec<_> = messages.map(|message| message.to_checkpoint()).collect();
-            let bytes: usize = outbox
-                .unacknowledged()
-                .map(|(_, message)| message.content_bytes())
-                .sum();
-            assert_eq!(outbox.content_bytes(), bytes);
-            drop(outbox);
-            assert!(
-                session
-                    .expires_at
-                    .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
-            );
-            let entry = (
-                session.to_checkpoint(hub.sessions.owed_to(session)),
-                messages,
-                session.expires_at,
-            );
-            assert_eq!(
-                state.insert(session.identity.connection_id.to_string(), entry),
-                None
-            );
-        }
-        // One timer per session, plus at most one that ends the allowance for restored state.
-        // At most one more removes expired message ids.
-        let sweeps = hub
-            .timers
-            .count_of(Timer::Feature(FeatureTimer::MessageIds))
-            .min(1);
+    for key in hub.sessions.keys_where(|_| true) {
+        let session = &hub.sessions[key];
+        let outbox = session.outbox.lock();
+        let responses = session
+            .invocations
+            .iter()
+            .flat_map(|invocations| invocations.bodies());
+        let messages = outbox
+            .unacknowledged()
+            .map(|(_, message)| message)
+            .chain(responses);
+        let messages: Vec<_> = messages.map(|message| message.to_checkpoint()).collect();
+        let bytes: usize = outbox
+            .unacknowledged()
+            .map(|(_, message)| message.content_bytes())
+            .sum();
+        assert_eq!(outbox.content_bytes(), bytes);
+        drop(outbox);
         assert!(
-            (hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps))
+            session
+                .expires_at
+                .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
         );
-        let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
+        let entry = (
+            session.to_checkpoint(hub.sessions.owed_to(session)),
+            messages,
+            session.expires_at,
+        );
         assert_eq!(
-            (in_chunks, hub.sessions.by_connection_id().len()),
-            (hub.sessions.len(), hub.sessions.len())
+            state.insert(session.identity.connection_id.to_string(), entry),
+            None
         );
     }
+    // One timer per session, plus at most one that ends the allowance for restored state.
+    // At most one more removes expired message ids.
+    let sweeps = hub
+        .timers
+        .count_of(Timer::Feature(FeatureTimer::MessageIds))
+        .min(1);
+    assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps)));
+    let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
+    assert_eq!(
+        (in_chunks, hub.sessions.by_connection_id().len()),
+        (hub.sessions.len(), hub.sessions.len())
+    );
     state
 }
 
 /// Returns the pending `disconnected` notifications, sorted by connection id.
-fn pending_notifications(shards: &[Hub]) -> Vec<Disconnected> {
-    let notifications_of = |hub: &Hub| {
-        let notifications = (0..CHUNKS)
-            .flat_map(|chunk| hub.features.notifications.in_chunk(chunk))
-            .cloned()
-            .collect::<Vec<_>>();
-        assert_eq!(notifications.len(), hub.pending_notifications());
-        notifications
-    };
-    let mut notifications: Vec<_> = shards.iter().flat_map(notifications_of).collect();
+fn pending_notifications(hub: &Hub) -> Vec<Disconnected> {
+    let mut notifications: Vec<_> = (0..CHUNKS)
+        .flat_map(|chunk| hub.features.notifications.in_chunk(chunk))
+        .cloned()
+        .collect();
+    assert_eq!(notifications.len(), hub.pending_notifications());
     notifications.sort_unstable_by(|a, b| {
         a.subject
             .identity
@@ -453,18 +430,16 @@ fn pending_notifications(shards: &[Hub]) -> Vec<Disconnected> {
     notifications
 }
 
-fn members(shards: &[Hub]) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
+fn members(hub: &Hub) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
     let mut members_by_group: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for hub in shards {
-        for (group, members) in hub.sessions.groups() {
-            let ids = members
-                .keys()
-                .map(|key| hub.sessions[*key].identity.connection_id.clone());
-            members_by_group
-                .entry(group.clone())
-                .or_default()
-                .extend(ids);
-        }
+    for (group, members) in hub.sessions.groups() {
+        let ids = members
+            .keys()
+            .map(|key| hub.sessions[*key].identity.connection_id.clone());
+        members_by_group
+            .entry(group.clone())
+            .or_default()
+            .extend(ids);
     }
     members_by_group
 }

@@ -4,10 +4,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use super::harness::*;
-use crate::hub::features::presence::directory::Directory;
-use crate::hub::{
-    Action, Attachment, CommandResult, Hub, HubConfig, Input, NewSession, OpenId, ShardId,
-};
+use crate::hub::{Action, Attachment, CommandResult, Hub, HubConfig, Input, NewSession, OpenId};
 use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 
@@ -53,32 +50,6 @@ impl Cluster {
             boots: 0,
         };
         (0..nodes).for_each(|node| cluster.start(node));
-        cluster.commit_all();
-        cluster
-    }
-
-    /// Creates a single gateway with two shards, each of which is a node here. `alice` belongs to the first
-    /// and `bob` to the second.
-    pub fn with_two_shards() -> Self {
-        let node = |(index, directory)| {
-            let mut world = World::before_first_start(settings(), usize::MAX);
-            world.shard_id = ShardId { index, count: 2 };
-            world.start();
-            world.hub.features.presence.set_directory(directory);
-            world.handle(Input::SetEpoch(LogEpoch(0)));
-            world
-        };
-        let nodes: Vec<_> = (0..).zip(Directory::for_shards(2)).map(node).collect();
-        let log = vec![Arc::new(Hub::booted_record(
-            nodes[0].boot_id(),
-            START,
-            false,
-        ))];
-        let mut cluster = Self {
-            nodes,
-            log,
-            boots: 1,
-        };
         cluster.commit_all();
         cluster
     }
@@ -169,11 +140,7 @@ impl Cluster {
             .nodes
             .iter()
             .filter(|node| !node.is_declared_gone)
-            .map(|node| {
-                let (hub, chunks) = node.hub.comparable_state(ShardId::UNSHARDED).unwrap();
-                // The shards of one gateway have different sessions.
-                (hub, (node.shard_id.count == 1).then_some(chunks))
-            })
+            .map(|node| node.hub.comparable_state().unwrap())
             .collect();
         assert!(
             folds.windows(2).all(|pair| pair[0] == pair[1]),

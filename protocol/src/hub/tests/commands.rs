@@ -7,7 +7,7 @@ use crate::hub::{
     OpenError,
 };
 use crate::log::{
-    Audience, FailureCertainty, IdempotencyKey, Permission, Refusal, RequestDigest, Selection, Sent,
+    Audience, FailureCertainty, IdempotencyKey, Permission, RequestDigest, Selection, Sent,
 };
 use crate::session::OutboxLimits;
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
@@ -693,16 +693,17 @@ fn r8_an_evicted_repeatable_request_is_not_executed_again_despite_clock_changes(
 }
 
 #[test]
-fn r7_a_duplicate_gets_the_original_outcome_even_if_the_caller_refuses_it() {
+fn r7_a_duplicate_gets_the_original_outcome_even_if_it_would_be_refused() {
+    let refused = || add(to_user("nobody"), &["g"]);
     let mut world = World::new();
     world.open("a");
     let first = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1), false);
-    let waiting = world.request(Action::Refuse(Refusal::UnknownUser), plain_key(1, 1), false);
-    let new = world.request(Action::Refuse(Refusal::UnknownUser), plain_key(2, 1), false);
+    let waiting = world.request(refused(), plain_key(1, 1), false);
+    let new = world.request(refused(), plain_key(2, 1), false);
     assert_eq!(world.command_results.get(&waiting), None);
     assert_eq!(world.command_results[&new], Err(CommandError::UnknownUser));
     world.commit_all();
-    let late = world.request(Action::Refuse(Refusal::UnknownUser), plain_key(1, 1), false);
+    let late = world.request(refused(), plain_key(1, 1), false);
     assert_eq!(
         [
             world.command_results[&first],
@@ -715,11 +716,7 @@ fn r7_a_duplicate_gets_the_original_outcome_even_if_the_caller_refuses_it() {
             Ok(CommandOutcome::Duplicate)
         ]
     );
-    let remembered = world.request(
-        Action::Refuse(Refusal::UnknownUser),
-        repeatable_key(3, 1),
-        false,
-    );
+    let remembered = world.request(refused(), repeatable_key(3, 1), false);
     world.commit_all();
     let again = world.request(add(to_connection("a"), &["g"]), repeatable_key(3, 1), false);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! R11: the fold matches a naive model, regardless of batch sizes, clock and number of shards.
+//! R11: the fold matches a naive model, regardless of batch sizes and clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,25 +28,22 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn r11_the_fold_is_independent_of_batching_clock_and_shard_count(
+    fn r11_the_fold_is_independent_of_batching_and_clock(
         steps in vec(step(), 1..300),
         cuts in vec(any::<Index>(), 0..10),
         clock in any::<u64>(),
         batch in 1usize..200,
     ) {
         let log = LogWriter::new(1000).write(&steps);
-        let at_once = outcome(&[fold(&log, &[], ShardId::UNSHARDED, Time(0), FOLD_STEPS_MAX)]);
+        let at_once = outcome(&fold(&log, &[], Time(0), FOLD_STEPS_MAX));
         prop_assert_eq!(&at_once, &model_fold(&log));
-        prop_assert_eq!(&at_once, &outcome(&[fold(&log, &cuts, ShardId::UNSHARDED, Time(clock), batch)]));
-        let shards: Vec<Hub> =
-            (0..3).map(|index| fold(&log, &cuts, ShardId { index, count: 3 }, Time(clock), batch)).collect();
-        prop_assert_eq!(&at_once, &outcome(&shards));
+        prop_assert_eq!(&at_once, &outcome(&fold(&log, &cuts, Time(clock), batch)));
     }
 }
 
-fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize) -> Hub {
+fn fold(log: &Log, cuts: &[Index], now: Time, batch_steps: usize) -> Hub {
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
-    let mut hub = Hub::new(settings(), shard, BootId(u128::MAX), budget);
+    let mut hub = Hub::new(settings(), BootId(u128::MAX), budget);
     hub.set_fold_steps_max(batch_steps);
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(log.len() + 1)).collect();
     ends.push(log.len());
@@ -66,15 +63,15 @@ fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize
         hub.handle(now, Input::Timeout);
         assert!(
             hub.poll_output().is_none(),
-            "a shard that is not live produces no output"
+            "a hub that is not live produces no output"
         );
     }
     hub
 }
 
-fn outcome(shards: &[Hub]) -> Outcome {
+fn outcome(hub: &Hub) -> Outcome {
     let mut outcome = Outcome::new();
-    for session in shards.iter().flat_map(|hub| hub.sessions.values()) {
+    for session in hub.sessions.values() {
         let mut outbox = session.outbox.lock();
         outbox.cancel_resume_check();
         let attach_id = outbox.attach();
@@ -123,23 +120,20 @@ fn outcome(shards: &[Hub]) -> Outcome {
             });
         outcome.insert(format!("invocations {name}"), list(invocations));
     }
-    let counts = audit_of(shards);
-    let hub_counts = shards.iter().map(Hub::audit_hub);
+    let counts = audit_of(hub);
     assert_eq!(counts.imbalance, 0);
-    let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {
-        (sum.0 + hub.published, sum.1 + hub.suppressed)
-    });
+
+    let hub_counts = hub.audit_hub();
     outcome.insert(
         "audit".to_owned(),
-        list([published, suppressed, counts.owed, counts.waiting]),
+        list([
+            hub_counts.published,
+            hub_counts.suppressed,
+            counts.owed,
+            counts.waiting,
+        ]),
     );
-    let notifications_of = |shard: &Hub| {
-        (0..CHUNKS)
-            .flat_map(|chunk| shard.features.notifications.in_chunk(chunk))
-            .cloned()
-            .collect::<Vec<_>>()
-    };
-    for disconnected in shards.iter().flat_map(notifications_of) {
+    for disconnected in (0..CHUNKS).flat_map(|chunk| hub.features.notifications.in_chunk(chunk)) {
         let handler_state = disconnected
             .subject
             .state
@@ -340,10 +334,10 @@ fn model_fold(log: &Log) -> Outcome {
             body,
             ..
         } = &**record;
-        if seen.iter().any(|seen_key| {
-            (seen_key.boot, seen_key.shard, seen_key.counter)
-                == (boot.boot, boot.shard, boot.counter)
-        }) {
+        if seen
+            .iter()
+            .any(|seen_key| (seen_key.boot, seen_key.counter) == (boot.boot, boot.counter))
+        {
             continue;
         }
         seen.push(*boot);
@@ -625,7 +619,7 @@ fn model_fold(log: &Log) -> Outcome {
         list([hub.published, hub.suppressed, hub.owed, waiting]),
     );
     let outcome = sessions.into_iter().map(|(name, session)| {
-        // An unreliable session ends only when its own holder restarts, and this shard has another boot id.
+        // An unreliable session ends only when its own holder restarts, and this hub has another boot id.
         let acknowledged = if session.is_reliable {
             session.acknowledged
         } else {

@@ -68,7 +68,7 @@ fn r2_deliveries_to_a_doomed_session_count() {
 }
 
 #[test]
-fn r5_replay_ends_no_session_until_the_shard_is_live() {
+fn r5_replay_ends_no_session_until_the_hub_is_live() {
     let limits = OutboxLimits {
         messages_max: 2,
         bytes_max: 1000,

@@ -1,4 +1,4 @@
-//! A test harness: one shard, a vector as its log, and simulated clients.
+//! A test harness: one hub, a vector as its log, and simulated clients.
 //!
 //! Nothing runs in the background. The test decides when an append is stored or fails, and when stored
 //! records are applied.
@@ -81,12 +81,10 @@ pub(super) struct World {
     pub ended: Vec<SessionEnded>,
     /// Set once the log has declared this boot gone.
     pub is_declared_gone: bool,
-    /// The number of times that the shard reported its start record as stale.
+    /// The number of times that the hub reported its start record as stale.
     pub stale_start_records: usize,
     /// True if the application has a handler for `disconnected` events.
     pub notify_disconnected: bool,
-    /// The shard that the next `start` creates.
-    pub shard_id: ShardId,
     /// The stored parts of the checkpoint, each with the offset that it covers.
     pub checkpoint: BTreeMap<String, (Offset, Bytes)>,
     checkpointer: Option<Checkpointer>,
@@ -127,12 +125,7 @@ impl World {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
         Self {
             now: START,
-            hub: Hub::new(
-                settings.clone(),
-                ShardId::UNSHARDED,
-                BootId(0),
-                Arc::clone(&budget),
-            ),
+            hub: Hub::new(settings.clone(), BootId(0), Arc::clone(&budget)),
             budget,
             log: Vec::new(),
             appends: VecDeque::new(),
@@ -142,7 +135,6 @@ impl World {
             scans: VecDeque::new(),
             calls: VecDeque::new(),
             aborted_calls: Vec::new(),
-            shard_id: ShardId::UNSHARDED,
             checkpoint: BTreeMap::new(),
             checkpointer: None,
             connected: Vec::new(),
@@ -167,7 +159,7 @@ impl World {
 
     /// Writes checkpoints until the whole log may be trimmed.
     pub fn write_checkpoint(&mut self) {
-        let new = || Checkpointer::new(1, CHECKPOINTS, None, Inventory::default());
+        let new = || Checkpointer::new(CHECKPOINTS, None, Inventory::default());
         let checkpointer = self.checkpointer.get_or_insert_with(new);
         let mut trimmed_before = None;
         while trimmed_before <= self.hub.applied_offset() {
@@ -184,7 +176,7 @@ impl World {
                     CheckpointChange::Delete { key } => self.checkpoint.remove(&key),
                 };
             }
-            trimmed_before = checkpointer.on_write_done(self.now, 0, true);
+            trimmed_before = checkpointer.on_write_done(self.now, true);
         }
     }
 
@@ -200,19 +192,18 @@ impl World {
         }
         let end = Offset(self.log.len() as u64);
         let resolver = loader
-            .into_resolver(&self.settings, 1, self.boot_id(), &self.budget, end)
+            .into_resolver(&self.settings, self.boot_id(), &self.budget, end)
             .unwrap();
         let RestoredHub {
-            mut shards,
-            checkpointer,
-            ..
+            hub, checkpointer, ..
         } = resolver.finish(CHECKPOINTS).unwrap();
-        (self.hub, self.checkpointer) = (shards.remove(0), Some(checkpointer));
+        self.hub = hub;
+        self.checkpointer = Some(checkpointer);
         (self.applied, self.checkpoint) = (applied, checkpoint);
         self.boot();
     }
 
-    /// Replaces the shard with that of a new process, which has not applied any records.
+    /// Replaces the hub with that of a new process, which has not applied any records.
     pub fn start(&mut self) {
         self.start_as(self.boots + 1);
     }
@@ -228,12 +219,7 @@ impl World {
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
-        self.hub = Hub::new(
-            self.settings.clone(),
-            self.shard_id,
-            BootId(self.boots),
-            budget,
-        );
+        self.hub = Hub::new(self.settings.clone(), BootId(self.boots), budget);
         (self.checkpoint, self.checkpointer) = Default::default();
     }
 
@@ -297,7 +283,7 @@ impl World {
         append
     }
 
-    /// Applies all stored records that the shard has not seen yet.
+    /// Applies all stored records that the hub has not seen yet.
     pub fn apply(&mut self) {
         self.apply_at_most(usize::MAX);
     }
@@ -364,7 +350,7 @@ impl World {
         append
     }
 
-    /// Stores the oldest pending append, but reports an indefinite failure to the shard.
+    /// Stores the oldest pending append, but reports an indefinite failure to the hub.
     pub fn fail_but_store(&mut self) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.store();
         self.handle(Input::AppendFailed {
@@ -451,7 +437,7 @@ impl World {
         self.resume_with(id, subprotocol, false)
     }
 
-    /// Resumes a session on a socket that has already waited for the delay that the shard asked for.
+    /// Resumes a session on a socket that has already waited for the delay that the hub asked for.
     pub fn resume_after_wait(&mut self, client: &Client) -> Client {
         self.resume_with(client.id.as_str(), Subprotocol::JsonReliable, true)
             .expect("an attachment")
@@ -529,7 +515,7 @@ impl World {
         self.close(client, SocketEnd::Lost);
     }
 
-    /// Passes requests to the shard as if they had arrived in one read of the socket.
+    /// Passes requests to the hub as if they had arrived in one read of the socket.
     pub fn send(&mut self, client: &Client, requests: impl IntoIterator<Item = Upstream>) {
         let requests: Vec<Request> = requests
             .into_iter()
@@ -871,15 +857,13 @@ pub(super) fn guard_rules(retry_guard_seconds: u32) -> Rules {
     }
 }
 
-/// Sums the audit's counts over all sessions of these shards.
-pub(super) fn audit_of<'a>(shards: impl IntoIterator<Item = &'a Hub>) -> DeliveryCounts {
+/// Sums the audit's counts over all sessions of a hub.
+pub(super) fn audit_of(hub: &Hub) -> DeliveryCounts {
     let mut sum = DeliveryCounts::default();
-    for shard in shards {
-        let mut cursor = Some(0);
-        while let Some((counts, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
-            sum += counts;
-            cursor = next;
-        }
+    let mut cursor = Some(0);
+    while let Some((counts, next)) = cursor.map(|cursor| hub.audit_sessions(cursor)) {
+        sum += counts;
+        cursor = next;
     }
     sum
 }

@@ -3,9 +3,10 @@
 use super::harness::*;
 use crate::hub::{
     ACK_FLOOR_DELAY_MS, CommandError, CommandOutcome, HubConfig, Input, NewSession, OpenError,
+    OpenId, OpenRequest,
 };
 use crate::log::{EndReason, FailureCertainty, Permission};
-use crate::session::{OutboxLimits, PermissionError, Request, SessionLimits, UserSessions};
+use crate::session::{OutboxLimits, PermissionError, Request};
 use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, PERMISSION_LITERALS_MAX};
 use crate::wire::{GroupName, Subprotocol};
 
@@ -402,13 +403,9 @@ fn a_small_session_is_not_evicted_for_the_pending_events_of_others() {
 
 #[test]
 fn the_session_limit_refuses_new_sessions_but_not_resumes() {
-    let sessions = SessionLimits {
-        sessions_max: 2,
-        ..SessionLimits::default()
-    };
     let mut world = World::with_config(
         HubConfig {
-            sessions,
+            sessions_max: 2,
             ..settings()
         },
         usize::MAX,
@@ -435,13 +432,9 @@ fn the_session_limit_refuses_new_sessions_but_not_resumes() {
 
 #[test]
 fn a_session_that_is_being_opened_counts_against_the_limit() {
-    let sessions = SessionLimits {
-        sessions_max: 1,
-        ..SessionLimits::default()
-    };
     let mut world = World::with_config(
         HubConfig {
-            sessions,
+            sessions_max: 1,
             ..settings()
         },
         usize::MAX,
@@ -465,13 +458,9 @@ fn a_session_that_is_being_opened_counts_against_the_limit() {
 
 #[test]
 fn the_per_user_session_limit_is_enforced() {
-    let sessions = SessionLimits {
-        per_user: Some(UserSessions::new(2)),
-        ..SessionLimits::default()
-    };
     let mut world = World::with_config(
         HubConfig {
-            sessions,
+            sessions_per_user_max: Some(2),
             ..settings()
         },
         usize::MAX,
@@ -487,6 +476,34 @@ fn the_per_user_session_limit_is_enforced() {
     assert!(world.try_open(session_of("b1", "bob")).is_ok());
     world.close_normally(&first);
     assert!(world.try_open(session_of("a3", "ada")).is_ok());
+}
+
+#[test]
+fn a_session_that_is_being_opened_counts_against_its_users_limit() {
+    let config = HubConfig {
+        sessions_per_user_max: Some(1),
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    let session_of = |id| new_session_with_user(id, Subprotocol::JsonReliable, "ada");
+    world.handle(Input::from(OpenRequest {
+        open_id: OpenId(u64::MAX),
+        session: session_of("a1"),
+        rewind: None,
+    }));
+    let (append, _) = world.appends.pop_front().unwrap();
+    assert_eq!(
+        world.try_open(session_of("a2")).map(|_| ()),
+        Err(OpenError::UserAtCapacity)
+    );
+    world.handle(Input::AppendFailed {
+        append,
+        certainty: FailureCertainty::Definite,
+    });
+    assert!(
+        world.try_open(session_of("a2")).is_ok(),
+        "the failed open has released its place"
+    );
 }
 
 #[test]
@@ -666,35 +683,35 @@ fn nothing_grows_over_ten_thousand_sessions() {
     }
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
-    let shard = &world.hub;
+    let hub = &world.hub;
     assert_eq!(
         (
-            shard.session_count(),
-            shard.sessions.by_connection_id().len(),
-            shard.sessions.groups().len()
+            hub.session_count(),
+            hub.sessions.by_connection_id().len(),
+            hub.sessions.groups().len()
         ),
         (1, 1, 1)
     );
     assert_eq!(
         (
-            shard.sessions.by_opened_offset().len(),
-            shard.are_ack_floors_flushed()
+            hub.sessions.by_opened_offset().len(),
+            hub.are_ack_floors_flushed()
         ),
         (1, true)
     );
     assert_eq!(
         (
-            shard.proposals.len(),
-            shard.poll_timeout(),
-            shard.effects.overflowed.len()
+            hub.proposals.len(),
+            hub.poll_timeout(),
+            hub.effects.overflowed.len()
         ),
         (0, None, 0)
     );
     assert_eq!(
         (
             world.budget.used_bytes(),
-            shard.effects.wakers.len(),
-            shard.effects.outputs.len()
+            hub.effects.wakers.len(),
+            hub.effects.outputs.len()
         ),
         (0, 0, 0)
     );
@@ -702,7 +719,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
         state_sizes.iter().max().unwrap() - format!("{:?}", crate::hub::HubState::default()).len();
     assert!(largest < 300, "{largest} characters about applied appends");
     assert_eq!(
-        shard.sessions.groups().keys().collect::<Vec<_>>(),
+        hub.sessions.groups().keys().collect::<Vec<_>>(),
         [&GroupName::new("everybody").unwrap()]
     );
 }

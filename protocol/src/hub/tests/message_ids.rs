@@ -151,46 +151,44 @@ fn the_fold_decides_between_publishes_in_flight_and_a_resend_gets_the_same_answe
 }
 
 #[test]
-fn of_two_shards_or_gateways_the_first_in_the_log_wins() {
-    for cluster in [Cluster::with_two_shards(), Cluster::new(2)] {
-        let mut cluster = cluster.with_rules(id_rules(60, 1_000));
-        let alice = cluster.open(A, "alice");
-        let bob = cluster.open(B, "bob");
-        cluster[A].send(
-            &alice,
-            [
-                publish_with_id(1, "m", "a"),
-                publish_with_id(2, "n", "from alice"),
-            ],
-        );
-        cluster[B].send(
-            &bob,
-            [
-                publish_with_id(1, "m", "a"),
-                publish_with_id(2, "n", "from bob"),
-            ],
-        );
-        let repeat = cluster[A].command(send_with_id("m"));
-        cluster.store_next_append(B);
-        cluster.commit_all();
-        assert_eq!(
-            cluster[B].read_frames(&bob),
-            ["1 a", "ack 1", "2 from bob", "ack 2"]
-        );
-        assert_eq!(
-            cluster[A].read_frames(&alice),
-            [
-                "1 a",
-                "2 from bob",
-                "ack 1 Duplicate",
-                "ack 2 PayloadMismatch"
-            ]
-        );
-        assert_eq!(
-            cluster[A].command_results[&repeat],
-            Ok(CommandOutcome::Duplicate)
-        );
-    }
+fn of_two_gateways_the_first_in_the_log_wins() {
+    let mut cluster = Cluster::new(2).with_rules(id_rules(60, 1_000));
+    let alice = cluster.open(A, "alice");
+    let bob = cluster.open(B, "bob");
+    cluster[A].send(
+        &alice,
+        [
+            publish_with_id(1, "m", "a"),
+            publish_with_id(2, "n", "from alice"),
+        ],
+    );
+    cluster[B].send(
+        &bob,
+        [
+            publish_with_id(1, "m", "a"),
+            publish_with_id(2, "n", "from bob"),
+        ],
+    );
+    let repeat = cluster[A].command(send_with_id("m"));
+    cluster.store_next_append(B);
+    cluster.commit_all();
+    assert_eq!(
+        cluster[B].read_frames(&bob),
+        ["1 a", "ack 1", "2 from bob", "ack 2"]
+    );
+    assert_eq!(
+        cluster[A].read_frames(&alice),
+        [
+            "1 a",
+            "2 from bob",
+            "ack 1 Duplicate",
+            "ack 2 PayloadMismatch"
+        ]
+    );
+    assert_eq!(
+        cluster[A].command_results[&repeat],
+        Ok(CommandOutcome::Duplicate)
+    );
 }
 
 #[test]

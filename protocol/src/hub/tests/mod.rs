@@ -1,4 +1,4 @@
-//! Tests that drive shards step by step, with at least one for each rule that concerns a hub.
+//! Tests that drive hubs step by step, with at least one for each rule that concerns a hub.
 
 mod ack_floor;
 mod append_failures;

@@ -37,7 +37,7 @@ fn an_ack_floor_is_not_flushed_until_its_record_is_applied() {
 }
 
 #[test]
-fn a_shard_with_a_session_is_not_idle_and_knows_its_user() {
+fn a_hub_with_a_session_is_not_idle_and_knows_its_user() {
     let mut world = World::new();
     assert!(world.hub.is_idle() && world.hub.has_notification_capacity());
     let mut session: NewSession = new_session("alice");

@@ -324,7 +324,7 @@ impl Run {
         self.poll_clients();
     }
 
-    /// Counts the executions of each publish on a shard that has none of the sessions, and so none of their
+    /// Counts the executions of each publish on a hub that has none of the sessions, and so none of their
     /// ack ids.
     fn execution_counts(&self) -> BTreeMap<String, usize> {
         let mut state = HubState::default();
@@ -350,7 +350,7 @@ impl Run {
                 .all(Option::is_some)
         );
         for node in &self.cluster.nodes {
-            assert_eq!(audit_of([&node.hub]).imbalance, 0);
+            assert_eq!(audit_of(&node.hub).imbalance, 0);
             assert!(
                 node.hub
                     .sessions

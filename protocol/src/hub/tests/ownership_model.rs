@@ -3,8 +3,8 @@
 //! simplified.
 //!
 //! The request must be executed at most once. This has to hold without ack ids, because a publish is also
-//! executed by shards that do not have the session. Disabling any of the three safeguards yields a
-//! counterexample.
+//! applied, during a replay, without a check against its session. Disabling any of the three safeguards
+//! yields a counterexample.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -389,7 +389,6 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
     };
     let boot = AppendKey {
         boot: boot(node),
-        shard: 0,
         counter: key.into(),
         resolved_below: 0,
     };

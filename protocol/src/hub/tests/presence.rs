@@ -111,7 +111,7 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
             "one record for the change, and one for the message"
         );
     }
-    assert!(world.outbox_of("ann").is_empty() && audit_of([&world.hub]).imbalance == 0);
+    assert!(world.outbox_of("ann").is_empty() && audit_of(&world.hub).imbalance == 0);
 }
 
 #[test]
@@ -279,24 +279,6 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
         read(&cluster[C], &watcher),
         ["joined alice 1", "left alice 0"]
     );
-}
-
-#[test]
-fn a_list_waits_until_every_shard_has_applied_the_watchers_join() {
-    let mut shards = Cluster::with_two_shards().with_rules(presence_rules(10));
-    let alice = shards.open_with(A, new_session("alice"));
-    let bob = shards.open_with(B, new_session("bob"));
-    shards[B].send(&bob, [join(1, "g")]);
-    shards[A].send(&alice, [join(1, "g!")]);
-    shards.store_next_append(B);
-    shards.store_next_append(A);
-    shards.catch_up(A);
-    shards[A].wait_ms(10);
-    assert!(shards[A].appends.is_empty());
-    shards.catch_up(B);
-    shards.wait_ms(10);
-    shards.commit_all();
-    assert_eq!(read(&shards[A], &alice), ["present bob", "joined bob 1"]);
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn ids_do_not_depend_on_the_batches_in_which_a_record_is_applied() {
                 reason: String::new(),
             })
             .unwrap();
-        let (_, chunks) = world.hub.comparable_state(world.hub.id()).unwrap();
+        let (_, chunks) = world.hub.comparable_state().unwrap();
         chunks
             .into_iter()
             .flat_map(|chunk| chunk.presence_events)

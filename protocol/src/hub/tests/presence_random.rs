@@ -1,4 +1,4 @@
-//! Random joins and leaves, on shards or gateways that lag behind the log by random amounts.
+//! Random joins and leaves, on gateways that lag behind the log by random amounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,6 @@ use serde_json::Value;
 use super::cluster::*;
 use super::harness::*;
 use super::presence::{presence_rules, read_messages};
-use crate::hub::ShardId;
-use crate::wire::ConnectionId;
 
 const MEMBERS_MAX: usize = 3;
 const CLIENTS: usize = 6;
@@ -76,8 +74,7 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
     let is_shared = cluster[A].hub.is_shared();
     let open = |number: usize| {
         let id = format!("c{number}");
-        let shard = ShardId::index_for(&ConnectionId::new(&id), 2).into();
-        let node = if is_shared { B + number % 2 } else { shard };
+        let node = B + number % 2;
         (node, cluster.open_with(node, new_session(&id)))
     };
     let clients: Vec<_> = (0..CLIENTS).map(open).collect();
@@ -148,10 +145,6 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
 }
 
 proptest! {
-    #[test]
-    fn watchers_know_the_members_across_two_shards(steps in vec(step(), 0..200)) {
-        run(Cluster::with_two_shards(), steps);
-    }
 
     #[test]
     fn watchers_know_the_members_across_three_gateways(steps in vec(step(), 0..200)) {

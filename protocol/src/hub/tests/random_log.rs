@@ -222,7 +222,7 @@ pub(super) struct LogWriter {
     ack_window_ids: u32,
     /// The number of requests of each kind that are remembered.
     pub window_requests: u32,
-    proposers: [Proposer; 2],
+    proposer: Proposer,
     /// The offset at which each session was opened.
     opened: BTreeMap<&'static str, Offset>,
     /// The offset of the last `Configured` record that took effect.
@@ -250,7 +250,7 @@ impl LogWriter {
             boot: BootId(1),
             ack_window_ids,
             window_requests: 1000,
-            proposers: [Proposer::new(BootId(1), 0), Proposer::new(BootId(1), 1)],
+            proposer: Proposer::new(BootId(1)),
             opened: BTreeMap::new(),
             configured_offset: None,
             epochs: vec![ProducerEpoch::FENCED],
@@ -447,7 +447,7 @@ impl LogWriter {
             Step::Boot => {
                 self.boot = BootId(self.boot.0 + 1);
                 self.first_of_boot = self.log.len();
-                self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
+                self.proposer = Proposer::new(self.boot);
                 let time = Time(n * STEP_MS);
                 let backup = n.is_multiple_of(7).then_some(crate::log::LogEpoch(0));
                 let booted =
@@ -483,7 +483,7 @@ impl LogWriter {
                 )
             }
             Step::UnresolvedProposal => {
-                self.proposers[n as usize % 2].next_key(Time(n * STEP_MS), None);
+                self.proposer.next_key(Time(n * STEP_MS), None);
                 return;
             }
         };
@@ -496,9 +496,8 @@ impl LogWriter {
             ack_id: n,
             fingerprint,
         });
-        let proposer = &mut self.proposers[n as usize % 2];
-        let (key, time) = proposer.next_key(Time(n * STEP_MS), ack);
-        proposer.resolve(key.append.counter);
+        let (key, time) = self.proposer.next_key(Time(n * STEP_MS), ack);
+        self.proposer.resolve(key.append.counter);
         self.log.push(Arc::new(Record {
             key: Key { request, ..key },
             time,

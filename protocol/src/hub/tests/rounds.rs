@@ -39,14 +39,14 @@ fn run_round(world: &World, checkpointer: &mut Checkpointer) -> (Vec<usize>, Opt
             CheckpointStep::Continue => {}
             CheckpointStep::Write(changes) => {
                 writes.push(changes.len());
-                trim = trim.max(checkpointer.on_write_done(world.now, 0, true));
+                trim = trim.max(checkpointer.on_write_done(world.now, true));
             }
         }
     }
 }
 
 fn checkpointer() -> Checkpointer {
-    Checkpointer::new(1, CONFIG, None, Inventory::default())
+    Checkpointer::new(CONFIG, None, Inventory::default())
 }
 
 /// Grows the log by at least `bytes`.
@@ -113,7 +113,7 @@ fn an_idle_log_is_trimmed_completely() {
         idle_log_bytes_min: IDLE_LOG_BYTES,
         ..CONFIG
     };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
+    let mut checkpointer = Checkpointer::new(config, None, Inventory::default());
     assert_eq!(run_round(&world, &mut checkpointer).0.len(), 0);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
     let deadline = checkpointer.poll_timeout(&world.hub).unwrap();
@@ -143,7 +143,7 @@ fn idle_rounds_keep_their_delay_while_records_arrive() {
         idle_log_bytes_min: IDLE_LOG_BYTES,
         ..CONFIG
     };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
+    let mut checkpointer = Checkpointer::new(config, None, Inventory::default());
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
     world.now = checkpointer.poll_timeout(&world.hub).unwrap();
@@ -152,7 +152,7 @@ fn idle_rounds_keep_their_delay_while_records_arrive() {
         CheckpointStep::Write(_)
     ) {}
     grow_log(&mut world, &alice, 96);
-    checkpointer.on_write_done(world.now, 0, true);
+    checkpointer.on_write_done(world.now, true);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![1], None));
     assert_eq!(
         checkpointer.poll_timeout(&world.hub),
@@ -173,9 +173,9 @@ fn a_failed_round_is_retried_after_a_delay() {
     assert_eq!(
         checkpointer.step(world.now, &world.hub),
         CheckpointStep::Idle,
-        "one write of a shard at a time"
+        "one write at a time"
     );
-    assert_eq!(checkpointer.on_write_done(world.now, 0, false), None);
+    assert_eq!(checkpointer.on_write_done(world.now, false), None);
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     world.now = world.now.plus_ms(CONFIG.retry_ms - 1);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![], None));
@@ -195,11 +195,11 @@ fn failed_rounds_are_retried_without_new_records_until_the_log_is_trimmed() {
         idle_log_bytes_min: IDLE_LOG_BYTES,
         ..CONFIG
     };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
+    let mut checkpointer = Checkpointer::new(config, None, Inventory::default());
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     for _ in 0..5 {
         while checkpointer.step(world.now, &world.hub) == CheckpointStep::Continue {}
-        checkpointer.on_write_done(world.now, 0, false);
+        checkpointer.on_write_done(world.now, false);
         world.now = checkpointer
             .poll_timeout(&world.hub)
             .expect("a retry is scheduled");
@@ -242,7 +242,7 @@ fn steps_and_writes_stay_within_their_limits() {
         steps += 1;
     }
     assert!(steps <= 1024 / CONFIG.step_chunks, "{steps}");
-    checkpointer.on_write_done(world.now, 0, true);
+    checkpointer.on_write_done(world.now, true);
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     let (writes, _) = run_round(&world, &mut checkpointer);
@@ -292,7 +292,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
         log_bytes_per_state_byte: 0,
         ..CONFIG
     };
-    let checkpointer = Checkpointer::new(1, config, None, Inventory::default());
+    let mut checkpointer = Checkpointer::new(config, None, Inventory::default());
     let mut stored: BTreeMap<CheckpointKey, (Offset, Bytes)> = BTreeMap::new();
     while !stored.contains_key(&CheckpointKey::Hub) {
         if let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.hub) {
@@ -307,7 +307,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
                 };
                 stored.insert(key, (covers, bytes));
             }
-            checkpointer.on_write_done(world.now, 0, true);
+            checkpointer.on_write_done(world.now, true);
         }
     }
     let mut loader = CheckpointLoader::default();
@@ -317,14 +317,14 @@ fn a_session_that_was_ending_ends_after_a_restore() {
     let end = Offset(world.log.len() as u64);
     world.start();
     let resolver = loader
-        .into_resolver(&settings, 1, BootId(2), &world.budget, end)
+        .into_resolver(&settings, BootId(2), &world.budget, end)
         .unwrap();
     assert_eq!(
         resolver.first_missing_offset(),
         None,
         "nothing is kept for a session that is ending"
     );
-    world.hub = resolver.finish(CONFIG).unwrap().shards.remove(0);
+    world.hub = resolver.finish(CONFIG).unwrap().hub;
     world.boot();
     assert_eq!(
         (world.hub.session_count(), world.resume_error(&bob)),

@@ -15,7 +15,7 @@ fn filtered(filter: &str) -> Selection {
     }
 }
 
-/// Passes the stored records to the shard, but lets it run only one batch.
+/// Passes the stored records to the hub, but lets it run only one batch.
 fn feed_first_batch(world: &mut World) {
     let from = world
         .hub

@@ -21,7 +21,6 @@ fn checkpointer() -> Checkpointer {
         ..CheckpointConfig::default()
     };
     Checkpointer::new(
-        1,
         CheckpointConfig {
             shared_pause_ms: PAUSE_MS,
             ..eager_config
@@ -36,7 +35,7 @@ fn checkpointer() -> Checkpointer {
 fn run_steps_after(
     ms: u64,
     node: &mut World,
-    checkpoints: &Checkpointer,
+    checkpoints: &mut Checkpointer,
     set: &mut CheckpointSet,
 ) -> Option<Offset> {
     assert_eq!(checkpoints.step(node.now, &node.hub), CheckpointStep::Idle);
@@ -57,7 +56,7 @@ fn run_steps_after(
                         CheckpointChange::Delete { key } => set.remove(&key),
                     };
                 }
-                trim = checkpoints.on_write_done(node.now, 0, true);
+                trim = checkpoints.on_write_done(node.now, true);
             }
         }
     }
@@ -69,28 +68,28 @@ fn first_needed(node: &World, set: &CheckpointSet) -> Result<Option<Offset>, Che
     set.iter()
         .try_for_each(|(key, (covers, bytes))| loader.load(key, *covers, bytes.clone()))?;
     Ok(loader
-        .into_resolver(&settings(), 1, BootId(99), &node.budget, Offset(u64::MAX))?
+        .into_resolver(&settings(), BootId(99), &node.budget, Offset(u64::MAX))?
         .first_missing_offset())
 }
 
 #[test]
 fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim() {
     let mut cluster = Cluster::new(2);
-    let checkpoints = checkpointer();
+    let mut checkpoints = checkpointer();
     let mut set = CheckpointSet::new();
     let alice = cluster.open(B, "alice");
     cluster[B].send(&alice, [publish(1, "g", "unacknowledged")]);
     cluster.commit_all();
-    run_steps_after(PAUSE_MS, &mut cluster[B], &checkpoints, &mut set);
+    run_steps_after(PAUSE_MS, &mut cluster[B], &mut checkpoints, &mut set);
     assert!(set.is_empty());
     cluster.declare_gone(B, A);
     cluster.commit_all();
     assert!(cluster[B].hub.term() > cluster[A].hub.term());
     assert_eq!(
-        run_steps_after(PAUSE_MS - 1, &mut cluster[B], &checkpoints, &mut set),
+        run_steps_after(PAUSE_MS - 1, &mut cluster[B], &mut checkpoints, &mut set),
         None
     );
-    let trim = run_steps_after(1, &mut cluster[B], &checkpoints, &mut set);
+    let trim = run_steps_after(1, &mut cluster[B], &mut checkpoints, &mut set);
     assert_eq!(trim, Some(Offset(cluster[B].hub.term().0 + 1)));
     assert_eq!(first_needed(&cluster[B], &set), Ok(None));
 }
@@ -98,14 +97,14 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
 #[test]
 fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_accepted() {
     let mut cluster = Cluster::new(1);
-    let checkpoints = checkpointer();
+    let mut checkpoints = checkpointer();
     let mut newer = CheckpointSet::new();
     let alice = cluster.open(A, "alice");
-    run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut newer);
+    run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut newer);
     let mut older = newer.clone();
     cluster[A].send(&alice, [publish(1, "nobody", "moves the ack window")]);
     cluster.commit_all();
-    run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut newer);
+    run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut newer);
     let chunk = CheckpointKey::Chunk(chunk_of(&alice.id)).to_string();
     std::mem::swap(
         older.get_mut(&chunk).unwrap(),
@@ -132,11 +131,11 @@ fn a_log_with_a_small_limit_is_checkpointed_before_it_fills() {
         shared_pause_ms: PAUSE_MS,
         ..CheckpointConfig::default()
     };
-    let checkpoints = Checkpointer::new(1, config, None, Inventory::default());
+    let mut checkpoints = Checkpointer::new(config, None, Inventory::default());
     let alice = cluster.open(A, "alice");
     cluster[A].send(&alice, [publish(1, "nobody", &"x".repeat(1_000))]);
     cluster.commit_all();
-    run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut set);
-    let trim = run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut set);
+    run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut set);
+    let trim = run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut set);
     assert_eq!(trim, Some(Offset(cluster.log.len() as u64)));
 }

@@ -404,7 +404,7 @@ fn a_client_in_a_reconnect_loop_must_back_off() {
 }
 
 #[test]
-fn a_shard_knows_the_user_of_a_socket_and_is_idle_only_without_sessions() {
+fn a_hub_knows_the_user_of_a_socket_and_is_idle_only_without_sessions() {
     let mut world = World::new();
     assert!(world.hub.is_idle());
     let client = world.open_with(new_session_with_user("a", Subprotocol::JsonReliable, "ada"));

@@ -143,10 +143,10 @@ fn in_small_batches_the_messages_stay_contiguous_and_the_input_is_acknowledged_l
             (Some(Offset(first - 1)), 0)
         );
         assert!(
-            world.hub.comparable_state(world.shard_id).is_none(),
+            world.hub.comparable_state().is_none(),
             "no checkpoint may be taken"
         );
-        assert_eq!(audit_of([&world.hub]).imbalance, 0);
+        assert_eq!(audit_of(&world.hub).imbalance, 0);
         world.hub.handle(world.now, Input::Continue);
     }
     world.handle(Input::Continue);

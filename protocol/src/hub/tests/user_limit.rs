@@ -3,19 +3,14 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{HubConfig, Input, OpenError};
-use crate::session::{SessionLimits, UserSessions};
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
 /// Returns two gateways and a user at the limit of two sessions, both on the first gateway.
 fn cluster_at_user_limit() -> (Cluster, [Client; 2]) {
     let node = |_| {
-        let sessions = SessionLimits {
-            per_user: Some(UserSessions::new(2)),
-            ..SessionLimits::default()
-        };
         World::before_first_start(
             HubConfig {
-                sessions,
+                sessions_per_user_max: Some(2),
                 ..settings()
             },
             usize::MAX,
@@ -38,10 +33,7 @@ fn cluster_at_user_limit() -> (Cluster, [Client; 2]) {
 }
 
 fn oldest_evictable(world: &World) -> Option<ConnectionId> {
-    world
-        .hub
-        .oldest_evictable(&UserId::new("ada"))
-        .map(|(_, id)| id)
+    world.hub.oldest_evictable(&UserId::new("ada"))
 }
 
 #[test]

@@ -21,8 +21,8 @@ use crate::wire::GroupName;
 pub struct HubCheckpoint {
     /// The fold's time: the latest timestamp of the records applied so far.
     pub time: Time,
-    /// Lists which records of each *proposer* have been applied. A proposer is one shard in one boot. The
-    /// fold uses this to ignore the duplicates that retried appends leave in the log (R8).
+    /// Lists which records of each boot have been applied. The fold uses this to ignore the duplicates that
+    /// retried appends leave in the log (R8).
     pub proposers: Vec<AppliedAppends>,
     /// Says which application requests and message ids the hub still remembers in order to recognise retries.
     /// The hub numbers the entries of each kind consecutively, and this field holds the range of the
@@ -162,15 +162,13 @@ impl HubCheckpoint {
     }
 }
 
-/// Tracks which records of one shard in one boot have been applied, so that the fold can detect duplicates.
-/// The shard numbers its records with a *counter*, which is part of their keys (R8).
+/// Tracks which records of one boot have been applied, so that the fold can detect duplicates. A boot numbers
+/// its records with a *counter*, which is part of their keys (R8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedAppends {
     /// The boot.
     pub boot: BootId,
-    /// The shard's index.
-    pub shard: u16,
-    /// The shard has resolved every record with a counter below this one: each was read back, or was
+    /// The boot has resolved every record with a counter below this one: each was read back, or was
     /// definitely not stored. If a record with such a counter appears later in the log, it is a duplicate.
     pub resolved_below: u64,
     /// The applied counters from `resolved_below` upwards, in ascending order.
@@ -181,7 +179,6 @@ impl From<&AppliedAppends> for stored::AppliedAppends {
     fn from(
         &AppliedAppends {
             boot,
-            shard,
             resolved_below,
             ref counters,
         }: &AppliedAppends,
@@ -191,7 +188,6 @@ impl From<&AppliedAppends> for stored::AppliedAppends {
         Self {
             boot_high,
             boot_low,
-            shard: shard.into(),
             resolved_below,
             counters,
         }
@@ -204,7 +200,6 @@ impl TryFrom<stored::AppliedAppends> for AppliedAppends {
     fn try_from(appends: stored::AppliedAppends) -> Result<Self, CheckpointError> {
         Ok(Self {
             boot: BootId(join_u128(appends.boot_high, appends.boot_low)),
-            shard: u16::try_from(appends.shard).map_err(|_| CheckpointError::Invalid("shard"))?,
             resolved_below: appends.resolved_below,
             counters: delta_decode(&appends.counters).collect(),
         })

@@ -10,10 +10,10 @@
 //!                            both numbers are decimal, the offset with 20 digits
 //! ```
 //!
-//! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
-//! whatever the number of shards. A chunk refers to its sessions' unacknowledged messages by record offset
-//! and index within the record. The messages themselves stay in the log. A message that a session still needs
-//! is copied to a `message/` key before its record is trimmed.
+//! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk.
+//! A chunk refers to its sessions' unacknowledged messages by record offset and index within the record. The
+//! messages themselves stay in the log. A message that a session still needs is copied to a `message/` key
+//! before its record is trimmed.
 //!
 //! Each part is one byte with the format version, followed by a protobuf message of
 //! `protocol/proto/log.proto`. Decoding fails on an unknown version, an unknown enum value or inconsistent

@@ -254,18 +254,13 @@ fn disconnected_event() -> impl Strategy<Value = Disconnected> {
 }
 
 fn hub() -> impl Strategy<Value = HubCheckpoint> {
-    let proposer = (
-        any::<u128>(),
-        any::<u16>(),
-        any::<u64>(),
-        vec(any::<u64>(), 0..4),
-    )
-        .prop_map(|(boot, shard, resolved_below, counters)| AppliedAppends {
+    let proposer = (any::<u128>(), any::<u64>(), vec(any::<u64>(), 0..4)).prop_map(
+        |(boot, resolved_below, counters)| AppliedAppends {
             boot: BootId(boot),
-            shard,
             resolved_below,
             counters,
-        });
+        },
+    );
     let chunk_offsets = vec(any::<u64>().prop_map(Offset), usize::from(CHUNKS));
     let numbers = || any::<(u64, u64)>().prop_map(|(first, next)| RequestRange { first, next });
     let requests = (numbers(), numbers(), option::of(any::<u64>())).prop_map(
@@ -742,7 +737,6 @@ fn node_and_proposer_encoding_is_stable() {
     let hub = HubCheckpoint {
         proposers: vec![AppliedAppends {
             boot,
-            shard: 3,
             resolved_below: 4,
             counters: vec![5, 7],
         }],
@@ -761,11 +755,11 @@ fn node_and_proposer_encoding_is_stable() {
     let high = 1_u64.to_le_bytes();
     let low = 2_u64.to_le_bytes();
     let expected = [
-        &[2, 0x12, 26, 0x09][..],
+        &[2, 0x12, 24, 0x09][..],
         &high,
         &[0x11],
         &low,
-        &[0x18, 3, 0x20, 4, 0x2a, 2, 5, 2],
+        &[0x20, 4, 0x2a, 2, 5, 2],
         &[0x1a, 0x80, 0x08],
         &[0; CHUNKS as usize],
         &[0x4a, 29, 0x0a, 1, b'n', 0x11],

@@ -8,8 +8,8 @@ use crate::wire::AckId;
 /// Identifies a record, so that the fold can ignore duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
-    /// Identifies the record among those of its proposer, the shard that appended it. It stays the same when
-    /// the append is retried.
+    /// Identifies the record among those of the boot that appended it. It stays the same when the append is
+    /// retried.
     pub append: AppendKey,
     /// Identifies the client's request, if it had an ack id. A resent request has the same value.
     pub ack: Option<AckKey>,
@@ -44,17 +44,15 @@ impl From<stored::AckKey> for AckKey {
     }
 }
 
-/// Identifies a proposed record by boot, shard and counter. Each record of an append has its own key.
+/// Identifies a proposed record by boot and counter. Each record of an append has its own key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppendKey {
     /// The proposing boot.
     pub boot: BootId,
-    /// The proposing shard.
-    pub shard: u16,
-    /// A counter that is unique within that boot and shard.
+    /// A counter that is unique within that boot.
     pub counter: u64,
-    /// When this record was proposed, all appends of this boot and shard with a counter below this value were
-    /// resolved: they had been read back, or were definitely not stored. The value is at most `counter`.
+    /// When this record was proposed, all appends of this boot with a counter below this value were resolved:
+    /// they had been read back, or were definitely not stored. The value is at most `counter`.
     ///
     /// A record with a counter below this value that appears later in the log can therefore only be a
     /// duplicate. So the fold can ignore it without remembering those counters one by one.
@@ -65,7 +63,6 @@ impl From<AppendKey> for stored::AppendKey {
     fn from(
         AppendKey {
             boot,
-            shard,
             counter,
             resolved_below,
         }: AppendKey,
@@ -74,7 +71,6 @@ impl From<AppendKey> for stored::AppendKey {
         Self {
             boot_high,
             boot_low,
-            shard: shard.into(),
             counter,
             resolved_below,
         }
@@ -88,14 +84,11 @@ impl TryFrom<stored::AppendKey> for AppendKey {
         let stored::AppendKey {
             boot_high,
             boot_low,
-            shard,
             counter,
             resolved_below,
         } = key;
-        let shard = u16::try_from(shard).map_err(|_| RecordError::Invalid("shard"))?;
         Ok(Self {
             boot: BootId(join_u128(boot_high, boot_low)),
-            shard,
             counter,
             resolved_below,
         })

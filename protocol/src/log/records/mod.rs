@@ -84,8 +84,8 @@ pub const RECORD_VERSION: u8 = 5;
 pub struct Record {
     /// The key that identifies duplicates of this record (R8).
     pub key: Key,
-    /// The time at which the proposer, the shard that appends the record, created it. The time never
-    /// decreases among the records of one shard and boot.
+    /// The time at which the gateway that appends the record created it. The time never decreases among the
+    /// records of one boot.
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,

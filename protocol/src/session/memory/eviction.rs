@@ -1,12 +1,12 @@
-//! Selects the sessions to end when the process is over its memory budget, across all hubs and shards.
+//! Selects the sessions to end when the process is over its memory budget, across all hubs.
 //!
-//! To keep deliveries cheap, message memory is not tracked per principal as it changes. Instead, a shard that
-//! finds the budget exceeded starts a *round*, in which every shard counts the memory of its sessions in a
+//! To keep deliveries cheap, message memory is not tracked per principal as it changes. Instead, a hub that
+//! finds the budget exceeded starts a *round*, in which every hub counts the memory of its sessions in a
 //! [`UsageReport`]:
 //!
-//! 1. Every shard submits its report.
-//! 2. The shard that reports last selects the *victims*, the sessions to end, from all reports.
-//! 3. Each shard ends the victims among its own sessions.
+//! 1. Every hub submits its report.
+//! 2. The hub that reports last selects the *victims*, the sessions to end, from all reports.
+//! 3. Each hub ends the victims among its own sessions.
 //!
 //! The selection uses only memory that a report has attributed to sessions that are not ending. Memory about
 //! to be freed, or that belongs to a hub which is still starting, therefore never causes an eviction.
@@ -28,8 +28,8 @@ const VICTIMS_MAX: usize = 1024;
 /// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
 /// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// A report lists only the principals that use the most memory in its shard. This is the number that any
-/// report may list. A shard may list more in proportion to its size: [`VICTIMS_MAX`] times its fraction of
+/// A report lists only the principals that use the most memory in its hub. This is the number that any
+/// report may list. A hub may list more in proportion to its size: [`VICTIMS_MAX`] times its fraction of
 /// the process's memory is added.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
@@ -82,7 +82,7 @@ impl Thresholds {
 pub struct EvictionCandidate {
     /// The session's total memory.
     pub usage: Usage,
-    /// The session's key in its shard. On a tie, the lowest key is evicted first.
+    /// The session's key in its hub. On a tie, the lowest key is evicted first.
     pub session: Reverse<u64>,
     /// The part of `usage` that is session state, in bytes.
     pub state_bytes: usize,
@@ -90,11 +90,11 @@ pub struct EvictionCandidate {
     pub is_local: bool,
 }
 
-/// The memory of one shard's sessions, by principal.
+/// The memory of one hub's sessions, by principal.
 #[derive(Debug)]
 pub struct UsageReport {
-    /// The id that the coordinator has given the shard, unique in the process.
-    shard: u64,
+    /// The id that the coordinator has given the hub's participant, unique in the process.
+    participant_id: u64,
     hub: HubId,
     /// The number of sessions counted. Like `bytes` and `state_bytes`, it includes the sessions that
     /// `principals` does not list.
@@ -102,7 +102,7 @@ pub struct UsageReport {
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The maximum number of sessions that the round may select from this shard. It is `VICTIMS_MAX`, unless
+    /// The maximum number of sessions that the round may select from this hub. It is `VICTIMS_MAX`, unless
     /// `truncate` has dropped principals. Then it is the number of principals kept: after that many evictions
     /// each of them may have lost a session, so a dropped principal might be the largest.
     victims_max: usize,
@@ -111,7 +111,7 @@ pub struct UsageReport {
 #[derive(Debug, Default)]
 struct PrincipalUsage {
     usage: Usage,
-    /// The principal's sessions, each with its shard's id.
+    /// The principal's sessions, each with its participant's id.
     candidates: BinaryHeap<(EvictionCandidate, u64)>,
 }
 
@@ -126,7 +126,7 @@ impl UsageReport {
         self.state_bytes += candidate.state_bytes;
         let entry = self.principals.entry(principal).or_default();
         entry.usage += candidate.usage;
-        entry.candidates.push((candidate, self.shard));
+        entry.candidates.push((candidate, self.participant_id));
     }
 
     /// Keeps only the largest principals, which bounds the time that selecting victims takes. If any
@@ -160,33 +160,33 @@ pub(super) struct Coordinator {
     start_threshold: AtomicUsize,
 }
 
-/// The participating shards, and the progress of the current round.
+/// The participating hubs, and the progress of the current round.
 #[derive(Debug, Default)]
 struct State {
-    /// The participating shards, by id.
+    /// The participating hubs, by participant id.
     members: BTreeMap<u64, Member>,
-    /// The last shard id that was assigned.
-    last_shard: u64,
-    /// The number of shards that have not submitted their report. Zero between rounds.
+    /// The last participant id that was assigned.
+    last_id: u64,
+    /// The number of hubs that have not submitted their report. Zero between rounds.
     pending_reports: usize,
     reports: Vec<UsageReport>,
     pressure_at_start: usize,
 }
 
-/// The coordinator's entry for one participating shard.
+/// The coordinator's entry for one participating hub.
 #[derive(Debug)]
 struct Member {
     signal: Arc<Signal>,
     is_report_pending: bool,
-    /// Keys of the sessions that the shard has yet to end.
+    /// Keys of the sessions that the hub has yet to end.
     victims: Vec<u64>,
 }
 
-/// Tells a shard that a round has work for it.
+/// Tells a hub that a round has work for it.
 #[derive(Debug)]
 struct Signal {
     is_raised: AtomicBool,
-    /// Wakes the shard. This queue exists for ack floors, but the shard's driver polls it anyway, so eviction
+    /// Wakes the hub. This queue exists for ack floors, but the hub's driver polls it anyway, so eviction
     /// uses it too.
     wakeup: Arc<AckFloorQueue>,
 }
@@ -198,22 +198,22 @@ impl Signal {
     }
 }
 
-/// The work that a round has for one shard.
+/// The work that a round has for one hub.
 #[derive(Debug, Default)]
 pub struct EvictionWork {
     /// Keys of the sessions to end.
     pub victims: Vec<u64>,
-    /// An empty report, if a round is waiting for this shard's. The shard first ends `victims`, which an
+    /// An empty report, if a round is waiting for this hub's. The hub first ends `victims`, which an
     /// earlier round selected, and then fills in the report.
     pub report: Option<UsageReport>,
 }
 
-/// A shard's membership in the eviction rounds. A round waits for the shards that were members at its start,
+/// A hub's membership in the eviction rounds. A round waits for the hubs that were members at its start,
 /// unless they leave.
 #[derive(Debug)]
 pub struct EvictionParticipant {
     coordinator: Arc<Coordinator>,
-    shard: u64,
+    participant_id: u64,
     hub: HubId,
     signal: Arc<Signal>,
 }
@@ -229,10 +229,10 @@ impl EvictionParticipant {
             wakeup,
         });
         let mut state = coordinator.state.lock();
-        state.last_shard += 1;
-        let shard = state.last_shard;
+        state.last_id += 1;
+        let participant_id = state.last_id;
         state.members.insert(
-            shard,
+            participant_id,
             Member {
                 signal: Arc::clone(&signal),
                 is_report_pending: false,
@@ -241,7 +241,7 @@ impl EvictionParticipant {
         );
         Self {
             coordinator: Arc::clone(coordinator),
-            shard,
+            participant_id,
             hub,
             signal,
         }
@@ -269,16 +269,16 @@ impl EvictionParticipant {
         }
     }
 
-    /// Takes this shard's work, if there is any.
+    /// Takes this hub's work, if there is any.
     pub fn take_work(&self) -> Option<EvictionWork> {
         let is_raised = &self.signal.is_raised;
         if !is_raised.load(Ordering::Relaxed) || !is_raised.swap(false, Ordering::Acquire) {
             return None;
         }
         let mut state = self.coordinator.state.lock();
-        let member = state.members.get_mut(&self.shard)?;
+        let member = state.members.get_mut(&self.participant_id)?;
         let report = member.is_report_pending.then(|| UsageReport {
-            shard: self.shard,
+            participant_id: self.participant_id,
             hub: self.hub,
             sessions: 0,
             bytes: 0,
@@ -292,8 +292,8 @@ impl EvictionParticipant {
         })
     }
 
-    /// Submits this shard's report. The round's last report completes the round: the victims are selected,
-    /// and their shards are woken. Returns true if this report completed a round that had no victims. Rounds
+    /// Submits this hub's report. The round's last report completes the round: the victims are selected,
+    /// and their hubs are woken. Returns true if this report completed a round that had no victims. Rounds
     /// are then paused until the pressure grows or the caller calls [`EvictionParticipant::end_pause`].
     pub(super) fn submit(
         &self,
@@ -303,7 +303,7 @@ impl EvictionParticipant {
     ) -> bool {
         report.truncate(pressure);
         let mut state = self.coordinator.state.lock();
-        let member = state.members.get_mut(&self.shard);
+        let member = state.members.get_mut(&self.participant_id);
         if !member.is_some_and(|member| std::mem::take(&mut member.is_report_pending)) {
             return false;
         }
@@ -313,8 +313,8 @@ impl EvictionParticipant {
             return false;
         }
         let victims = select_victims(std::mem::take(&mut state.reports), thresholds);
-        for (shard, session) in &victims {
-            if let Some(member) = state.members.get_mut(shard) {
+        for (participant_id, session) in &victims {
+            if let Some(member) = state.members.get_mut(participant_id) {
                 member.victims.push(*session);
                 member.signal.raise();
             }
@@ -344,12 +344,14 @@ impl Drop for EvictionParticipant {
         let mut state = self.coordinator.state.lock();
         let was_report_pending = state
             .members
-            .remove(&self.shard)
+            .remove(&self.participant_id)
             .is_some_and(|member| member.is_report_pending);
         state.pending_reports -= usize::from(was_report_pending);
-        state.reports.retain(|report| report.shard != self.shard);
+        state
+            .reports
+            .retain(|report| report.participant_id != self.participant_id);
         if state.pending_reports == 0 {
-            // The shard that leaves might have been the one to complete the round or to end the pause. Reset
+            // The hub that leaves might have been the one to complete the round or to end the pause. Reset
             // the state, so that the next `request_round` starts a new round.
             state.reports.clear();
             self.coordinator.start_threshold.store(0, Ordering::Relaxed);
@@ -357,8 +359,8 @@ impl Drop for EvictionParticipant {
     }
 }
 
-/// Returns the victims as pairs of shard id and session key, or none if the reported pressure is within the
-/// budget. Sessions that only another gateway may end are never returned.
+/// Returns the victims as pairs of participant id and session key, or none if the reported pressure is within
+/// the budget. Sessions that only another gateway may end are never returned.
 ///
 /// Repeatedly takes the largest session of the *account* (a principal in one hub) that must give memory back
 /// next, as [`Ledger::largest`] decides. Stops in these cases:
@@ -385,7 +387,7 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut victims = Vec::new();
     let mut state_bytes = 0;
     for _ in 0..VICTIMS_MAX {
-        let Some((candidate, shard)) = candidates.pop() else {
+        let Some((candidate, participant_id)) = candidates.pop() else {
             break;
         };
         let mut freed = candidate.usage.bytes;
@@ -397,7 +399,7 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
             // local session of at most half the average size would free too little.
             continue;
         } else {
-            victims.push((shard, candidate.session.0));
+            victims.push((participant_id, candidate.session.0));
             state_bytes += candidate.state_bytes;
         }
         excess = excess.saturating_sub(freed);
@@ -408,14 +410,14 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     victims
 }
 
-/// The sessions in the reports of all shards, in the order of eviction.
+/// The sessions in the reports of all hubs, in the order of eviction.
 #[derive(Default)]
 struct CandidateQueue {
     /// Ranks the *accounts*, each a principal in one hub, by the memory of their remaining sessions.
     ledger: Ledger,
-    /// Each account's remaining sessions, with their shard ids.
+    /// Each account's remaining sessions, with their participant ids.
     by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,
-    /// The number of candidates that may still be taken from each shard. Once any shard's number reaches
+    /// The number of candidates that may still be taken from each hub. Once any hub's number reaches
     /// zero, `pop` returns no more sessions.
     victims_left: BTreeMap<u64, usize>,
 }
@@ -424,7 +426,7 @@ impl CandidateQueue {
     fn new(reports: Vec<UsageReport>) -> Self {
         let mut queue = Self::default();
         for UsageReport {
-            shard,
+            participant_id,
             hub,
             mut bytes,
             principals,
@@ -443,24 +445,24 @@ impl CandidateQueue {
                 bytes -= entry.usage.bytes;
             }
             queue.ledger.add_unlisted(hub, bytes);
-            queue.victims_left.insert(shard, victims_max);
+            queue.victims_left.insert(participant_id, victims_max);
         }
         queue
     }
 
-    /// Removes and returns the next session, with its shard's id. Returns `None` if no listed session is
-    /// left, or if the next one might belong to a principal that `UsageReport::truncate` has dropped.
+    /// Removes and returns the next session, with its participant's id. Returns `None` if no listed session
+    /// is left, or if the next one might belong to a principal that `UsageReport::truncate` has dropped.
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
-        let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;
+        let (candidate, participant_id) = self.by_account.get_mut(&account)?.pop()?;
         self.ledger
             .update(account, candidate.usage, Usage::default());
-        let remaining = self.victims_left.get_mut(&shard)?;
+        let remaining = self.victims_left.get_mut(&participant_id)?;
         *remaining -= 1;
         if *remaining == 0 {
             self.by_account.clear();
         }
-        Some((candidate, shard))
+        Some((candidate, participant_id))
     }
 }
 
@@ -483,10 +485,10 @@ mod tests {
     /// Submits sessions, each given as principal, bytes and state bytes. Returns true if the rounds are
     /// paused.
     fn submit(
-        shard: &EvictionParticipant,
+        hub: &EvictionParticipant,
         sessions: impl IntoIterator<Item = (u64, usize, usize)>,
     ) -> bool {
-        let mut report = shard.take_work().unwrap().report.unwrap();
+        let mut report = hub.take_work().unwrap().report.unwrap();
         for ((principal, bytes, state_bytes), key) in sessions.into_iter().zip(0..) {
             let usage = Usage::exclusive(bytes);
             report.add(
@@ -500,11 +502,11 @@ mod tests {
             );
         }
         let pressure = report.bytes;
-        shard.submit(report, pressure, THRESHOLDS)
+        hub.submit(report, pressure, THRESHOLDS)
     }
 
-    fn victims(shard: &EvictionParticipant) -> Vec<u64> {
-        shard.take_work().unwrap_or_default().victims
+    fn victims(hub: &EvictionParticipant) -> Vec<u64> {
+        hub.take_work().unwrap_or_default().victims
     }
 
     #[test]
@@ -523,37 +525,37 @@ mod tests {
 
     #[test]
     fn a_round_removes_a_limited_amount_of_state() {
-        let [shard] = participants();
-        shard.request_round(2_000);
+        let [hub] = participants();
+        hub.request_round(2_000);
         submit(
-            &shard,
+            &hub,
             [(1, VICTIM_STATE_BYTES_MAX / 2, VICTIM_STATE_BYTES_MAX / 2); 5],
         );
-        assert_eq!(victims(&shard), [0, 1]);
+        assert_eq!(victims(&hub), [0, 1]);
     }
 
     #[test]
     fn memory_that_no_session_holds_causes_no_eviction_and_pauses_the_rounds() {
-        let [shard] = participants();
-        shard.request_round(2_000);
-        assert!(submit(&shard, [(1, 1_000, 0)]));
-        shard.request_round(2_000 + THRESHOLDS.pause_growth_bytes());
-        assert!(shard.take_work().is_none());
-        shard.request_round(2_001 + THRESHOLDS.pause_growth_bytes());
-        assert!(submit(&shard, []));
-        shard.end_pause();
-        shard.request_round(2_000);
-        assert!(shard.take_work().is_some());
+        let [hub] = participants();
+        hub.request_round(2_000);
+        assert!(submit(&hub, [(1, 1_000, 0)]));
+        hub.request_round(2_000 + THRESHOLDS.pause_growth_bytes());
+        assert!(hub.take_work().is_none());
+        hub.request_round(2_001 + THRESHOLDS.pause_growth_bytes());
+        assert!(submit(&hub, []));
+        hub.end_pause();
+        hub.request_round(2_000);
+        assert!(hub.take_work().is_some());
     }
 
     #[test]
-    fn a_shard_that_closes_during_a_round_does_not_block_the_next() {
-        let [open_shard, closing_shard] = participants();
-        open_shard.request_round(2_000);
-        submit(&open_shard, [(1, 2_000, 0)]);
-        drop(closing_shard);
-        open_shard.request_round(2_000);
-        submit(&open_shard, [(1, 2_000, 0)]);
-        assert_eq!(victims(&open_shard), [0]);
+    fn a_hub_that_closes_during_a_round_does_not_block_the_next() {
+        let [open_hub, closing_hub] = participants();
+        open_hub.request_round(2_000);
+        submit(&open_hub, [(1, 2_000, 0)]);
+        drop(closing_hub);
+        open_hub.request_round(2_000);
+        submit(&open_hub, [(1, 2_000, 0)]);
+        assert_eq!(victims(&open_hub), [0]);
     }
 }

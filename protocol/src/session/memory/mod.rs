@@ -13,7 +13,7 @@
 //! sessions are evicted. The notifications that the application has yet to receive, history, and other
 //! hub-wide state have separate limits, on top of the budget.
 //!
-//! Applying a record can't fail for lack of memory (R4), so a shard takes a [`Reservation`] before it
+//! Applying a record can't fail for lack of memory (R4), so a hub takes a [`Reservation`] before it
 //! proposes a record that adds session state. Without reservations, many requests would count on the same
 //! free memory while the log is slow.
 
@@ -65,14 +65,14 @@ const SMALL_RESPONSE_BYTES: usize = 4096;
 /// of memory, its larger reservation for a new session is refused too.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
-/// Returns the memory for the history of all hubs and shards, in bytes, given the size of the budget. It
-/// comes on top of the budget. This size is not enforced when messages are added: only the hubs' history
-/// rules limit history, so those rules must be configured to fit within it.
+/// Returns the memory for the history of all hubs, in bytes, given the size of the budget. It comes on top of
+/// the budget. This size is not enforced when messages are added: only the hubs' history rules limit history,
+/// so those rules must be configured to fit within it.
 pub fn history_share_bytes(budget_bytes: usize) -> usize {
     budget_bytes / 2
 }
 
-/// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
+/// The memory budget that all hubs of a process share, or one hub's part of it. Each hub charges its own
 /// part, and every charge also counts towards the process-wide budget, the *root*.
 #[derive(Debug)]
 pub struct MemoryBudget {
@@ -100,10 +100,10 @@ pub struct MemoryBudget {
 struct ProcessState {
     /// Session state that in-flight records will add, in bytes.
     reserved_bytes: AtomicUsize,
-    /// The hub-wide state of all shards, such as message ids and producers, in bytes. History is not
+    /// The hub-wide state of all hubs, such as message ids and producers, in bytes. History is not
     /// included.
     hub_state_bytes: AtomicUsize,
-    /// The history buffers of all shards, in bytes.
+    /// The history buffers of all hubs, in bytes.
     history_bytes: AtomicUsize,
     /// The bytes that are charged for each session on top of its state.
     session_overhead_bytes: usize,
@@ -161,15 +161,14 @@ impl MemoryBudget {
         budget
     }
 
-    /// Creates a part of the process-wide budget whose charges are attributed to `hub`. The hub's shards
-    /// derive their parts from it with `for_shard`.
+    /// Creates a part of the process-wide budget whose charges are attributed to `hub`.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
         let root = self.root.as_ref().unwrap_or(self);
         Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
     }
 
-    /// Creates a part for one shard. Charges to the part also count towards the root.
-    pub fn for_shard(self: &Arc<Self>) -> Arc<Self> {
+    /// Creates an empty part for the same hub. Charges to the part also count towards the root.
+    pub fn new_part(self: &Arc<Self>) -> Arc<Self> {
         self.for_hub(self.hub)
     }
 
@@ -349,14 +348,14 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a shard take part in *eviction rounds*, in which the shards report their usage and sessions are
-    /// chosen for eviction. `wakeup` wakes the shard when a round has work for it.
+    /// Makes a hub take part in *eviction rounds*, in which the hubs report their usage and sessions are
+    /// chosen for eviction. `wakeup` wakes the hub when a round has work for it.
     pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
 
     /// Starts an eviction round if the process is over its budget, unless one is running or rounds are paused
-    /// (see `submit_report`). `participant` is the calling shard's result of `join_eviction_rounds`.
+    /// (see `submit_report`). `participant` is the calling hub's result of `join_eviction_rounds`.
     pub fn check_pressure(&self, participant: &EvictionParticipant) {
         let thresholds = self.thresholds();
         let pressure = self.pressure(thresholds);
@@ -365,7 +364,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Submits a shard's usage report to the current eviction round. Returns true if the report completed a
+    /// Submits a hub's usage report to the current eviction round. Returns true if the report completed a
     /// round that chose nothing to evict. Rounds are then paused, and the caller must call `end_pause` on
     /// `participant` later.
     pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
@@ -375,7 +374,7 @@ impl MemoryBudget {
 
     /// Raises the budget by `bytes`, to at most twice its size, until `reset_limit` is called.
     ///
-    /// A shard calls this with the size of the data that it has restored after a restart. That data may
+    /// A hub calls this with the size of the data that it has restored after a restart. That data may
     /// include messages that clients had already acknowledged, which must not cause an eviction (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -781,21 +780,21 @@ mod tests {
     #[test]
     fn a_raised_limit_covers_restored_messages_until_it_is_reset() {
         let root = Arc::new(MemoryBudget::new(10_000));
-        let shard_budget = root.for_shard();
-        let held = message(9_000, &shard_budget);
-        shard_budget.raise_limit(shard_budget.used_bytes());
-        let second_message = message(9_000, &shard_budget);
-        assert!(!is_exceeded(&shard_budget));
-        shard_budget.reset_limit();
-        assert!(is_exceeded(&shard_budget));
+        let part = root.new_part();
+        let held = message(9_000, &part);
+        part.raise_limit(part.used_bytes());
+        let second_message = message(9_000, &part);
+        assert!(!is_exceeded(&part));
+        part.reset_limit();
+        assert!(is_exceeded(&part));
         drop((held, second_message));
-        assert_eq!([root.used_bytes(), shard_budget.used_bytes()], [0; 2]);
+        assert_eq!([root.used_bytes(), part.used_bytes()], [0; 2]);
     }
 
     #[test]
     fn the_limit_is_raised_to_at_most_twice_the_budget() {
         let root = Arc::new(MemoryBudget::new(10_000));
-        let [first, other] = [root.for_shard(), root.for_shard()];
+        let [first, other] = [root.new_part(), root.new_part()];
         first.raise_limit(90_000);
         let held = message(21_000, &first);
         assert!(is_exceeded(&first), "twice the budget is the most");
@@ -815,7 +814,7 @@ mod tests {
     #[test]
     fn state_is_refused_at_the_budget_and_evicted_a_quarter_above_it() {
         let root = Arc::new(MemoryBudget::new(1_000_000));
-        let mut session = SessionCharge::new(&root.for_shard(), Principal(1));
+        let mut session = SessionCharge::new(&root.new_part(), Principal(1));
         for (bytes, expected) in [
             (998_000, (true, false)),
             (1_000_000, (false, false)),

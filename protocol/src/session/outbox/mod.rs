@@ -4,7 +4,7 @@
 //! deliveries before it, and is unrelated to a position in the log. A reply is a control message, such as
 //! an ack. The cursor marks the next entry to send.
 //!
-//! The shard pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
+//! The hub pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
 //! the session's only outgoing queue, so a slow socket fills nothing else. The socket's reader uses it too,
 //! to pass on sequence acks and to count the requests that are pending. When a socket is lost, the cursor
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
@@ -48,7 +48,7 @@ pub use sequence_ids::SequenceIdGenerator;
 pub use shared_message::SharedMessage;
 pub use transmit::{SentItem, TransmitStatus};
 
-/// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
+/// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
 /// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
@@ -287,7 +287,7 @@ impl Outbox {
         outbox
     }
 
-    // Methods called by the shard.
+    // Methods called by the hub.
 
     /// Charges the outbox's memory to `budget` from now on.
     pub fn charge_to(&mut self, budget: &Arc<MemoryBudget>) {
@@ -307,7 +307,7 @@ impl Outbox {
         self.entries.capacity() * size_of::<Entry>() + self.requests * REQUEST_BYTES
     }
 
-    /// Sets the tracker that notifies the shard when the ack floor needs to be written to the log.
+    /// Sets the tracker that notifies the hub when the ack floor needs to be written to the log.
     pub fn set_ack_floor_tracker(&mut self, ack_floor_tracker: AckFloorTracker) {
         self.ack_floor_tracker = ack_floor_tracker;
     }
@@ -339,7 +339,7 @@ impl Outbox {
     }
 
     /// Takes the pending ack floor update, if any, for an `Acked` record. Call it right after removing the
-    /// session from the shard's `AckFloorQueue`, which lists the sessions that need an update.
+    /// session from the hub's `AckFloorQueue`, which lists the sessions that need an update.
     ///
     /// Unlike `take_ack_floor`, this returns the floor even if messages have expired unsent. So the caller
     /// must put their number, `counts().expired`, into the record too.
@@ -778,7 +778,7 @@ impl Outbox {
     }
 
     /// Counts a WebSocket pong frame that answers a ping queued by `ping`. Returns false if this socket has
-    /// no unanswered ping, so that a client can't make work for the shard with unsolicited pongs.
+    /// no unanswered ping, so that a client can't make work for the hub with unsolicited pongs.
     pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
         let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;
         if is_expected {
@@ -787,7 +787,7 @@ impl Outbox {
         is_expected
     }
 
-    /// Counts requests as pending when the socket passes them to the shard. `bytes` is their total size on
+    /// Counts requests as pending when the socket passes them to the hub. `bytes` is their total size on
     /// the wire.
     pub fn add_requests(&mut self, requests: usize, bytes: usize) {
         self.requests += requests;

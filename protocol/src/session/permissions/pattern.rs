@@ -1,7 +1,7 @@
 //! Matches group names against the wildcard patterns in an access token's roles, such as `room-*` in
 //! `webpubsub.sendToGroups.room-*`.
 //!
-//! Clients choose the names, and matching blocks their shard. So a name is preprocessed into a `NameIndex`
+//! Clients choose the names, and matching blocks their hub. So a name is preprocessed into a `NameIndex`
 //! only once for all patterns, and [`GroupPattern::cost_steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;

@@ -151,7 +151,7 @@ impl Throttle {
     pub fn release(
         &mut self,
         now: Time,
-        (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
+        (limits, users, retention_ms): (&RateLimits, &mut UserRates, u64),
         request_limits: RequestLimits,
         (window, mut is_retry): (&AckWindow, impl FnMut(&Upstream, Arrival) -> bool),
         requests: &mut RequestQueue,
@@ -172,7 +172,6 @@ impl Throttle {
                 }
                 let rates = SessionRates {
                     limits,
-                    users,
                     user: self.user.as_ref(),
                     retention_ms,
                     outage_ms: self.outage_ms(now, arrival.time),
@@ -180,7 +179,7 @@ impl Throttle {
                 let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
                 if self.ready_at.is_none() {
                     let cost = Cost::of(request);
-                    self.ready_at = rates.charge(&mut self.buckets, now, cost, deadline);
+                    self.ready_at = rates.charge(&mut self.buckets, users, now, cost, deadline);
                 }
                 let Some(ready_at) = self.ready_at else {
                     return Backlog::TooLong;
@@ -208,12 +207,11 @@ impl Throttle {
     pub fn charge_joins(
         &mut self,
         now: Time,
-        (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
+        (limits, users, retention_ms): (&RateLimits, &mut UserRates, u64),
         joins: u64,
     ) {
         let rates = SessionRates {
             limits,
-            users,
             user: self.user.as_ref(),
             retention_ms,
             outage_ms: self.outage_ms(now, now),
@@ -222,6 +220,7 @@ impl Throttle {
         // rewinds could otherwise add up to a wait that ends the session.
         rates.charge(
             &mut self.buckets,
+            users,
             now,
             Cost {
                 joins,

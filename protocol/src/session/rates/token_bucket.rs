@@ -10,8 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::Mutex;
-
 use crate::log::Time;
 use crate::session::Request;
 use crate::wire::{Upstream, UserId};
@@ -203,13 +201,9 @@ impl Buckets {
     }
 }
 
-/// The buckets of a hub's users, shared by its shards. They outlive sessions, so a new session does not
-/// refill them.
+/// The buckets of a hub's users. They outlive sessions, so a new session does not refill them.
 #[derive(Debug, Default)]
-pub struct UserRates(Mutex<UserBuckets>);
-
-#[derive(Debug, Default)]
-struct UserBuckets {
+pub struct UserRates {
     buckets: BTreeMap<UserId, Buckets>,
     /// The users, ordered by the time at which their buckets are full again.
     by_full_at: BTreeSet<(Time, UserId)>,
@@ -217,7 +211,7 @@ struct UserBuckets {
     bytes: usize,
 }
 
-impl UserBuckets {
+impl UserRates {
     /// Stores a user's buckets. Then removes up to `SWEPT_PER_REQUEST` users whose buckets have been full
     /// since `full_by` or earlier. Above `USERS_BYTES_MAX`, it also removes the users whose buckets will be
     /// full soonest, until the rest fit.
@@ -247,7 +241,6 @@ impl UserBuckets {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SessionRates<'a> {
     pub limits: &'a RateLimits,
-    pub users: &'a UserRates,
     pub user: Option<&'a UserId>,
     /// The session's retention: the longest time that its client may be offline, in milliseconds. A bucket's
     /// savings are limited to the tokens that it gains in this time.
@@ -264,6 +257,7 @@ impl SessionRates<'_> {
     pub(super) fn charge(
         &self,
         session_buckets: &mut Buckets,
+        users: &mut UserRates,
         now: Time,
         cost: Cost,
         deadline: Time,
@@ -291,7 +285,6 @@ impl SessionRates<'_> {
         if let Some(user) = self.user
             && user_limits != RatesPerSecond::default()
         {
-            let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(user_buckets.take(now, cost, user_limits, policy));
             if ready_at > deadline {
@@ -329,7 +322,7 @@ mod tests {
     #[test]
     fn user_buckets_are_bounded_and_the_most_depleted_is_retained() {
         let name = |n: usize| UserId::new(&format!("{n:0>width$}", width = 16_384 - USER_BYTES));
-        let mut users = UserBuckets::default();
+        let mut users = UserRates::default();
         let capacity = USERS_BYTES_MAX / 16_384;
         users.store(Time(0), &name(0), full_at(9));
         for n in 1..capacity + 10 {

@@ -47,18 +47,18 @@ pub const APPEND_BYTES_MAX: usize = 256 << 10;
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
-/// are served (R15). During a pause, the session starts no batch until a timer of its shard fires.
+/// are served (R15). During a pause, the session starts no batch until a timer of its hub fires.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Without that, many sessions
 /// that send them without waiting for acks would put seconds of work ahead of every other request in the
-/// shard.
+/// hub.
 const BULK_QUEUE_LEN: usize = 16;
 /// The steps that a join or leave costs while the queue is longer than `BULK_QUEUE_LEN`, including its record
 /// and its ack. A session pauses after 250 of them.
 const MEMBERSHIP_STEPS: u32 = 800;
 /// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
 /// or leaves. Without that early pause, many new sessions could each make 250 joins at once, and hold up the
-/// shard.
+/// hub.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
@@ -70,7 +70,7 @@ pub struct Request {
     pub bytes: usize,
 }
 
-/// The time at which a request reached the shard, and the socket that it came from.
+/// The time at which a request reached the hub, and the socket that it came from.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Arrival {
     /// The time.
@@ -154,7 +154,7 @@ pub struct RequestQueue {
     queue: QueuedRequests,
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
-    /// The number of invocations at the end of `invocations` that the shard has not checked yet. The shard
+    /// The number of invocations at the end of `invocations` that the hub has not checked yet. The hub
     /// checks each one once, to see if the session already knows its invocation id. Such a duplicate needs no
     /// call to the event handler, so it can leave the queue ahead of its turn.
     pub unchecked_invocations: u32,

@@ -214,7 +214,6 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests
         counter += 1;
         let boot = AppendKey {
             boot: BootId(1),
-            shard: 0,
             counter,
             resolved_below: 1,
         };

@@ -34,7 +34,7 @@ pub struct SessionStreams {
     refusal: Option<Downstream>,
     /// The time of the last ping that was sent to confirm ends.
     pub pinged_at: Time,
-    /// The deadline of the shard's timer for this session's streams, if it is set.
+    /// The deadline of the hub's timer for this session's streams, if it is set.
     pub deadline: Option<Time>,
 }
 

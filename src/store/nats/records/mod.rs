@@ -5,7 +5,7 @@
 //! records reads them directly from the stream.
 //!
 //! ```text
-//! append --> batcher --> stream --> fetcher --> tail, one for each shard
+//! append --> batcher --> stream --> fetcher --> tail
 //!                           '--------------------^ direct reads while the tail lags
 //! ```
 

@@ -14,7 +14,7 @@ macro_rules! on_every_store {
             use super::*;
 
             async fn run(store: Store) {
-                let mut deployment = Deployment::start(store, "hub_shards = 2").await;
+                let mut deployment = Deployment::start(store, "").await;
                 let api = Api::new(deployment.gateways.iter().map(|gateway| gateway.address()));
                 $scenario(&mut deployment, &api).await;
             }

@@ -267,7 +267,7 @@ async fn a_delay_replaces_the_backoff_and_a_transaction_settles_a_hundred_messag
 
 #[tokio::test]
 async fn a_repeatable_request_gets_its_first_status_again() {
-    let gateway = Gateway::sharded().await;
+    let gateway = Gateway::start().await;
     let api = Api::new([gateway.address()]);
     let now = httpdate::fmt_http_date(std::time::SystemTime::now());
     let twice = async |request: HttpRequest, id: &str| {

@@ -97,7 +97,7 @@ describe("presence", { concurrency: 3 }, () => {
   for (const [where, gatewayCount] of Object.entries(DEPLOYMENTS)) {
     test(`watchers and the handler follow random joins, leaves, cuts, expiries and kills, ${where}`, async (t) => {
       const application = await startApplication(t);
-      const settings = "hub_shards = 2\nsession_retention_after_close_seconds = 1\nhubs.chat.presence = [{ groups = 'room.**' }]";
+      const settings = "session_retention_after_close_seconds = 1\nhubs.chat.presence = [{ groups = 'room.**' }]";
       const deployment = await Deployment.start(t, gatewayCount, { toml: `${settings}\n${application.toml}` });
       const [route, rest] = [await deployment.route(), deployment.gateways.at(-1)];
       let state = Number(process.env.ONCEWIRE_SEED ?? 1);

@@ -46,7 +46,7 @@ test("resends after an outage end no session, even if they exceed the request qu
 });
 
 test("a user at sessions_per_user_max can reload a page again and again", async (t) => {
-  const gateway = await Gateway.start(t, { toml: "sessions_per_user_max = 3\nhub_shards = 4" });
+  const gateway = await Gateway.start(t, { toml: "sessions_per_user_max = 3" });
   const token = { userId: "ann", groups: ["g"] };
   const kept = await Client.connect(t, gateway, { token });
   for (let reloads = 0; reloads < 8; reloads++) (await Client.connect(t, gateway, { token })).stop();
@@ -54,8 +54,8 @@ test("a user at sessions_per_user_max can reload a page again and again", async 
   assert.equal(kept.connections.length, 1);
 });
 
-test("a reloaded user rate applies to open and new sessions in all shards, until it is removed", async (t) => {
-  const toml = "metrics = true\nhub_shards = 4\n";
+test("a reloaded user rate applies to open and new sessions, until it is removed", async (t) => {
+  const toml = "metrics = true\n";
   const gateway = await Gateway.start(t, { toml });
   const reloads = () => gateway.lines.filter((line) => line.includes("configuration reloaded")).length;
   const reload = async (rates) => {

@@ -54,8 +54,8 @@ pub struct Oracle {
     pub last_offset: Offset,
     pub time: Time,
     gateways: BTreeMap<NodeName, Gateway>,
-    /// The applied counters of each boot and shard, and the counter below which all appends are resolved.
-    appends: BTreeMap<(BootId, u16), (BTreeSet<u64>, u64)>,
+    /// The applied counters of each boot, and the counter below which all appends are resolved.
+    appends: BTreeMap<BootId, (BTreeSet<u64>, u64)>,
     request_ids: BTreeSet<u128>,
     /// The times at which the executed repeatable requests were first sent, in log order.
     repeatable_requests: Vec<u64>,
@@ -328,7 +328,7 @@ impl Oracle {
             return Err(None);
         }
         self.time = self.time.max(record.time);
-        let (counters, resolved_below) = self.appends.entry((key.boot, key.shard)).or_default();
+        let (counters, resolved_below) = self.appends.entry(key.boot).or_default();
         if key.counter < *resolved_below || !counters.insert(key.counter) {
             return Err(None);
         }

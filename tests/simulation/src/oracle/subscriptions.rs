@@ -21,8 +21,6 @@ use oncewire_protocol::wire::{
 
 /// `Err` describes the invariant that a record violates.
 type Check<T = ()> = Result<T, &'static str>;
-/// A shard of one boot.
-type Proposer = (BootId, u16);
 
 /// Something that happened to a subscription, for coverage counters.
 #[derive(Debug, Clone, Copy)]
@@ -86,11 +84,11 @@ pub struct Queue {
     /// Starts with the worker that has waited longest.
     workers: Vec<Worker>,
     counts: SubscriptionCounts,
-    /// The counter of each shard's first record since the settings were changed. Once that is resolved, the
-    /// shard knows the settings.
-    first_counters: BTreeMap<Proposer, u64>,
-    /// The messages that a shard has let pass although it knew the settings, with their records' counters.
-    admitted: BTreeMap<MessageRef, (Proposer, u64)>,
+    /// The counter of each boot's first record since the settings were changed. Once that is resolved, the
+    /// boot knows the settings.
+    first_counters: BTreeMap<BootId, u64>,
+    /// The messages that a boot has let pass although it knew the settings, with their records' counters.
+    admitted: BTreeMap<MessageRef, (BootId, u64)>,
 }
 
 /// Returns true if a group's name matches a pattern. The only wildcard in these tests is a final `?`.
@@ -682,9 +680,9 @@ impl Subscriptions {
             .map(|(name, _)| name)
     }
 
-    /// Compares these subscriptions with those of a shard that has applied the same records.
-    pub fn compare(&self, shard: &Hub, epoch: LogEpoch) -> Result<(), String> {
-        let own = (shard.subscription_count(), shard.log_start());
+    /// Compares these subscriptions with those of a hub that has applied the same records.
+    pub fn compare(&self, hub: &Hub, epoch: LogEpoch) -> Result<(), String> {
+        let own = (hub.subscription_count(), hub.log_start());
         let expected = (self.queues.len(), self.log_start);
         if own != expected {
             return Err(format!(
@@ -692,7 +690,7 @@ impl Subscriptions {
             ));
         }
         for (name, queue) in &self.queues {
-            let details = shard.subscription_details(name);
+            let details = hub.subscription_details(name);
             if !details
                 .as_ref()
                 .is_some_and(|details| queue.is_described_by(details, epoch))
@@ -816,7 +814,7 @@ impl Queue {
         count == 0 || (count < worker.credit && sum <= worker.bytes_max)
     }
 
-    /// Adds the matching messages of a record. A shard can't know of others' appends in flight, so this only
+    /// Adds the matching messages of a record. A gateway can't know of others' appends in flight, so this only
     /// checks that its own messages alone have not filled the backlog.
     fn receive(
         &mut self,
@@ -825,7 +823,7 @@ impl Queue {
         events: &mut Vec<Event>,
     ) -> Check {
         let key = record.key.append;
-        let proposer = (key.boot, key.shard);
+        let proposer = key.boot;
         let knows_settings =
             *self.first_counters.entry(proposer).or_insert(key.counter) < key.resolved_below;
         let can_be_refused = match &record.body {
@@ -846,7 +844,7 @@ impl Queue {
                     .iter()
                     .map(|message| (message.origin, (proposer, key.counter))),
             );
-            // A shard admits records in the order of their counters, but a retried append can land after a
+            // A gateway admits records in the order of their counters, but a retried append can land after a
             // later one. So check the record that was admitted last, which need not be this one.
             let counters = self
                 .admitted

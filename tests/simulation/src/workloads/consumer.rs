@@ -44,8 +44,8 @@ pub struct Consumer {
     /// The only pending subscribe or unsubscribe, and the socket on which it was first sent.
     change: Option<(AckId, Option<u64>)>,
     is_retired: bool,
-    /// The last pull of each subscription, and the shard that has it.
-    pulls: BTreeMap<SubscriptionName, (u64, HubLocation, usize)>,
+    /// The last pull of each subscription, and the gateway that has it.
+    pulls: BTreeMap<SubscriptionName, (u64, HubLocation)>,
     /// The transactions in flight, by ack id.
     requests: BTreeMap<AckId, Commit>,
     /// The same by command id.
@@ -145,9 +145,9 @@ impl Consumer {
             .filter(|_| !self.absence_ms.contains(&world.now_ms()))
             .collect::<Vec<_>>()
         {
-            if let Some(&(command, at, shard)) = self.pulls.get(name) {
+            if let Some(&(command, at)) = self.pulls.get(name) {
                 if is_faulty && world.random.permille(50) {
-                    world.send(at, shard, Input::CancelPull(CommandId(command)), None);
+                    world.send(at, Input::CancelPull(CommandId(command)), None);
                 }
                 continue;
             }
@@ -160,21 +160,21 @@ impl Consumer {
             }) {
                 continue;
             }
-            let Some((at, shard)) = link.random_shard(world) else {
+            let Some(at) = link.random_location(world) else {
                 continue;
             };
             world.next_command += 1;
             let command = world.next_command;
             world.commands.insert(command, (at.node, None));
             world.workload_commands.insert(command, link.actor);
-            self.pulls.insert(name.clone(), (command, at, shard));
+            self.pulls.insert(name.clone(), (command, at));
             let pull = PullRequest {
                 id: CommandId(command),
                 subscription: name.clone(),
                 messages_max: world.random.pick(&[1, 3, 100]),
                 wait_ms: world.random.pick(&[20, 1_000, 3_000]),
             };
-            world.send(at, shard, Input::Pull(Box::new(pull)), None);
+            world.send(at, Input::Pull(Box::new(pull)), None);
         }
     }
 

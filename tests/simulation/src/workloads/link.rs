@@ -219,20 +219,19 @@ impl Link {
         self.flush(world);
     }
 
-    /// Picks a random shard of a random gateway. Returns `None` if that gateway is down.
-    pub fn random_shard(&self, world: &mut World) -> Option<(HubLocation, usize)> {
+    /// Picks a random gateway. Returns `None` if that gateway is down.
+    pub fn random_location(&self, world: &mut World) -> Option<HubLocation> {
         let at = HubLocation {
             node: world.random_node(),
             hub: self.hub,
         };
-        let last_shard = world.nodes[at].shards.len().checked_sub(1)?;
-        Some((at, world.random.index(last_shard + 1)))
+        world.nodes[at].task.is_some().then_some(at)
     }
 
-    /// Sends a command to a random shard of a random gateway, and returns its id. It is not retried.
+    /// Sends a command to a random gateway, and returns its id. It is not retried.
     pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
-        let (at, shard) = self.random_shard(world)?;
-        world.send_command(at, shard, None, None, action, self.producer);
+        let at = self.random_location(world)?;
+        world.send_command(at, None, None, action, self.producer);
         world
             .workload_commands
             .insert(world.next_command, self.actor);
@@ -338,12 +337,12 @@ impl Link {
         else {
             return Ok(());
         };
-        let shards = world
+        let hubs = world
             .nodes
             .iter()
-            .flat_map(|node| &node.hubs[self.hub].shards);
-        match shards
-            .filter_map(|shard| shard.hub().audit_session(id))
+            .filter_map(|node| node.hubs[self.hub].hub());
+        match hubs
+            .filter_map(|hub| hub.audit_session(id))
             .find(|counts| counts.waiting > 0)
         {
             Some(counts) => Err(format!("messages are still waiting: {counts:?}")),

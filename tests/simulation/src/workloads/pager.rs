@@ -105,9 +105,9 @@ impl Listing {
         });
         let log = &world.hubs[hub].log;
         let now = world.hub_time(request.at);
-        let shard = world.nodes[request.at].shards.first()?.hub();
-        if !shard.is_live()
-            || shard.applied_offset() < Some(request.barrier)
+        let fold = world.nodes[request.at].hub()?;
+        if !fold.is_live()
+            || fold.applied_offset() < Some(request.barrier)
             || world.now_us < request.scan_at_us
         {
             return None;
@@ -137,7 +137,7 @@ impl Listing {
                 .all(|(offset, record)| reader.read(*offset, record));
             Path::PageScanned
         });
-        let plan = shard.plan_page(reader);
+        let plan = fold.plan_page(reader);
         path.into_iter().for_each(|path| world.cover(path));
         if let Ok(Some(from)) = plan {
             request.scan = Some(from);

@@ -19,8 +19,6 @@ use crate::gateway::GatewayCommand;
 
 /// The number of gateways, and of NATS servers.
 pub const SIZE: usize = 3;
-/// The shard count of each gateway. They differ, because a single shard would hide some duplicate requests.
-const SHARDS: [u8; SIZE] = [1, 2, 3];
 /// The time over which a stopping gateway disconnects its clients.
 const DRAIN_SECONDS: u64 = 2;
 
@@ -86,10 +84,10 @@ impl Cluster {
         fs::create_dir_all(&setup.directory)?;
         let mut nodes = Vec::new();
         let mut tasks = JoinSet::new();
-        for (shards, number) in SHARDS.into_iter().zip(1..) {
+        for number in 1..=SIZE as u8 {
             let name = format!("gw-{number}");
             let file = setup.directory.join(format!("{name}.toml"));
-            let own = format!("hub_shards = {shards}\ndrain_seconds = {DRAIN_SECONDS}\n");
+            let own = format!("drain_seconds = {DRAIN_SECONDS}\n");
             fs::write(&file, own + &setup.configuration)?;
             let mut command = setup.command.clone();
             command

@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 
 use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
 
-/// The applied append counters of each boot and shard. A shard numbers the records that it appends with a
-/// counter, which a retry keeps.
+/// The applied append counters of each boot. A boot numbers the records that it appends with a counter, which
+/// a retry keeps.
 ///
 /// Few counters are stored, because each record also carries `resolved_below`: when the record was proposed,
-/// its shard knew the outcome of all its appends with a lower counter. Any later record with such a counter
-/// is a duplicate, so those counters need not be remembered one by one.
+/// its boot knew the outcome of all its appends with a lower counter. Any later record with such a counter is
+/// a duplicate, so those counters need not be remembered one by one.
 #[derive(Debug, Default)]
 pub struct AppendDedup {
-    /// The counters, by boot and shard index.
-    proposers: BTreeMap<(BootId, u16), AppliedCounters>,
+    proposers: BTreeMap<BootId, AppliedCounters>,
 }
 
-/// The counters of the records of one boot's shard that the fold has seen.
+/// The counters of the records of one boot that the fold has seen.
 #[derive(Debug, Default)]
 struct AppliedCounters {
     /// All appends with a lower counter are resolved, so a record with such a counter is a duplicate.
@@ -28,15 +27,11 @@ struct AppliedCounters {
 impl AppendDedup {
     /// Returns the state in checkpoint form.
     pub fn to_checkpoint(&self) -> Vec<AppliedAppends> {
-        let proposers = self
-            .proposers
-            .iter()
-            .map(|((boot, shard), applied)| AppliedAppends {
-                boot: *boot,
-                shard: *shard,
-                resolved_below: applied.resolved_below,
-                counters: applied.counters.iter().collect(),
-            });
+        let proposers = self.proposers.iter().map(|(boot, applied)| AppliedAppends {
+            boot: *boot,
+            resolved_below: applied.resolved_below,
+            counters: applied.counters.iter().collect(),
+        });
         proposers.collect()
     }
 
@@ -45,7 +40,7 @@ impl AppendDedup {
         let proposers = stored.iter().map(|entry| {
             let counters = entry.counters.iter().copied().collect();
             (
-                (entry.boot, entry.shard),
+                entry.boot,
                 AppliedCounters {
                     resolved_below: entry.resolved_below,
                     counters,
@@ -60,7 +55,7 @@ impl AppendDedup {
     /// Remembers a key's counter, and forgets the counters that the key reports as resolved. Returns false,
     /// and does neither, if the key is a duplicate.
     pub fn insert(&mut self, key: &AppendKey) -> bool {
-        let applied = self.proposers.entry((key.boot, key.shard)).or_default();
+        let applied = self.proposers.entry(key.boot).or_default();
         let is_late = key.counter < applied.resolved_below;
         if is_late || !applied.counters.insert(key.counter) {
             return false;
@@ -74,7 +69,7 @@ impl AppendDedup {
 
     /// Forgets the boots for which `should_keep` returns false.
     pub fn retain_boots(&mut self, should_keep: impl Fn(BootId) -> bool) {
-        self.proposers.retain(|(boot, _), _| should_keep(*boot));
+        self.proposers.retain(|boot, _| should_keep(*boot));
     }
 }
 
@@ -85,7 +80,6 @@ mod tests {
     fn key(counter: u64, resolved_below: u64) -> AppendKey {
         AppendKey {
             boot: BootId(1),
-            shard: 0,
             counter,
             resolved_below,
         }
@@ -105,13 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_tracked_per_shard_and_boot() {
+    fn counters_are_tracked_per_boot() {
         let mut dedup = AppendDedup::default();
         assert!(dedup.insert(&key(5, 1)));
-        assert!(dedup.insert(&AppendKey {
-            shard: 1,
-            ..key(5, 1)
-        }));
         assert!(dedup.insert(&AppendKey {
             boot: BootId(2),
             ..key(5, 1)

@@ -1,4 +1,4 @@
-//! Deduplicates application requests against those that this shard is still appending (R7).
+//! Deduplicates application requests against those that this gateway is still appending (R7).
 //!
 //! A request has an id, which the application chooses. A *duplicate* has the same id and the same content as
 //! an earlier request, the *original*. A `RequestDigest` holds the hashes of both id and content.

@@ -23,7 +23,7 @@ use crate::log::{
     RequestPage, RequestRange, RequestsCheckpoint, Time,
 };
 
-/// The deduplication window for application requests, identical in all shards of a hub.
+/// The deduplication window for application requests.
 ///
 /// Each record with a request carries the age and size limits for its kind, so a configuration change never
 /// changes the meaning of a log.

@@ -12,7 +12,7 @@ use crate::session::{MemoryBudget, SharedMessage};
 /// still takes about 400 bytes, because its weak reference keeps the allocation alive.
 const CLEANUP_ENTRIES_MIN: usize = 4_096;
 
-/// The messages that a shard has recently rewound.
+/// The messages that a hub has recently rewound.
 #[derive(Debug, Default)]
 pub struct RewindCache {
     messages: BTreeMap<MessageRef, Weak<SharedMessage>>,

@@ -32,7 +32,7 @@ const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// The number of rewound messages that count as one more join against the rate limits.
 const MESSAGES_PER_JOIN: u32 = 100;
 
-/// Charges a shard's history to the memory budget. In an idle hub, also appends the empty records that
+/// Charges a hub's history to the memory budget. In an idle hub, also appends the empty records that
 /// advance the fold's time, so that expired messages are pruned.
 #[derive(Debug)]
 pub struct HistoryUpkeep {
@@ -63,15 +63,11 @@ impl HistoryUpkeep {
             return;
         }
         self.charge.set(history.memory_bytes());
-        if ctx.sessions.shard_id().index == 0 {
-            let reported = std::mem::replace(&mut self.reported_evictions, history.evicted_count);
-            ctx.stats.history_evicted += if was_live {
-                history.evicted_count - reported
-            } else {
-                0
-            };
-            self.set_timer(ctx);
+        if was_live {
+            ctx.stats.history_evicted += history.evicted_count - self.reported_evictions;
         }
+        self.reported_evictions = history.evicted_count;
+        self.set_timer(ctx);
     }
 
     /// Proposes a `Report` record, even an empty one, if this gateway leads the hub, a message may be overdue
@@ -86,7 +82,7 @@ impl HistoryUpkeep {
 
     /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
     /// now. Does nothing if the timer is already set for an earlier time, the history has no message, or the
-    /// shard is not *live*: this boot's start record has not taken effect yet, or the boot is gone.
+    /// hub is not *live*: this boot's start record has not taken effect yet, or the boot is gone.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
         if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
@@ -106,7 +102,7 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
 }
 
 /// Adds a rewind to the statistics, and charges it to the session's rate limit on joins. Does nothing unless
-/// the shard is live and this gateway holds the session.
+/// the hub is live and this gateway holds the session.
 ///
 /// Every `MESSAGES_PER_JOIN` rewound messages count as one extra join. Their number is known only after the
 /// join, so the charge delays later joins. `is_by_client` is false if the application added the session to
@@ -133,11 +129,7 @@ pub fn on_rewound(
             .throttle
             .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
         let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
-        let rates = (
-            ctx.rate_limits,
-            &*ctx.config.sessions.user_rates,
-            retention_ms,
-        );
+        let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
         throttle.charge_joins(ctx.now, rates, joins.into());
     }
 }

@@ -56,12 +56,11 @@ impl PublishStateUpkeep {
             return;
         }
         self.charge.set(bytes);
-        if ctx.sessions.shard_id().index == 0 {
-            let evictions = ids.evicted_early
-                - std::mem::replace(&mut self.reported_evictions, ids.evicted_early);
-            ctx.stats.message_ids_evicted_early += if was_live { evictions } else { 0 };
-            self.set_timer(ctx);
+        if was_live {
+            ctx.stats.message_ids_evicted_early += ids.evicted_early - self.reported_evictions;
         }
+        self.reported_evictions = ids.evicted_early;
+        self.set_timer(ctx);
     }
 
     /// Proposes a sweep if this gateway leads the hub, an id is overdue for removal, and no report is in

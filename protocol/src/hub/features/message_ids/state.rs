@@ -6,7 +6,7 @@ use crate::hub::features::dedup::window::Window;
 use crate::log::{BootId, MessageIdRules, Offset, RememberedRequest, RequestDigest, Time};
 use crate::session::Rejection;
 
-/// The approximate memory of a remembered id, in bytes, in each shard.
+/// The approximate memory of a remembered id, in bytes.
 pub const MESSAGE_ID_BYTES: usize = 100;
 /// The maximum number of expired ids that are removed when a new id is inserted.
 const EXPIRED_PER_INSERT_MAX: usize = 4;

@@ -12,10 +12,10 @@ use crate::hub::{LiveContext, Output, Purpose};
 use crate::log::{Body, NotificationKey, NotificationsSent};
 use crate::wire::ConnectionId;
 
-/// The limit on the number of a shard's notifications whose events are not done. Above it, the oldest that
+/// The limit on the number of a hub's notifications whose events are not done. Above it, the oldest that
 /// are not in flight are dropped.
 pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
-/// The maximum number of events that a shard has passed to its driver, and that are not done.
+/// The maximum number of events that a hub has passed to its driver, and that are not done.
 pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
@@ -24,7 +24,7 @@ const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
 /// of them, rounded up, but at most `NOTIFICATIONS_PER_RECORD_MAX`.
 const DROP_DIVISOR: usize = 8;
 
-/// One shard's state for sending presence events.
+/// A hub's state for sending presence events.
 #[derive(Debug, Default)]
 pub struct EventSender {
     /// The number, in the queue's order, of the notification at which `send` continues. Each earlier

@@ -1,15 +1,12 @@
 //! Turns notifications into messages for companion groups, and suspends and resumes groups. Runs on the
 //! leader.
 //!
-//! The *directory* lists the members of the watched groups across all shards. Each shard first *fills* its
-//! *part* of the directory with the members among its own sessions, and then enters each join and leave.
+//! The messages go into the log in `NotificationsSent` records. At most one such record is in flight, and it
+//! is retried until it is stored, so the messages stay in order. The notifications that arrive meanwhile
+//! share the next record.
 //!
-//! The messages go into the log in `NotificationsSent` records. Each shard has at most one such record in
-//! flight, and retries it until it is stored, so the messages about one session stay in order. The
-//! notifications that arrive meanwhile share the next record.
-//!
-//! Messages of different shards may overtake each other. So that a watcher can order them, each message about
-//! members carries an offset, `at`:
+//! A list of members may already include changes whose own messages follow it. So each message about members
+//! carries an offset, `at`:
 //!
 //! * A message about a join or a leave has the offset of that change.
 //! * A list of members includes all changes up to its `at`, which is never before the offset at which the
@@ -20,10 +17,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::directory::{Directory, DirectoryGuard, Part, member_json};
+use super::members::{MemberLists, member_json};
 use super::queue::{Entry, Queue};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Purpose, Timer};
+use crate::hub::{LiveContext, Purpose};
 use crate::log::{Body, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity};
 use crate::wire::GroupName;
 
@@ -33,37 +29,22 @@ const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
 /// An upper bound for the bytes that a notification adds to a record, apart from names and JSON.
 const NOTIFICATION_OVERHEAD_BYTES: usize = 48;
-/// The interval at which a shard checks if the other shards have caught up with it, in milliseconds.
-const CATCH_UP_POLL_MS: u64 = 2;
 
-/// One shard's state for sending presence messages.
+/// The state for sending presence messages.
 #[derive(Debug, Default)]
 pub struct MessageSender {
-    directory: Directory,
-    /// The offset at which this shard filled its part of the directory under the current rules. `None` if it
-    /// has not, as on gateways other than the leader.
-    filled_at: Option<Offset>,
-    /// The offset of the last record that this shard has applied completely.
-    applied: Offset,
+    /// `None` on gateways other than the leader, and from a change of rules until the next call of `send`.
+    members: Option<MemberLists>,
     /// Suspended groups that may have become small enough to be resumed.
     resume_candidates: BTreeSet<GroupName>,
     /// True while a `NotificationsSent` record that this sender has proposed is in flight.
     is_appending: bool,
-    /// True while the timer is set that checks if the other shards have caught up.
-    has_timer: bool,
 }
 
 impl MessageSender {
-    pub fn new(directory: Directory) -> Self {
-        Self {
-            directory,
-            ..Self::default()
-        }
-    }
-
-    /// Enters a join or leave of a watched group into the directory, and returns the group's new number of
+    /// Enters a join or leave of a watched group into its list, and returns the group's new number of
     /// members. `is_suspended` is true if the group is suspended, in which case a leave makes it a candidate
-    /// for resuming. Does nothing and returns `None` if this shard has not filled its part of the directory.
+    /// for resuming. Does nothing and returns `None` if there are no lists.
     pub fn on_membership(
         &mut self,
         group: &GroupName,
@@ -71,51 +52,29 @@ impl MessageSender {
         is_join: bool,
         is_suspended: bool,
     ) -> Option<usize> {
-        self.filled_at?;
-        if is_suspended && !is_join {
-            self.consider_resuming(group);
-        }
-        let mut directory = self.directory.lock();
+        let members = self.members.as_mut()?;
         if is_join {
-            directory.own_part().insert(group, member);
+            members.insert(group, member);
         } else {
-            directory.own_part().remove(group, &member.connection_id);
+            members.remove(group, &member.connection_id);
+            if is_suspended {
+                self.resume_candidates.insert(group.clone());
+            }
         }
-        Some(directory.count(group))
+        Some(members.count(group))
     }
 
     /// Notes that a suspended group may have become small enough to be resumed. Its size is checked before
     /// the next record is built.
     pub fn consider_resuming(&mut self, group: &GroupName) {
-        if self.filled_at.is_some() {
+        if self.members.is_some() {
             self.resume_candidates.insert(group.clone());
         }
     }
 
-    /// Marks this shard's part of the directory as outdated, because new rules may watch other groups.
+    /// Drops the lists of members, because new rules may watch other groups.
     pub fn on_configured(&mut self) {
-        self.filled_at = None;
-    }
-
-    /// Notes in the directory how far this shard has applied the log, and fills its part first if necessary.
-    /// Filling the part also makes every suspended group a candidate for resuming.
-    pub fn on_applied(&mut self, ctx: &LiveContext, applied: Offset) {
-        self.applied = applied;
-        if self.filled_at.is_none() {
-            let mut part = Part::default();
-            let rules = ctx.state.rules();
-            for (group, members) in ctx.sessions.groups() {
-                if rules.presence_rule(group.as_str()).is_some() {
-                    members
-                        .keys()
-                        .for_each(|key| part.insert(group, &ctx.sessions[*key].identity));
-                }
-            }
-            *self.directory.lock().own_part() = part;
-            self.filled_at = Some(applied);
-            self.resume_candidates = ctx.state.suspended_groups().iter().cloned().collect();
-        }
-        self.directory.lock().own_part().applied = Some(applied);
+        self.members = None;
     }
 
     /// Notes that the record in flight is resolved, so that the next one may be proposed.
@@ -123,52 +82,37 @@ impl MessageSender {
         self.is_appending = false;
     }
 
-    pub fn on_timer(&mut self, ctx: &mut LiveContext, queue: &Queue) {
-        self.has_timer = false;
-        if ctx.role.leads(ctx.state) {
-            self.send(ctx, queue);
+    /// Proposes the next record, unless one is in flight or there is nothing to do. `applied` is the offset
+    /// of the last record that has been applied completely.
+    pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue, applied: Offset) {
+        if self.members.is_none() {
+            self.members = Some(list_members(ctx));
+            self.resume_candidates = ctx.state.suspended_groups().iter().cloned().collect();
         }
-    }
-
-    /// Proposes the next record, unless one is in flight or there is nothing to do. The record can be built
-    /// only when all shards have updated the directory far enough. If one lags, sets a timer to try again.
-    pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue) {
-        let has_work = |sender: &Self| queue.len() > 0 || !sender.resume_candidates.is_empty();
-        if self.is_appending || !has_work(self) {
+        if self.is_appending {
             return;
         }
-        if let Some(sent) = self.next_record(ctx, queue) {
+        if let Some(sent) = self.next_record(ctx, queue, applied) {
             self.is_appending = true;
             ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
-        } else if has_work(self) && !std::mem::replace(&mut self.has_timer, true) {
-            ctx.timers.set(
-                ctx.now.plus_ms(CATCH_UP_POLL_MS),
-                Timer::Feature(FeatureTimer::Presence),
-            );
         }
     }
 
     /// Returns a record that resumes a group, or else one for the oldest notifications. Returns `None` if
-    /// there is no such work, or if the directory is not up to date: some shard's part has not reached
-    /// `filled_at`, or the offset of the oldest notification.
-    fn next_record(&mut self, ctx: &LiveContext, queue: &Queue) -> Option<NotificationsSent> {
-        let filled_at = self.filled_at?;
-        let directory = self.directory.lock();
-        // Without presence rules, the other shards may have stopped updating the directory. There is no need
-        // to wait for them, because the record then has no messages and only removes notifications.
-        let has_rules = !ctx.state.rules().current().presence.is_empty();
-        let at = if has_rules {
-            directory.applied().filter(|at| *at >= filled_at)?
-        } else {
-            self.applied
-        };
+    /// there is no such work.
+    fn next_record(
+        &mut self,
+        ctx: &LiveContext,
+        queue: &Queue,
+        at: Offset,
+    ) -> Option<NotificationsSent> {
         let bytes_max = ctx
             .config
             .response_bytes_max
             .min(ctx.config.outbox.bytes_max / 2);
         let builder = RecordBuilder {
             ctx,
-            directory,
+            members: self.members.as_ref()?,
             at,
             bytes_max,
         };
@@ -184,11 +128,25 @@ impl MessageSender {
     }
 }
 
-/// Builds a record from the locked directory.
+/// Lists the current members of all watched groups.
+fn list_members(ctx: &LiveContext) -> MemberLists {
+    let mut lists = MemberLists::default();
+    for (group, members) in ctx.sessions.groups() {
+        if ctx.state.rules().presence_rule(group.as_str()).is_none() {
+            continue;
+        }
+        for key in members.keys() {
+            lists.insert(group, &ctx.sessions[*key].identity);
+        }
+    }
+    lists
+}
+
+/// Builds a `NotificationsSent` record.
 struct RecordBuilder<'a> {
     ctx: &'a LiveContext<'a>,
-    directory: DirectoryGuard<'a>,
-    /// The offset up to which the directory reflects the log's records.
+    members: &'a MemberLists,
+    /// The offset of the last record that has been applied completely.
     at: Offset,
     /// The maximum size of a message, and of a record with several notifications, in bytes.
     bytes_max: usize,
@@ -205,8 +163,8 @@ impl RecordBuilder<'_> {
     /// Returns true if a watched group must be suspended.
     fn is_too_large(&self, group: &GroupName) -> bool {
         let rule = self.ctx.state.rules().presence_rule(group.as_str());
-        rule.is_some_and(|rule| self.directory.count(group) > rule.members_max as usize)
-            || self.directory.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > self.bytes_max
+        rule.is_some_and(|rule| self.members.count(group) > rule.members_max as usize)
+            || self.members.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > self.bytes_max
     }
 
     /// Returns the record that suspends a group if `is_suspended` is true, or else resumes it.
@@ -233,8 +191,8 @@ impl RecordBuilder<'_> {
 
     /// Returns a record that sends the messages for the oldest notifications, and removes those
     /// notifications. If the oldest one's group has become too large, returns the record that suspends that
-    /// group instead. Returns `None` if the queue is empty, or if the directory does not reflect the oldest
-    /// notification's record yet, because its offset is after `self.at`.
+    /// group instead. Returns `None` if the queue is empty, or if the oldest notification's record is only
+    /// partly applied.
     fn record_for_oldest(&self, queue: &Queue) -> Option<NotificationsSent> {
         let mut sent = NotificationsSent::default();
         let mut bytes = 0;
@@ -315,7 +273,7 @@ impl RecordBuilder<'_> {
             PresenceKind::Joined | PresenceKind::Left => {
                 let at = notification.offset.0;
                 let member = member_json(identity);
-                let members = members.unwrap_or_else(|| self.directory.count(group));
+                let members = members.unwrap_or_else(|| self.members.count(group));
                 (
                     format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#),
                     Vec::new(),
@@ -323,7 +281,7 @@ impl RecordBuilder<'_> {
             }
             PresenceKind::Present => {
                 let at = self.at.0;
-                let list = self.directory.list(group);
+                let list = self.members.list(group);
                 (
                     format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#),
                     own_id(),

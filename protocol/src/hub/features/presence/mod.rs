@@ -14,13 +14,13 @@
 //! * `queue`: a queue of notifications. Companion groups and event handlers have one each.
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
 //! * `events`: sends them to event handlers.
-//! * `directory`: the members of the watched groups, across all shards.
+//! * `members`: the leader's lists of the watched groups' members.
 //! * `suspended`: the groups that are too large for presence messages.
 //! * `delivery`: applies the messages of a `NotificationsSent` record.
 
 pub mod delivery;
-pub mod directory;
 pub mod events;
+mod members;
 mod messages;
 mod queue;
 pub mod suspended;
@@ -34,12 +34,11 @@ use crate::log::{
 };
 use crate::session::{MemoryBudget, Session, ShareCharge};
 use crate::wire::GroupName;
-use directory::Directory;
 use events::EventSender;
 use messages::MessageSender;
 use queue::Queue;
 
-/// A shard's presence notifications, and the state of sending them.
+/// A hub's presence notifications, and the state of sending them.
 #[derive(Debug)]
 pub struct Presence {
     /// The notifications for companion groups.
@@ -48,7 +47,7 @@ pub struct Presence {
     handler_queue: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
-    /// True once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
+    /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
     /// Charges `watcher_queue` and the suspended groups to the memory share for hub-wide state.
     hub_state_charge: ShareCharge,
@@ -67,12 +66,6 @@ impl Presence {
             hub_state_charge: ShareCharge::hub_state(budget),
             notification_charge: ShareCharge::notifications(budget),
         }
-    }
-
-    /// Sets the directory of the watched groups' members, which this shard shares with the hub's other
-    /// shards.
-    pub fn set_directory(&mut self, directory: Directory) {
-        self.message_sender = MessageSender::new(directory);
     }
 
     /// Returns the number of notifications for event handlers.
@@ -120,7 +113,7 @@ impl Presence {
     ///
     /// * One for event handlers, if the rules ask for this event.
     /// * If `group` is watched: one for its watchers, unless it is suspended. Suspended or not, the change is
-    ///   also entered into the directory.
+    ///   also entered into its list of members.
     /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
     ///   get the list of the watched group's members, or be told that the watched group is suspended.
     fn notify(
@@ -157,7 +150,7 @@ impl Presence {
     }
 
     /// Queues a notification for the watchers of `group`. For `Joined` and `Left`, `subject` is the session
-    /// that has joined or left, and `members` is the group's number of members afterwards, if this shard
+    /// that has joined or left, and `members` is the group's number of members afterwards, if this gateway
     /// knows it. For the other kinds, `subject` is the one watcher that gets the message.
     fn push_for_message(
         &mut self,
@@ -177,8 +170,8 @@ impl Presence {
         self.is_used = true;
     }
 
-    /// Makes a notification for each of this shard's watchers in `companion`, so that the watcher gets a new
-    /// list of members. Does nothing if `companion` is not a companion group.
+    /// Makes a notification for each watcher in `companion`, so that the watcher gets a new list of members.
+    /// Does nothing if `companion` is not a companion group.
     fn refresh_watchers(&mut self, ctx: &ApplyContext, companion: &GroupName) {
         let Some(watched) = watched_by(ctx, companion) else {
             return;
@@ -244,16 +237,9 @@ impl Presence {
         self.hub_state_charge.set(hub_state_bytes);
         self.notification_charge.set(self.handler_queue.bytes());
         if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
-            self.message_sender.on_applied(ctx, applied);
-            self.message_sender.send(ctx, &self.watcher_queue);
+            self.message_sender.send(ctx, &self.watcher_queue, applied);
             self.event_sender.send(ctx, &self.handler_queue);
         }
-    }
-
-    /// Tries again to send the presence messages that had to wait until the hub's other shards had applied
-    /// the log as far as this one.
-    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
-        self.message_sender.on_timer(ctx, &self.watcher_queue);
     }
 
     /// Notes that the events of these notifications are *done*, which means that they need no further
@@ -267,7 +253,7 @@ impl Presence {
         }
     }
 
-    /// Handles a record that this shard has proposed, once it has been read back. If it is a
+    /// Handles a record that this gateway has proposed, once it has been read back. If it is a
     /// `NotificationsSent` record, the sender that proposed it, `event_sender` or `message_sender`, may
     /// propose its next one.
     #[inline]

@@ -1,4 +1,4 @@
-//! One shard's unsent presence notifications for one destination: either companion groups or event handlers.
+//! A hub's unsent presence notifications for one destination: either companion groups or event handlers.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -32,8 +32,8 @@ pub struct Queue {
 pub struct Entry {
     pub notification: PresenceNotification,
     /// For a join or a leave that watchers are told about, the group's number of members right after it.
-    /// `None` if this shard could not count them at that time. Only the leader can, from its `Directory`, the
-    /// list of members across all shards. So this number is not part of the fold.
+    /// `None` if this gateway could not count them at that time. Only the leader can, from its `MemberLists`.
+    /// So this number is not part of the fold.
     pub members: Option<usize>,
 }
 

@@ -32,7 +32,7 @@ impl SuspendedGroups {
     }
 
     /// Applies a record's suspension or resumption of a group, if it has one. Fails if the group is in that
-    /// state already, as happens when several shards notice the same change.
+    /// state already.
     pub fn apply(&mut self, sent: &NotificationsSent) -> Result<(), IgnoreReason> {
         match sent.suspension() {
             Some((group, true)) if self.groups.insert(group.clone()) => {

@@ -1,4 +1,4 @@
-//! Writes `Report` records, which log the facts that only this shard has seen: *confirmations* (ranges of
+//! Writes `Report` records, which log the facts that only this gateway has seen: *confirmations* (ranges of
 //! requests whose acks have reached the client, so that the retry guard may forget them), and the number of
 //! duplicates that were answered without a record. No request waits for a report, so the facts are collected
 //! for a while first.
@@ -57,7 +57,7 @@ pub fn on_timer(ctx: &mut LiveContext) {
     }
 }
 
-/// Proposes the next report, and starts collecting a new one. The report is discarded if the shard is not
+/// Proposes the next report, and starts collecting a new one. The report is discarded if the hub is not
 /// live: this boot's start record has not taken effect yet, or the log has declared the boot gone.
 fn propose(ctx: &mut LiveContext) {
     let report = std::mem::take(&mut ctx.reports.next);

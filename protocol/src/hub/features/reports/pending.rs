@@ -1,10 +1,10 @@
-//! The facts that a shard has yet to write to the log in a `Report` record: which requests' acks have reached
+//! The facts that a hub has yet to write to the log in a `Report` record: which requests' acks have reached
 //! their clients, and how many duplicate requests were answered without appending a record.
 
 use crate::hub::Proposals;
 use crate::log::{Body, Report};
 
-/// The facts collected for a shard's next `Report` record.
+/// The facts collected for a hub's next `Report` record.
 #[derive(Debug, Default)]
 pub struct Reports {
     pub(super) next: Report,
@@ -19,7 +19,7 @@ impl Reports {
     }
 
     /// Returns the number of duplicate requests in the next report and in the reports that are being
-    /// appended. `proposals` holds the shard's records that are being appended.
+    /// appended. `proposals` holds the hub's records that are being appended.
     pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
         self.next.suppressed
             + in_flight(proposals)

@@ -54,13 +54,13 @@ impl RetentionUpkeep {
         }
     }
 
-    /// Updates the memory charge after records have been applied. In the leader's shard 0, also checks
-    /// whether the log start can rise, or schedules that check.
+    /// Updates the memory charge after records have been applied. On the leader, also checks whether the log
+    /// start can rise, or schedules that check.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext) {
         let log = ctx.state.readable_log();
         self.charge.set(log.map_or(0, RetainedLog::memory_bytes));
-        if log.is_none() || !may_move_start(ctx) {
+        if log.is_none() || !ctx.role.leads(ctx.state) {
             return;
         }
         if ctx.state.subscriptions().is_some()
@@ -73,7 +73,7 @@ impl RetentionUpkeep {
         }
     }
 
-    /// Notes that a record of this shard has been read back. If it is a `LogStart` record, the next one may
+    /// Notes that a record of this gateway has been read back. If it is a `LogStart` record, the next one may
     /// be proposed.
     pub fn on_resolved(&mut self, validated: &ValidatedRecord) {
         self.is_appending &= !matches!(validated.record.body, Body::LogStart(_));
@@ -85,12 +85,12 @@ impl RetentionUpkeep {
     }
 
     /// Proposes a higher log start if one is due, or else sets the timer for the expiry of the oldest span.
-    /// Does nothing while a `LogStart` record is in flight, or outside the leader's shard 0.
+    /// Does nothing while a `LogStart` record is in flight, or unless this gateway leads the hub.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
         let Some(log) = ctx
             .state
             .readable_log()
-            .filter(|_| may_move_start(ctx) && !self.is_appending)
+            .filter(|_| ctx.role.leads(ctx.state) && !self.is_appending)
         else {
             return;
         };
@@ -115,10 +115,4 @@ impl RetentionUpkeep {
             ctx.timers.set_earlier(&mut self.deadline, expiry, TIMER);
         }
     }
-}
-
-/// Returns true in the only shard that proposes `LogStart` records: shard 0 of the hub's leader, or of its
-/// only gateway.
-fn may_move_start(ctx: &LiveContext) -> bool {
-    ctx.sessions.shard_id().index == 0 && ctx.role.leads(ctx.state)
 }

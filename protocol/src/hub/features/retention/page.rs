@@ -9,11 +9,11 @@
 //!     |------ scanned ------|------ from the buffer ------|
 //! ```
 //!
-//! The log is read outside the shards (R15), in *scans* of a few megabytes. The driver alternates between two
+//! The log is read outside the hub (R15), in *scans* of a few megabytes. The driver alternates between two
 //! calls until the page is complete:
 //!
 //! 1. [`Hub::plan_page`](crate::hub::Hub::plan_page) takes messages from the buffer, and chooses the next
-//!    scan. A scan covers only records that the shard has validated, and has its own copy of their skip list.
+//!    scan. A scan covers only records that the hub has validated, and has its own copy of their skip list.
 //!    So it stays correct however the hub changes meanwhile.
 //! 2. [`PageReader::read`] is called with each record of that scan.
 

@@ -5,9 +5,8 @@
 //! those are, so this state lists them in the *skip list*.
 //!
 //! The list has only the records that hub-wide validation (`HubState::validate`) ignores. A record can also
-//! be ignored because of its session's state, which only that session's shard knows. Such records need not be
-//! listed, because they have no messages for a group. The one exception would be a publish that repeats an
-//! ack id, but that is never appended (R7).
+//! be ignored because of its session's state. Such records need not be listed, because they have no messages
+//! for a group. The one exception would be a publish that repeats an ack id, but that is never appended (R7).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -26,7 +26,7 @@ use crate::hub::{
 };
 use crate::log::{
     Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange,
-    Streamed, Time, chunk_of,
+    Streamed, Time,
 };
 use crate::session::{Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -80,11 +80,11 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
     true
 }
 
-/// A shard's state for the streams that it ends by itself.
+/// A hub's state for the streams that it ends by itself.
 #[derive(Debug, Default)]
 pub struct StreamEnds {
-    /// The streams whose session has ended, and for which this shard is appending an end. Each is identified
-    /// by the offset of its start.
+    /// The streams whose session has ended, and for which this gateway is appending an end. Each is
+    /// identified by the offset of its start.
     cancelling: BTreeSet<Offset>,
     /// Set while the gateway is isolated. No stream times out as idle then, because its client may be unable
     /// to send.
@@ -95,8 +95,8 @@ impl StreamEnds {
     /// Reacts to a `Streamed` record that was applied or ignored:
     ///
     /// * If the publisher's session no longer exists, the leader ends that session's open streams.
-    /// * If this shard appended the record and it was fenced, fails the stream.
-    /// * If the record is an end that this shard decided on, and was ignored although the stream is still
+    /// * If this gateway appended the record and it was fenced, fails the stream.
+    /// * If the record is an end that this gateway decided on, and was ignored although the stream is still
     ///   open, checks again whether the stream must end.
     /// * If a start took effect, sends the publisher a `StreamAck`.
     /// * If an end took effect, sends a `StreamAck` if one is still owed and the stream has not failed. Then
@@ -197,15 +197,10 @@ impl StreamEnds {
     }
 
     /// Proposes an end with the error `Cancelled` for each open stream of a session that no longer exists,
-    /// unless one is in flight. Does nothing unless this gateway is the leader, and this shard serves the
-    /// session's chunk.
+    /// unless one is in flight. Does nothing unless this gateway is the leader.
     fn cancel_without_session(&mut self, ctx: &mut LiveContext, session: &ConnectionId) {
         let open = ctx.state.streams().of(session);
-        if open.is_empty()
-            || !ctx.role.leads(ctx.state)
-            || !ctx.sessions.shard_id().owns_chunk(chunk_of(session))
-            || ctx.sessions.key_of(session).is_some()
-        {
+        if open.is_empty() || !ctx.role.leads(ctx.state) || ctx.sessions.key_of(session).is_some() {
             return;
         }
         for open in open

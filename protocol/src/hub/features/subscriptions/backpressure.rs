@@ -5,9 +5,9 @@
 //! | `backlog_max` | waiting and open messages | publishes to the subscription's groups |
 //! | `backlog_bytes_max` | the log that the backlog keeps from being trimmed | all publishes of the hub |
 //!
-//! Both are checked only before the append (R4). A shard counts its own appends in flight against
-//! `backlog_max`, but can't see those of other shards and gateways, so the backlog may exceed that limit.
-//! Some records are also exempt: see `Admission::admit`.
+//! Both are checked only before the append (R4). A gateway counts its own appends in flight against
+//! `backlog_max`, but can't see those of other gateways, so the backlog may exceed that limit. Some records
+//! are also exempt: see `Admission::admit`.
 //!
 //! `backlog_bytes_max` refuses publishes only under `BacklogPolicy::Refuse`. Under `BacklogPolicy::Skip`, the
 //! subscription drops its oldest messages to stay within the limit.
@@ -74,14 +74,14 @@ impl BacklogLimit {
     }
 }
 
-/// One shard's state for checking the limits.
+/// A hub's state for checking the limits.
 #[derive(Debug, Default)]
 pub struct Backpressure {
     /// The messages that have passed `Admission::admit` and are being appended, oldest first. The fold may
     /// not count them yet. A message has one entry for each subscription that takes it and has a
     /// `backlog_max`.
     ///
-    /// An entry is `(counter, subscription id)`. A shard numbers the records that it proposes
+    /// An entry is `(counter, subscription id)`. A hub numbers the records that it proposes
     /// (`AppendKey::counter`), and `counter` is the number of the last record in the message's append. The id
     /// is the offset of the record that created the subscription.
     in_flight: VecDeque<(u64, Offset)>,

@@ -1,4 +1,4 @@
-//! Predicts how many more messages a subscription can lease once this shard's records in flight have been
+//! Predicts how many more messages a subscription can lease once this gateway's records in flight have been
 //! applied. That gain is called *capacity* here.
 //!
 //! For example, a record that completes a message frees its worker. The leader appends an `Assigned` record
@@ -22,7 +22,7 @@ pub struct Capacity {
 }
 
 /// The capacity that each record in flight will add to one subscription. A record is identified by its
-/// *counter* (`AppendKey::counter`), which increases with each record that the shard proposes.
+/// *counter* (`AppendKey::counter`), which increases with each record that the hub proposes.
 #[derive(Debug, Default)]
 pub struct Forecast(VecDeque<(u64, Capacity)>);
 

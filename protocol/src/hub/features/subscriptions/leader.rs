@@ -51,11 +51,11 @@ pub struct Leader {
     appending_bytes: usize,
     /// The subscriptions that wait for `appending_bytes` to fall below its limit.
     append_queue: VecDeque<Offset>,
-    /// The counter of the newest record that has been added to the forecasts. A shard numbers the records
+    /// The counter of the newest record that has been added to the forecasts. A hub numbers the records
     /// that it proposes with an increasing *counter* (`AppendKey::counter`). A *forecast* predicts the
-    /// further leases that the shard's records in flight will make possible.
+    /// further leases that the hub's records in flight will make possible.
     forecast_through: u64,
-    /// This shard's records up to this counter have been read back or may have failed, so the forecasts no
+    /// This gateway's records up to this counter have been read back or may have failed, so the forecasts no
     /// longer include them.
     resolved_through: u64,
     /// The sum of the entries' `counted_bytes`.
@@ -223,7 +223,7 @@ impl Leader {
         self.resolved_through = self.resolved_through.max(self.forecast_through);
     }
 
-    /// Updates the forecasts with the records that this shard has proposed since the last call.
+    /// Updates the forecasts with the records that this gateway has proposed since the last call.
     fn update_forecasts(&mut self, ctx: &LiveContext) {
         let Some(subscriptions) = ctx.state.subscriptions() else {
             return;

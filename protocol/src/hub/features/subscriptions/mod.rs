@@ -65,16 +65,16 @@ pub fn deliver(ctx: &mut ApplyContext, assigned: &Assigned) {
     }
 }
 
-/// The live side of a hub's subscriptions in one shard.
+/// The live side of a hub's subscriptions.
 #[derive(Debug)]
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
-    /// The leader's state. It exists only in shard 0 of the gateway that leads the hub.
+    /// The leader's state. It exists only on the gateway that leads the hub.
     leader: Option<Box<Leader>>,
     /// True once the hub has had a subscription. Until then, records and inputs cause no work here.
     is_used: bool,
     is_isolated: bool,
-    /// True once the shard knows the log's epoch, which may be only after this boot's start record. The
+    /// True once the hub knows the log's epoch, which may be only after this boot's start record. The
     /// leader does no work until then, because delivery ids and dead letters contain the epoch.
     pub has_epoch: bool,
     charge: ShareCharge,
@@ -103,7 +103,7 @@ impl SubscriptionUpkeep {
     }
 
     /// Passes a record that has just been validated to the pulls and to the leader's state. Creates the
-    /// leader's state if this is the leader's shard 0 and has none yet.
+    /// leader's state if this gateway leads the hub and has none yet.
     ///
     /// This can't wait until the record is fully applied, which may take several batches for a transaction.
     /// Validation has already counted the record's messages as waiting in their subscriptions. The leader may
@@ -121,7 +121,6 @@ impl SubscriptionUpkeep {
         if let Some(leader) = &mut self.leader {
             leader.on_validated(ctx, validated);
         } else if let Some(subscriptions) = ctx.state.subscriptions()
-            && ctx.sessions.shard_id().index == 0
             && ctx.role.leads(ctx.state)
         {
             self.leader = Some(Box::new(Leader::new(subscriptions, ctx.now)));
@@ -180,7 +179,7 @@ impl SubscriptionUpkeep {
         }
     }
 
-    /// Notes that an append of this shard has failed, whether or not it concerned a subscription.
+    /// Notes that an append of this gateway has failed, whether or not it concerned a subscription.
     pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
         let Some(leader) = &mut self.leader else {
             return;

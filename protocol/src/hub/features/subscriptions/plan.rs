@@ -29,7 +29,7 @@ pub struct Planner<'a> {
     ctx: &'a LiveContext<'a>,
     subscription: &'a Subscription,
     buffer: &'a Buffer,
-    /// The further leases that this shard's records in flight are expected to make possible.
+    /// The further leases that this gateway's records in flight are expected to make possible.
     expected: Capacity,
     /// No lease expires before this time.
     grace_end: Time,

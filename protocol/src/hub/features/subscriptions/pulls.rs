@@ -24,7 +24,7 @@ use crate::wire::SubscriptionName;
 /// The maximum number of messages that one pull may ask for.
 pub const PULL_MESSAGES_MAX: u32 = 100;
 
-/// The pulls that this shard has yet to answer.
+/// The pulls that this gateway has yet to answer.
 #[derive(Debug, Default)]
 pub struct Pulls {
     by_id: BTreeMap<CommandId, Pull>,
@@ -62,7 +62,7 @@ impl Pulls {
     }
 
     /// Proposes the `Join` record with which a pull becomes a worker of its subscription, and sets the pull's
-    /// timer. Answers the pull with an error if the record is refused before the append, or if the shard is
+    /// timer. Answers the pull with an error if the record is refused before the append, or if the hub is
     /// not live: this boot's start record has not taken effect yet, or the boot is gone.
     pub fn start(&mut self, ctx: &mut LiveContext, request: PullRequest) {
         let PullRequest {

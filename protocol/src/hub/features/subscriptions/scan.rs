@@ -1,4 +1,4 @@
-//! Reads a subscription's messages from the log. The driver does the reading outside the shard (R15).
+//! Reads a subscription's messages from the log. The driver does the reading outside the hub (R15).
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 
 /// A request to read a part of the log. It also collects the messages that are found there.
 ///
-/// The scan covers only records that the shard has already validated, and has its own copy of the list of
+/// The scan covers only records that the hub has already validated, and has its own copy of the list of
 /// those that the fold ignored. So it stays correct however the hub changes meanwhile.
 #[derive(Debug)]
 pub struct LogScan {

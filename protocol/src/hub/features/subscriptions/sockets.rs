@@ -8,7 +8,7 @@ use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, Offset, WorkerChange};
 use crate::wire::{ConnectionId, SubscriptionName};
 
-/// Handles a record that this shard proposed and has read back. Does nothing unless the record has made a
+/// Handles a record that this gateway proposed and has read back. Does nothing unless the record has made a
 /// session a worker. Then there are two cases:
 ///
 /// * The socket that subscribed is still attached. Sets the session's `has_workers`, so that

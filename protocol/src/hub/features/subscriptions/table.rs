@@ -34,7 +34,7 @@ pub struct Subscriptions {
     worker_count: usize,
     last_record: RecordEffects,
     /// The work of matching group names against patterns since the last call of `take_steps`, in *steps*, the
-    /// unit in which a shard counts its work.
+    /// unit in which a hub counts its work.
     steps: usize,
 }
 

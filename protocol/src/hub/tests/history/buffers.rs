@@ -322,9 +322,7 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
         );
         assert!(world.hub.history_size().messages >= 110);
         assert_eq!(world.hub.applied_offset(), Some(Offset(124)));
-        assert!(
-            world.hub.has_pending_records() && world.hub.comparable_state(world.shard_id).is_none()
-        );
+        assert!(world.hub.has_pending_records() && world.hub.comparable_state().is_none());
         world.handle(Input::Continue);
         assert!(world.hub.history_size().messages <= 40);
         assert_eq!(world.hub.applied_offset(), Some(Offset(125)));

@@ -41,7 +41,7 @@ struct Stored {
 
 impl Stored {
     fn new(rules: Rules) -> Self {
-        let checkpointer = Checkpointer::new(1, config(), None, Inventory::default());
+        let checkpointer = Checkpointer::new(config(), None, Inventory::default());
         Self {
             world: hub(rules),
             checkpointer,
@@ -86,7 +86,7 @@ impl Stored {
         }
         self.first = self
             .checkpointer
-            .on_write_done(now, 0, is_ok)
+            .on_write_done(now, is_ok)
             .map_or(self.first, |first| first.0 as usize);
         is_hub
     }
@@ -112,22 +112,22 @@ impl Stored {
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let records = || (0..).map(Offset).zip(log.iter().cloned()).skip(self.first);
         let mut resolver =
-            loader.into_resolver(&settings(), 1, boot, &budget, Offset(log.len() as u64))?;
+            loader.into_resolver(&settings(), boot, &budget, Offset(log.len() as u64))?;
         records().for_each(|(offset, record)| resolver.read(offset, &record));
         let RestoredHub {
-            mut shards,
+            mut hub,
             checkpointer,
             ..
         } = resolver.finish(config())?;
-        shards[0].handle(Time(0), Input::Records(records().collect()));
-        Ok((shards.remove(0), checkpointer))
+        hub.handle(Time(0), Input::Records(records().collect()));
+        Ok((hub, checkpointer))
     }
 
     fn check_crash(&self) {
         let (restored, _) = self.restore(BootId(u128::MAX)).unwrap();
-        let state = |shard: &Hub| {
-            let outboxes = shard.sessions.by_connection_id().values().map(|key| {
-                let session = &shard.sessions[*key];
+        let state = |hub: &Hub| {
+            let outboxes = hub.sessions.by_connection_id().values().map(|key| {
+                let session = &hub.sessions[*key];
                 let outbox = session.outbox.lock();
                 let messages: Vec<(u64, Message)> = outbox
                     .unacknowledged()
@@ -141,11 +141,11 @@ impl Stored {
                         .map(|receipts| receipts.to_checkpoint(&session.ack_window)),
                 )
             });
-            let mut history = shard.state.history().to_checkpoint();
+            let mut history = hub.state.history().to_checkpoint();
             history.pages.clear();
             (
                 history,
-                shard.state.history().digest(),
+                hub.state.history().digest(),
                 outboxes.collect::<Vec<_>>(),
             )
         };

@@ -43,7 +43,7 @@ fn hub(rules: Rules) -> World {
     World::new().with_history(rules)
 }
 
-/// Returns the position of an offset in the log of a shard that was given no epoch.
+/// Returns the position of an offset in the log of a hub that was given no epoch.
 fn at(offset: u64) -> Position {
     Position::new(LogEpoch(0), Offset(offset))
 }

@@ -47,7 +47,7 @@ fn the_ack_comes_first_then_the_last_messages_then_live_ones() {
         world.read_frames(&alice),
         ["ack 1 @8 +2", "1 b@5", "2 c@6", "3 d@9", "ack 2 @9"]
     );
-    assert_eq!(audit_of([&world.hub]).imbalance, 0);
+    assert_eq!(audit_of(&world.hub).imbalance, 0);
     let stats = world.hub.take_stats();
     assert_eq!(
         (
@@ -319,7 +319,7 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
         .unwrap();
     assert_eq!(world.read_frames(&bob), ["1 b@5"]);
     assert_eq!(world.read_frames(&alice), NOTHING);
-    assert_eq!(audit_of([&world.hub]).imbalance, 0);
+    assert_eq!(audit_of(&world.hub).imbalance, 0);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Streams across gateways and shards.
+//! Streams across gateways.
 
 use super::*;
 use crate::hub::Input;
@@ -133,17 +133,4 @@ fn a_new_leader_cancels_the_streams_that_the_old_one_did_not() {
     cluster.store_next_append(B);
     cluster.commit_all();
     assert_eq!(cluster[C].read_frames(&bob), ["2 s#2 end Cancelled"]);
-}
-
-#[test]
-fn only_the_publishers_shard_cancels_its_streams() {
-    let (mut cluster, alice, bob) = streaming_on(Cluster::with_two_shards(), A, B);
-    let logged = cluster.log.len();
-    cluster[A].close(&alice, SocketEnd::ClosedNormally);
-    cluster.commit_all();
-    assert_eq!(
-        cluster.record_summaries_since(logged),
-        ["alice ended ClientClosed", "alice streamed s 1"]
-    );
-    assert_eq!(cluster[B].read_frames(&bob), ["2 s#2 end Cancelled"]);
 }

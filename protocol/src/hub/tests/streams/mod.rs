@@ -124,7 +124,7 @@ fn consecutive_parts_share_a_record_and_an_ack() {
         world.read_frames(&bob),
         ["2 s#2 b", "3 s#3 c", "4 x", "5 s#4 d", "6 s#5 end"]
     );
-    let counts = audit_of([&world.hub]);
+    let counts = audit_of(&world.hub);
     assert_eq!(
         (
             world.hub.audit_hub().published,
@@ -420,7 +420,7 @@ fn a_raw_member_gets_the_payloads_and_no_terminal_frame() {
         (world.read_frames(&raw).len(), world.outbox_of("raw").len()),
         (0, 0)
     );
-    assert_eq!(audit_of([&world.hub]).imbalance, 0);
+    assert_eq!(audit_of(&world.hub).imbalance, 0);
 }
 
 #[test]

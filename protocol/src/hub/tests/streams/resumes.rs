@@ -156,7 +156,7 @@ fn streams_their_messages_and_their_ends_survive_a_restart() {
             "6 s#5 end",
         ];
         assert_eq!(world.read_frames(&bob), expected);
-        assert_eq!(audit_of([&world.hub]).imbalance, 0);
+        assert_eq!(audit_of(&world.hub).imbalance, 0);
     }
 }
 

@@ -147,7 +147,7 @@ fn sessions_take_turns_within_their_credit() {
         .execute(world.jobs_of(&bob)[0].settle(Outcome::Complete))
         .unwrap();
     assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1", "6/1"]);
-    assert_eq!(audit_of([&world.hub]).imbalance, 0);
+    assert_eq!(audit_of(&world.hub).imbalance, 0);
 }
 
 #[test]

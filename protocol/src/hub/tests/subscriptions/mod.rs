@@ -15,7 +15,7 @@ use crate::hub::{
     SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
-    Body, DeliveryId, Offset, Proposer, Record, Selection, Sent, Settlement, SettlementError,
+    Body, DeliveryId, Offset, Record, Selection, Sent, Settlement, SettlementError,
     SubscriptionError, SubscriptionSettings, SubscriptionStart, TransactionItem, WorkerChange,
 };
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
@@ -182,10 +182,9 @@ impl World {
         status
     }
 
-    /// Stores a record of another shard of this boot, without applying it.
+    /// Stores a record that no request waits for, without applying it.
     fn store_foreign(&mut self, body: Body) {
-        let (key, time) =
-            Proposer::new(self.boot_id(), self.next_id() as u16).next_key(self.now, None);
+        let (key, time) = self.hub.proposer.next_key(self.now, None);
         self.log.push(Arc::new(Record {
             key,
             time,

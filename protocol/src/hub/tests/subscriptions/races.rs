@@ -1,4 +1,5 @@
-//! Races between the leader's records and those of other shards and gateways. The log's order decides each.
+//! Races between the leader's records and those of requests and of other gateways. The log's order decides
+//! each.
 
 use super::super::cluster::{A, B, Cluster};
 use super::*;
@@ -221,23 +222,8 @@ fn the_leader_skips_no_message_of_a_transaction_that_is_partly_applied() {
     );
 }
 
-#[test]
-fn only_the_first_shard_assigns_and_any_shard_answers_its_pulls() {
-    let mut shards = Cluster::with_two_shards();
-    shards
-        .execute(B, put("q", over("g"), SubscriptionStart::New))
-        .unwrap();
-    shards.execute(B, send_action(to_group("g"), "a")).unwrap();
-    let start = shards.log.len();
-    assert_eq!(pull_one(&mut shards, B).text(), "a");
-    assert_eq!(
-        shards.record_summaries_since(start),
-        ["worker joined", "assigned 1"]
-    );
-}
-
 impl World {
-    /// Stores another shard's record that creates a subscription to the group `g`, without applying it.
+    /// Stores a record that creates a subscription to the group `g`, without applying it.
     fn create_foreign(&mut self, subscription: &str, start: SubscriptionStart) {
         let change = SubscriptionChange {
             name: name(subscription),

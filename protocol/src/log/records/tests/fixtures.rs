@@ -69,8 +69,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         token_expiry: None,
     };
-    let mut opened = fixture_record(300, 299, None, None, Body::Opened(opened));
-    opened.key.append.shard = 3;
+    let opened = fixture_record(300, 299, None, None, Body::Opened(opened));
     let opened_bare = Opened {
         identity: SessionIdentity {
             connection_id: ConnectionId::new("c-2"),
@@ -905,7 +904,6 @@ pub(super) fn fixture_record(
     let key = Key {
         append: AppendKey {
             boot,
-            shard: 0,
             counter,
             resolved_below,
         },

@@ -250,14 +250,6 @@ fn the_error_names_the_missing_or_invalid_field() {
             None,
             Some(StoredBody::Booted(stored::Booted::default())),
         ),
-        (
-            "shard",
-            Some(stored::AppendKey {
-                shard: 0x1_0000,
-                ..append_key()
-            }),
-            Some(StoredBody::Booted(stored::Booted::default())),
-        ),
         ("body", key(), None),
         (
             "invocation",
@@ -715,25 +707,17 @@ fn key() -> impl Strategy<Value = Key> {
         },
     );
     let keys = (option::of(ack), option::weighted(0.2, request));
-    (
-        any::<u128>(),
-        any::<u16>(),
-        any::<u64>(),
-        any::<u64>(),
-        keys,
-    )
-        .prop_map(
-            |(boot, shard, counter, resolved_below, (ack, request))| Key {
-                append: AppendKey {
-                    boot: BootId(boot),
-                    shard,
-                    counter,
-                    resolved_below,
-                },
-                ack,
-                request,
+    (any::<u128>(), any::<u64>(), any::<u64>(), keys).prop_map(
+        |(boot, counter, resolved_below, (ack, request))| Key {
+            append: AppendKey {
+                boot: BootId(boot),
+                counter,
+                resolved_below,
             },
-        )
+            ack,
+            request,
+        },
+    )
 }
 
 fn refusal() -> impl Strategy<Value = Refusal> {

@@ -33,11 +33,11 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
                 progress.inc(bytes);
             }
         });
-        let shards = match report.problems.first() {
+        let folded = match report.problems.first() {
             Some(problem) => Err(anyhow!("{problem}")),
             None => fold::fold_hub(&store, hub, &report, &progress),
         };
-        results.push(progress.suspend(|| print_audit(hub, shards))?);
+        results.push(progress.suspend(|| print_audit(hub, folded))?);
     }
     progress.finish_and_clear();
     finish(&results)
@@ -57,32 +57,27 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
             hub,
             nats::fold_hub(&store, config, hub)
                 .await
-                .map(|(shards, _)| shards),
+                .map(|(folded, _)| folded),
         )?);
         store.close_hub(hub, Default::default()).await?;
     }
     finish(&results)
 }
 
-/// Prints the sums of a hub's delivery audit. `shards` is the result of folding the hub. Returns false if the
+/// Prints the sums of a hub's delivery audit. `folded` is the result of folding the hub. Returns false if the
 /// fold failed or the sums do not balance.
-fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Hub>>) -> Result<bool, Failure> {
-    let (is_ok, text) = match shards {
+fn print_audit(hub: &HubName, folded: anyhow::Result<Hub>) -> Result<bool, Failure> {
+    let (is_ok, text) = match folded {
         Err(error) => (false, format!("can't be read: {error}")),
-        Ok(shards) => {
-            let audit = DeliveryAudit::of_shards(&shards);
+        Ok(folded) => {
+            let audit = DeliveryAudit::of_hub(&folded);
             let verdict = match audit.imbalance() {
                 0 => "balanced".to_owned(),
                 imbalance => format!("NOT balanced, by {imbalance}"),
             };
             let sums = audit.sums().map(|(name, sum)| format!("\n  {name}: {sum}"));
-            let subscriptions = shards
-                .iter()
-                .take(1)
-                .flat_map(|shard| shard.subscriptions(None, usize::MAX));
-            let subscriptions: String = subscriptions
-                .map(|status| format_subscription(&status))
-                .collect();
+            let subscriptions = folded.subscriptions(None, usize::MAX);
+            let subscriptions: String = subscriptions.iter().map(format_subscription).collect();
             (
                 audit.is_balanced(),
                 verdict + &sums.concat() + &subscriptions,

@@ -11,7 +11,6 @@ use oncewire::admin::control;
 use oncewire::store::{
     HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
 };
-use oncewire_protocol::hub::Hub;
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{FOLD_PASSES, fold_hub};
@@ -61,8 +60,7 @@ fn verify(
     if !report.problems.is_empty() {
         return (format!("{summary}: damaged"), None);
     }
-    let shards = fold_hub(store, hub, report, progress);
-    match shards.map(|shards| shards.iter().map(Hub::session_count).sum::<usize>()) {
+    match fold_hub(store, hub, report, progress).map(|hub| hub.session_count()) {
         Ok(sessions) => (
             format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)),
             None,

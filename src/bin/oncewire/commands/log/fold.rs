@@ -15,8 +15,8 @@ use oncewire_protocol::wire::HubName;
 /// to fold the log. Each pass advances the progress bar by the size of the files.
 pub const FOLD_PASSES: u64 = 2;
 
-/// Restores a hub, folds its log, and returns its shards. `report` is the result of an earlier
-/// `OfflineStore::scan` of the hub, and gives the offsets at which the log begins and ends.
+/// Restores a hub, folds its log, and returns it. `report` is the result of an earlier `OfflineStore::scan`
+/// of the hub, and gives the offsets at which the log begins and ends.
 ///
 /// # Errors
 /// Fails if a gateway could not start from this data. That happens if a checkpoint is unreadable, if records
@@ -27,13 +27,13 @@ pub fn fold_hub(
     hub: &HubName,
     report: &HubReport,
     progress: &ProgressBar,
-) -> anyhow::Result<Vec<Hub>> {
+) -> anyhow::Result<Hub> {
     let end = report
         .segments
         .last()
         .map_or(Offset(0), |segment| segment.end);
     let RestoredHub {
-        mut shards,
+        hub: mut folded,
         applied,
         ..
     } = restore(store, hub, end, progress)?;
@@ -45,28 +45,26 @@ pub fn fold_hub(
     );
     store.scan(hub, |item| match item {
         ScanItem::Record(offset, record) if Some(offset) > applied => {
-            fold_record(&mut shards, offset, &Arc::from(record))
+            fold_record(&mut folded, offset, &Arc::from(record))
         }
         ScanItem::Progress(bytes) => progress.inc(bytes),
         ScanItem::Record(..) | ScanItem::Checkpoint(..) => {}
     });
-    Ok(shards)
+    Ok(folded)
 }
 
-/// Folds one record into each shard.
-pub fn fold_record(shards: &mut [Hub], offset: Offset, record: &Arc<Record>) {
-    for shard in shards {
-        shard.handle(
-            record.time,
-            Input::Records(vec![(offset, Arc::clone(record))]),
-        );
-        while shard.has_pending_records() {
-            shard.handle(record.time, Input::Continue);
-        }
+/// Folds one record.
+pub fn fold_record(hub: &mut Hub, offset: Offset, record: &Arc<Record>) {
+    hub.handle(
+        record.time,
+        Input::Records(vec![(offset, Arc::clone(record))]),
+    );
+    while hub.has_pending_records() {
+        hub.handle(record.time, Input::Continue);
     }
 }
 
-/// Restores a hub's shards from its checkpoints. `end` is the offset after the log's last record.
+/// Restores a hub from its checkpoints. `end` is the offset after the log's last record.
 ///
 /// For most messages in a session's outbox, a checkpoint stores only the place in the log. So this works in
 /// two steps: a *loader* collects the checkpoints, and then becomes a *resolver*, which picks those messages
@@ -81,7 +79,7 @@ fn restore(
     let config = hub_config(&Config::default(), hub);
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let into_resolver =
-        |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
+        |loader: CheckpointLoader| loader.into_resolver(&config, BootId(0), &budget, end);
     let mut loader = CheckpointLoader::default();
     let mut resolver = None;
     let mut outcome = Ok(());

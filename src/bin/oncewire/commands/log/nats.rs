@@ -119,8 +119,8 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
 
 /// Folds a hub's log. Returns a summary line.
 async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Result<String> {
-    let (shards, record_count) = fold_hub(store, config, hub).await?;
-    let sessions: usize = shards.iter().map(Hub::session_count).sum();
+    let (folded, record_count) = fold_hub(store, config, hub).await?;
+    let sessions = folded.session_count();
     Ok(format!(
         "{} records, {} sessions: ok",
         HumanCount(record_count),
@@ -128,22 +128,21 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
     ))
 }
 
-/// Restores a hub and folds its log as at gateway startup. Returns its shards and the number of records read.
+/// Restores a hub and folds its log as at gateway startup. Returns it and the number of records read.
 pub(super) async fn fold_hub(
     store: &NatsStore,
     config: &Config,
     hub: &HubName,
-) -> anyhow::Result<(Vec<Hub>, u64)> {
+) -> anyhow::Result<(Hub, u64)> {
     let log = store.open(hub).await?;
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let RestoredHub {
-        mut shards,
+        hub: mut folded,
         applied,
         ..
     } = restore(
         &*log,
         &hub_config(config, hub),
-        1,
         BootId(0),
         &budget,
         CheckpointConfig::default(),
@@ -156,11 +155,11 @@ pub(super) async fn fold_hub(
     let from = first_needed.min(log.bounds().await?.first);
     let (record_count, _) = read_to_end(&*log, from, |offset, record| {
         if offset >= first_needed {
-            fold_record(&mut shards, offset, &record);
+            fold_record(&mut folded, offset, &record);
         }
     })
     .await?;
-    Ok((shards, record_count))
+    Ok((folded, record_count))
 }
 
 /// Calls `on_record` for each record from `from` up to the current end of the log, and possibly for some that
