@@ -6,12 +6,14 @@
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};
 
+use crate::support::BINARY;
+
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_cluster_under_faults_loses_duplicates_and_reorders_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let command = GatewayCommand {
-        binary: env!("CARGO_BIN_EXE_oncewire").into(),
+        binary: BINARY.into(),
         arguments: Vec::new(),
     };
     let features = FeatureLoad::start().await.unwrap();

@@ -13,11 +13,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
 use slab::Slab;
 
+use crate::endpoint::names_a_group;
 use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
 use crate::message::GROUP;
 use crate::poll::{Poller, ReadBuffer, Ready, Received, is_peer_gone};
-use crate::token;
 
 /// Run the baseline server. It prints its connection string, and serves until the first error.
 #[derive(clap::Args)]
@@ -198,7 +198,7 @@ impl Connection {
             upgrade.head_bytes == bytes.len(),
             "the load generator waits for the answer before it sends more"
         );
-        let subscribes = token::names_a_group(&upgrade.target);
+        let subscribes = names_a_group(&upgrade.target);
         self.stage = if subscribes {
             Stage::Subscriber { sequence_id: 0 }
         } else {

@@ -2,14 +2,12 @@
 
 use std::net::SocketAddr;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use oncewire_test_token::Token;
 
 use crate::message::{GROUP, HUB};
-use crate::token::{self, Claims};
-
-const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A running server, read from `... Endpoint=http://HOST:PORT;AccessKey=KEY;Version=1.0;`. The host is an IP address.
 #[derive(Clone)]
@@ -30,80 +28,66 @@ pub enum ClientRole {
 
 impl Endpoint {
     /// Returns the path and query with which a client of this role connects.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn client_target(&self, purpose: ClientRole) -> Result<String> {
+    pub fn client_target(&self, purpose: ClientRole) -> String {
         self.client_target_in(HUB, purpose, None)
     }
 
     /// Like `client_target`, for the given hub and optional user.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn client_target_in(
-        &self,
-        hub: &str,
-        purpose: ClientRole,
-        user: Option<&str>,
-    ) -> Result<String> {
+    pub fn client_target_in(&self, hub: &str, purpose: ClientRole, user: Option<&str>) -> String {
         let path = format!("/client/hubs/{hub}");
         let (roles, groups) = match purpose {
             ClientRole::Subscribe => (Vec::new(), vec![GROUP.to_owned()]),
             ClientRole::Publish => (vec!["webpubsub.sendToGroup".to_owned()], Vec::new()),
         };
-        let token = self.token(&path, user, roles, groups)?;
-        Ok(format!("{path}?access_token={token}"))
+        let token = self.token(&path, user, roles, groups);
+        format!("{path}?access_token={token}")
     }
 
     /// Path and query of a client in [`HUB`] with these roles and groups.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn target_with(&self, roles: &[&str], groups: &[&str]) -> Result<String> {
+    pub fn target_with(&self, roles: &[&str], groups: &[&str]) -> String {
         self.target_as(None, roles, groups)
     }
 
     /// Like [`Endpoint::target_with`], for a user.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn target_as(&self, user: Option<&str>, roles: &[&str], groups: &[&str]) -> Result<String> {
+    pub fn target_as(&self, user: Option<&str>, roles: &[&str], groups: &[&str]) -> String {
         let path = format!("/client/hubs/{HUB}");
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let token = self.token(&path, user, owned(roles), owned(groups))?;
-        Ok(format!("{path}?access_token={token}"))
+        let token = self.token(&path, user, owned(roles), owned(groups));
+        format!("{path}?access_token={token}")
     }
 
     /// Returns a token for a REST request to this path.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn rest_token(&self, path: &str) -> Result<String> {
+    pub fn rest_token(&self, path: &str) -> String {
         self.token(path, None, Vec::new(), Vec::new())
     }
 
     /// Returns a token for this path with these claims.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
     pub fn token(
         &self,
         path: &str,
         user: Option<&str>,
         roles: Vec<String>,
         groups: Vec<String>,
-    ) -> Result<String> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
-        let claims = Claims {
-            audience: format!("http://{}{path}", self.address),
-            expires_at_seconds: (now + TOKEN_LIFETIME).as_secs(),
-            user: user.map(str::to_owned),
-            roles,
-            groups,
-        };
-        token::sign(&claims, &self.access_key)
+    ) -> String {
+        let mut token = Token::bare().key(&self.access_key).groups(&groups);
+        if let Some(user) = user {
+            token = token.named(user);
+        }
+        for role in &roles {
+            token = token.role(role);
+        }
+        token.sign(&format!("http://{}{path}", self.address))
     }
+}
+
+/// Returns true if the query of a request target has a token that names a group. Does not verify
+/// the token.
+pub fn names_a_group(target: &str) -> bool {
+    let claims = target
+        .split_once("access_token=")
+        .and_then(|(_, token)| token.split('.').nth(1))
+        .and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
+    claims.is_some_and(|claims| memchr::memmem::find(&claims, br#""webpubsub.group""#).is_some())
 }
 
 impl FromStr for Endpoint {
@@ -145,11 +129,11 @@ mod tests {
     #[test]
     fn only_subscribers_name_a_group() {
         let endpoint: Endpoint = "Endpoint=http://127.0.0.1:1;AccessKey=k;".parse().unwrap();
-        assert!(token::names_a_group(
-            &endpoint.client_target(ClientRole::Subscribe).unwrap()
+        assert!(names_a_group(
+            &endpoint.client_target(ClientRole::Subscribe)
         ));
-        assert!(!token::names_a_group(
-            &endpoint.client_target(ClientRole::Publish).unwrap()
-        ));
+        assert!(!names_a_group(&endpoint.client_target(ClientRole::Publish)));
+        assert!(!names_a_group("/client/hubs/b"));
+        assert!(!names_a_group("/client/hubs/b?access_token=a.!.c"));
     }
 }

@@ -22,7 +22,6 @@ mod procfs;
 mod report;
 mod stats;
 mod tls;
-mod token;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};

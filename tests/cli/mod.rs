@@ -20,13 +20,13 @@ use std::time::{Duration, SystemTime};
 
 use oncewire::auth::{AccessKeys, ClientAudience, ClientClaims, TokenError};
 
+use crate::support::{BINARY, TEST_TIMEOUT};
+
 const KEY: &str = "cli-test-key-0123456789abcdef-0123456789";
-/// Turns a hang into a failure. No passing test waits this long.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the `oncewire` command with a clean environment and the in-memory store.
 fn oncewire(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+    let mut command = Command::new(BINARY);
     command.args(arguments).env_clear().stdin(Stdio::null());
     command
         .env("ONCEWIRE_STORE", "memory")

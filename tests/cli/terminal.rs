@@ -12,7 +12,7 @@ struct Terminal {
 
 impl Terminal {
     fn run(directory: &Path, line: &str) -> Self {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_oncewire")).parent().unwrap();
+        let binaries = Path::new(BINARY).parent().unwrap();
         let mut child = Command::new("script")
             .args(["-qec", line, "/dev/null"])
             .current_dir(directory)

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use oncewire_proxy::Direction;
 
-use super::support::{Hub, Process, Setup, numbers, size, soon, texts_until_end};
+use super::support::{Hub, Process, Setup, numbers, texts_until_end};
+use crate::support::{scaled_count, with_timeout};
 
 scenarios!(
     producer_crash_before_send,
@@ -47,7 +48,7 @@ async fn producer_crash_before_the_ack_arrives(hub: &mut Hub) {
     producer.proceed().await;
     for number in numbers(0..5) {
         assert_eq!(
-            soon(observer.next_message()).await.unwrap().text(),
+            with_timeout(observer.next_message()).await.unwrap().text(),
             Some(&*number)
         );
     }
@@ -76,7 +77,7 @@ async fn assert_processed_once(hub: &Hub, mut consumer: Process, count: u64) {
 
 /// Asserts that the consumer's database has each of `count` numbers once, in order.
 fn assert_database(hub: &Hub, count: u64) {
-    let rows = std::fs::read_to_string(hub.path("database")).unwrap();
+    let rows = std::fs::read_to_string(hub.site.path("database")).unwrap();
     let texts: Vec<_> = rows
         .lines()
         .map(|row| row.split_once(' ').unwrap().1)
@@ -119,7 +120,7 @@ async fn cluster_failover(hub: &mut Hub) {
     hub.cut().await;
     let consumer = hub.spawn("consumer");
     if hub.setup != Setup::Cluster {
-        hub.gateways[0].restart().await.unwrap();
+        hub.site.gateways[0].restart().await.unwrap();
     }
     assert_processed_once(hub, consumer, 10).await;
 }
@@ -134,7 +135,7 @@ async fn worker_crash_between_commit_and_ack(hub: &mut Hub) {
     hub.stall(Direction::ServerToClient);
     hub.resume(Direction::ClientToServer);
     assert_eq!(
-        soon(observer.next_message()).await.unwrap().text(),
+        with_timeout(observer.next_message()).await.unwrap().text(),
         Some("0")
     );
     transformer.kill().await;
@@ -145,8 +146,8 @@ async fn worker_crash_between_commit_and_ack(hub: &mut Hub) {
 
 /// A producer, a worker that uses transactions, and a consumer with a database.
 async fn a_pipeline_whose_processes_are_killed_at_random(hub: &mut Hub) {
-    let count = size(200, 1_000);
-    let rounds = size(8, 100);
+    let count = scaled_count(200, 1_000);
+    let rounds = scaled_count(8, 100);
     let mut consumer = hub.spawn("consumer");
     let mut transformer = hub.spawn("transformer");
     consumer.wait_for("ready").await;
@@ -166,7 +167,7 @@ async fn a_pipeline_whose_processes_are_killed_at_random(hub: &mut Hub) {
             transformer = hub.spawn("transformer");
         }
         if round % 5 == 0 {
-            hub.restart(round as usize).await;
+            hub.site.crash_one(round as usize).await;
         }
     }
     hub.spawn(&format!("producer {count}")).succeeds().await;

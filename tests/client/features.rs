@@ -9,8 +9,8 @@ use oncewire_client::{Acknowledge, Client, Content, Error, ErrorName, Event, Fil
 use oncewire_proxy::{Action, Direction};
 use serde_json::{Value, json};
 
-use super::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
-use crate::support::Token;
+use super::support::{Events, Hub, Setup, numbers, run, texts_until_end};
+use crate::support::{Token, with_timeout};
 
 scenarios!(
     content_arrives_unchanged_and_an_id_is_published_once,
@@ -36,13 +36,14 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
     ];
     for content in contents {
         assert!(
-            !soon(client.publish("g", content))
+            !with_timeout(client.publish("g", content))
                 .await
                 .unwrap()
                 .is_duplicate
         );
     }
-    let messages: Vec<_> = soon(client.messages().take(3).map(Result::unwrap).collect()).await;
+    let messages: Vec<_> =
+        with_timeout(client.messages().take(3).map(Result::unwrap).collect()).await;
     let text = &messages[0];
     assert_eq!(
         (text.text(), text.id(), text.group()),
@@ -59,10 +60,15 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
         (PayloadKind::Binary, &[0, 255][..])
     );
 
-    let other = soon(hub.builder().connect()).await.unwrap();
+    let other = with_timeout(hub.builder().connect()).await.unwrap();
     let repeat = Content::text("grüß").id("m-1").metadata("key", "value");
-    assert!(soon(other.publish("g", repeat)).await.unwrap().is_duplicate);
-    let conflict = soon(other.publish("g", Content::text("other").id("m-1"))).await;
+    assert!(
+        with_timeout(other.publish("g", repeat))
+            .await
+            .unwrap()
+            .is_duplicate
+    );
+    let conflict = with_timeout(other.publish("g", Content::text("other").id("m-1"))).await;
     assert_eq!(
         conflict.unwrap_err().name(),
         Some(ErrorName::PayloadMismatch)
@@ -71,7 +77,7 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
         .metadata("Message-Id", "m-1")
         .id("m-2");
     assert!(
-        !soon(other.publish("g", forwarded))
+        !with_timeout(other.publish("g", forwarded))
             .await
             .unwrap()
             .is_duplicate
@@ -105,23 +111,29 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
     let Err(Error::TooLarge { bytes, limit }) = too_large else {
         panic!("{too_large:?}")
     };
-    soon(client.publish("g", "x".repeat((1 << 20) - (bytes - limit))))
+    with_timeout(client.publish("g", "x".repeat((1 << 20) - (bytes - limit))))
         .await
         .unwrap();
     assert_eq!(
-        soon(client.join("g")).await.unwrap_err().name(),
+        with_timeout(client.join("g")).await.unwrap_err().name(),
         Some(ErrorName::Forbidden)
     );
     assert_eq!(
-        soon(client.open_stream("h")).await.unwrap_err().name(),
+        with_timeout(client.open_stream("h"))
+            .await
+            .unwrap_err()
+            .name(),
         Some(ErrorName::Forbidden)
     );
     assert_eq!(
-        soon(client.invoke("unknown", "")).await.unwrap_err().name(),
+        with_timeout(client.invoke("unknown", ""))
+            .await
+            .unwrap_err()
+            .name(),
         Some(ErrorName::BadRequest)
     );
     assert_eq!(
-        soon(client.transaction().commit())
+        with_timeout(client.transaction().commit())
             .await
             .unwrap_err()
             .name(),
@@ -133,7 +145,7 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
     events.wait_for(|event| matches!(event, Event::Failed { error, .. } if error.name() == Some(ErrorName::Forbidden))).await;
     hub.end_session(&connection_id).await;
     assert!(matches!(
-        soon(client.next_message()).await,
+        with_timeout(client.next_message()).await,
         Err(Error::SessionLost(_))
     ));
     assert!(matches!(
@@ -145,7 +157,7 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
 #[test]
 fn connecting_fails_with_the_reason_and_without_the_token() {
     run(Setup::Json, async |hub| {
-        let error = soon(hub.builder_for(&Token::bare().key("another key")).connect())
+        let error = with_timeout(hub.builder_for(&Token::bare().key("another key")).connect())
             .await
             .unwrap_err();
         assert!(error.to_string().starts_with("401 Unauthorized"), "{error}");
@@ -164,7 +176,9 @@ fn connecting_fails_with_the_reason_and_without_the_token() {
             "secret",
             &quoting_url,
         ] {
-            let error = soon(Client::builder(url).connect()).await.unwrap_err();
+            let error = with_timeout(Client::builder(url).connect())
+                .await
+                .unwrap_err();
             assert!(
                 matches!(error, Error::Connect(_))
                     && !format!("{error} {error:?}").contains("secret")
@@ -176,7 +190,7 @@ fn connecting_fails_with_the_reason_and_without_the_token() {
 async fn a_new_session_continues_from_history(hub: &mut Hub) {
     hub.publish("kept.a", numbers(0..5)).await;
     let (client, mut events) = Events::connect(hub.builder()).await;
-    let refusal = soon(client.join_with_rewind("kept.a", "0123456789abcdef.1")).await;
+    let refusal = with_timeout(client.join_with_rewind("kept.a", "0123456789abcdef.1")).await;
     assert!(matches!(
         refusal,
         Err(Error::Refused {
@@ -185,20 +199,20 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
             ..
         })
     ));
-    let rewind = soon(client.join_with_rewind("kept.a", "2"))
+    let rewind = with_timeout(client.join_with_rewind("kept.a", "2"))
         .await
         .unwrap()
         .rewind
         .unwrap();
     assert_eq!((rewind.rewound, rewind.is_complete), (2, true));
-    let position = soon(client.next_message())
+    let position = with_timeout(client.next_message())
         .await
         .unwrap()
         .position()
         .unwrap()
         .to_owned();
     // These share a revision, and the application has not read them when the session ends.
-    soon(
+    with_timeout(
         client
             .transaction()
             .publish("kept.a", "5")
@@ -226,13 +240,13 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
     assert_eq!(texts_until_end(&client).await, numbers(4..8));
 
     let other = hub.bystander(&[]).await;
-    soon(other.join_with_rewind("kept.a", &position))
+    with_timeout(other.join_with_rewind("kept.a", &position))
         .await
         .unwrap();
     assert_eq!(texts_until_end(&other).await, numbers(4..8));
 
     hub.set_refusing(true);
-    hub.wipe().await;
+    hub.site.wipe().await;
     // The new log could be a restored backup, so the client takes nothing from its history.
     hub.publish("kept.a", ["before the rejoin"]).await;
     hub.cut().await;
@@ -260,13 +274,13 @@ async fn end_session_with_gap(hub: &Hub, events: &mut Events) {
 async fn a_rejoin_of_a_group_in_the_token_is_not_complete(hub: &mut Hub) {
     let (client, mut events) =
         Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
-    soon(client.join("kept.a")).await.unwrap();
+    with_timeout(client.join("kept.a")).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
     assert!(!is_rejoin_complete(&mut events).await);
 }
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {
-    let store = FileStore::open(hub.path("store")).unwrap();
+    let store = FileStore::open(hub.site.path("store")).unwrap();
     Events::connect(
         hub.builder()
             .store(store)
@@ -277,11 +291,11 @@ async fn connect_with_store(hub: &Hub) -> (Client, Events) {
 
 async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
     let (client, mut events) = connect_with_store(hub).await;
-    soon(client.join("kept.a")).await.unwrap();
+    with_timeout(client.join("kept.a")).await.unwrap();
     hub.publish("kept.a", ["committed to the application's database"])
         .await;
-    drop(soon(client.next_message()).await.unwrap());
-    soon(client.suspend()).await.unwrap();
+    drop(with_timeout(client.next_message()).await.unwrap());
+    with_timeout(client.suspend()).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
 
     let (client, mut events) = connect_with_store(hub).await;
@@ -292,12 +306,12 @@ async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
 
 async fn a_restart_reports_the_unprocessed_messages_of_a_lost_session(hub: &mut Hub) {
     let (client, mut events) = connect_with_store(hub).await;
-    soon(client.join("kept.a")).await.unwrap();
+    with_timeout(client.join("kept.a")).await.unwrap();
     hub.publish("kept.a", ["unprocessed"]).await;
-    drop(soon(client.next_message()).await.unwrap());
+    drop(with_timeout(client.next_message()).await.unwrap());
     end_session_with_gap(hub, &mut events).await;
     assert!(is_rejoin_complete(&mut events).await);
-    soon(client.suspend()).await.unwrap();
+    with_timeout(client.suspend()).await.unwrap();
 
     let (client, mut events) = connect_with_store(hub).await;
     assert!(!is_rejoin_complete(&mut events).await);
@@ -310,38 +324,38 @@ async fn wait_for_members(presence: &mut Presence, count: usize) {
         .members()
         .is_none_or(|members| members.len() != count)
     {
-        soon(presence.changed()).await.unwrap();
+        with_timeout(presence.changed()).await.unwrap();
     }
 }
 
 async fn presence_survives_a_restart_of_the_watcher(hub: &mut Hub) {
     let connect = async || {
-        soon(
+        with_timeout(
             hub.builder()
-                .store(FileStore::open(hub.path("store")).unwrap())
+                .store(FileStore::open(hub.site.path("store")).unwrap())
                 .connect(),
         )
         .await
     };
     let first = hub.bystander(&["room"]).await;
     let client = connect().await.unwrap();
-    let mut presence = soon(client.watch("room")).await.unwrap();
+    let mut presence = with_timeout(client.watch("room")).await.unwrap();
     wait_for_members(&mut presence, 1).await;
     assert_eq!(
         presence.members().unwrap()[0].user_id.as_deref(),
         Some("ann")
     );
     assert!(matches!(client.watch("room").await, Err(Error::Invalid(_))));
-    soon(client.suspend()).await.unwrap();
+    with_timeout(client.suspend()).await.unwrap();
 
     let _second = hub.bystander(&["room"]).await;
     let client = connect().await.unwrap();
-    let mut presence = soon(client.watch("room")).await.unwrap();
+    let mut presence = with_timeout(client.watch("room")).await.unwrap();
     wait_for_members(&mut presence, 2).await;
-    soon(first.leave("room")).await.unwrap();
+    with_timeout(first.leave("room")).await.unwrap();
     wait_for_members(&mut presence, 1).await;
-    soon(client.join("g")).await.unwrap();
-    soon(client.publish("g", "end")).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
+    with_timeout(client.publish("g", "end")).await.unwrap();
     assert_eq!(
         texts_until_end(&client).await,
         [""; 0],
@@ -352,7 +366,7 @@ async fn presence_survives_a_restart_of_the_watcher(hub: &mut Hub) {
 async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
     let reader = hub.bystander(&["g"]).await;
     let next_part = async || {
-        let message = soon(reader.next_message()).await.unwrap();
+        let message = with_timeout(reader.next_message()).await.unwrap();
         let part = message.stream().unwrap();
         let error = part.error.as_ref().map(|error| error.message.clone());
         (
@@ -361,9 +375,10 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
             part.is_end,
         )
     };
-    let client = soon(hub.builder().connect()).await.unwrap();
+    let client = with_timeout(hub.builder().connect()).await.unwrap();
     hub.stall(Direction::ClientToServer);
-    let (stream, ()) = soon(async { tokio::join!(client.open_stream("g"), hub.cut()) }).await;
+    let (stream, ()) =
+        with_timeout(async { tokio::join!(client.open_stream("g"), hub.cut()) }).await;
     let mut stream = stream.unwrap();
     // The first part is stored and its ack is lost. The second is lost itself.
     hub.stall(Direction::ServerToClient);
@@ -373,19 +388,19 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
     stream.write("b").await.unwrap();
     hub.cut().await;
     assert_eq!(next_part().await, (2, "b".into(), false));
-    soon(client.flush()).await.unwrap();
+    with_timeout(client.flush()).await.unwrap();
     hub.stall(Direction::ServerToClient);
     let lose_the_confirmation = async {
         assert_eq!(next_part().await, (3, String::new(), true));
         hub.cut().await;
     };
-    soon(async { tokio::join!(stream.end(), lose_the_confirmation) })
+    with_timeout(async { tokio::join!(stream.end(), lose_the_confirmation) })
         .await
         .0
         .unwrap();
 
-    soon(
-        soon(client.open_stream("g"))
+    with_timeout(
+        with_timeout(client.open_stream("g"))
             .await
             .unwrap()
             .abort("no answer"),
@@ -393,7 +408,7 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
     .await
     .unwrap();
     assert_eq!(next_part().await, (1, "no answer".into(), true));
-    drop(soon(client.open_stream("g")).await.unwrap());
+    drop(with_timeout(client.open_stream("g")).await.unwrap());
     assert_eq!(
         next_part().await,
         (1, "The writer was dropped.".into(), true)
@@ -401,7 +416,7 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
 }
 
 async fn wait_for_calls(hub: &Hub, count: usize) {
-    soon(async {
+    with_timeout(async {
         while hub.handler.calls.load(Ordering::Relaxed) < count {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -410,11 +425,11 @@ async fn wait_for_calls(hub: &Hub, count: usize) {
 }
 
 async fn an_invocation_is_executed_once_across_a_cut(hub: &mut Hub) {
-    let client = soon(hub.builder().max_outstanding(1).connect())
+    let client = with_timeout(hub.builder().max_outstanding(1).connect())
         .await
         .unwrap();
     let call = || client.invoke("echo", Content::text("tea").id("cart-7"));
-    let first = soon(call()).await.unwrap();
+    let first = with_timeout(call()).await.unwrap();
     assert_eq!(
         (
             &first.payload.as_ref().unwrap().bytes[..],
@@ -423,7 +438,7 @@ async fn an_invocation_is_executed_once_across_a_cut(hub: &mut Hub) {
         (&b"tea #1"[..], false)
     );
     hub.stall(Direction::ServerToClient);
-    let second = soon(async { tokio::join!(call(), hub.cut()) })
+    let second = with_timeout(async { tokio::join!(call(), hub.cut()) })
         .await
         .0
         .unwrap();
@@ -434,9 +449,11 @@ async fn an_invocation_is_executed_once_across_a_cut(hub: &mut Hub) {
         response = client.invoke("held", "") => panic!("{response:?}"),
         () = wait_for_calls(hub, 2) => {}
     }
-    soon(client.send_event("echo", "event")).await.unwrap();
+    with_timeout(client.send_event("echo", "event"))
+        .await
+        .unwrap();
     assert_eq!(
-        soon(client.next_message()).await.unwrap().text(),
+        with_timeout(client.next_message()).await.unwrap().text(),
         Some("event #3")
     );
 }
@@ -445,9 +462,10 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
     let observer = hub.bystander(&["out"]).await;
     let (client, mut events) =
         Events::connect(hub.builder().acknowledge(Acknowledge::Processed)).await;
-    soon(client.join("in")).await.unwrap();
+    with_timeout(client.join("in")).await.unwrap();
     hub.publish("in", numbers(0..3)).await;
-    let inputs: Vec<_> = soon(client.messages().take(3).map(Result::unwrap).collect()).await;
+    let inputs: Vec<_> =
+        with_timeout(client.messages().take(3).map(Result::unwrap).collect()).await;
     let commit = |group, index: usize| {
         client
             .transaction()
@@ -459,19 +477,22 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
     assert!((&mut second).now_or_never().is_none());
     let companion_group = "room!presence";
     assert_eq!(
-        soon(commit(companion_group, 0)).await.unwrap_err().name(),
+        with_timeout(commit(companion_group, 0))
+            .await
+            .unwrap_err()
+            .name(),
         Some(ErrorName::Forbidden)
     );
     assert!((&mut second).now_or_never().is_none());
-    soon(commit("out", 0)).await.unwrap();
-    soon(second).await.unwrap();
+    with_timeout(commit("out", 0)).await.unwrap();
+    with_timeout(second).await.unwrap();
     assert!(matches!(commit("out", 1).await, Err(Error::Invalid(_))));
 
     hub.end_session(&events.connection_id().await).await;
     hub.inject(Action::CutRst);
     events.connection_id().await;
     // The input won't come again, so its output must not be lost with the session.
-    soon(commit("out", 2)).await.unwrap();
+    with_timeout(commit("out", 2)).await.unwrap();
     hub.publish("out", ["end"]).await;
     assert_eq!(texts_until_end(&observer).await, numbers(0..3));
 }
@@ -479,23 +500,25 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
 /// The first stands in for the transaction of a crashed process, which was still in flight when the input was
 /// delivered again.
 async fn a_second_transaction_for_an_input_is_a_duplicate(hub: &mut Hub) {
-    let client = soon(hub.builder().acknowledge(Acknowledge::Processed).connect())
+    let client = with_timeout(hub.builder().acknowledge(Acknowledge::Processed).connect())
         .await
         .unwrap();
-    soon(client.join("g")).await.unwrap();
-    soon(client.publish("g", "input")).await.unwrap();
-    let input = soon(client.next_message()).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
+    with_timeout(client.publish("g", "input")).await.unwrap();
+    let input = with_timeout(client.next_message()).await.unwrap();
     let sequence_id = input.watermark().sequence_id;
     let first = json!({"type": "transaction", "ackId": (1 << 52) + sequence_id, "sequenceId": sequence_id,
         "messages": [{"group": "g", "dataType": "text", "data": "first"}]});
     let first =
         decode_upstream(Encoding::Json, FrameKind::Text, &first.to_string().into()).unwrap();
-    soon(client.try_request(first).unwrap()).await.unwrap();
+    with_timeout(client.try_request(first).unwrap())
+        .await
+        .unwrap();
     let second = client
         .transaction()
         .publish("g", "second")
         .processed(&input);
-    assert!(soon(second.commit()).await.unwrap().is_duplicate);
-    soon(client.publish("g", "end")).await.unwrap();
+    assert!(with_timeout(second.commit()).await.unwrap().is_duplicate);
+    with_timeout(client.publish("g", "end")).await.unwrap();
     assert_eq!(texts_until_end(&client).await, ["first"]);
 }

@@ -1,6 +1,7 @@
 //! Runs the programs of docs/start/rust.md and of the crate's README.
 
-use super::support::{Setup, run, soon};
+use super::support::{Setup, run};
+use crate::support::with_timeout;
 
 /// Compiles each sample as a module, and defines `SAMPLES` and `run_sample`.
 macro_rules! samples {
@@ -86,7 +87,7 @@ fn the_payments_add_up_although_their_consumers_are_killed() {
         let _receipts = hub.spawn("sample receipts");
         ledger.wait_for("balance 5050").await;
         for amount in 1..=100 {
-            let receipt = soon(observer.next_message()).await.unwrap();
+            let receipt = with_timeout(observer.next_message()).await.unwrap();
             assert_eq!(receipt.text().unwrap(), format!("received {amount}"));
         }
     });

@@ -11,7 +11,8 @@ use oncewire_client::{
 use oncewire_proxy::{Action, Direction};
 use oncewire_soak::send_signal;
 
-use super::support::{Events, Hub, Setup, numbers, size, soon, texts_until_end};
+use super::support::{Events, Hub, Setup, numbers, texts_until_end};
+use crate::support::{scaled_count, with_timeout};
 
 scenarios!(
     an_idle_socket_is_pinged_and_kept,
@@ -30,13 +31,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 async fn enqueue_all(client: &Client, texts: Vec<String>) -> Vec<PendingAck> {
     let mut acks = Vec::new();
     for text in texts {
-        acks.push(soon(client.enqueue("g", text)).await.unwrap());
+        acks.push(with_timeout(client.enqueue("g", text)).await.unwrap());
     }
     acks
 }
 
 async fn assert_all_succeed(acks: Vec<PendingAck>) {
-    for result in soon(join_all(acks)).await {
+    for result in with_timeout(join_all(acks)).await {
         result.unwrap();
     }
 }
@@ -58,8 +59,8 @@ async fn an_idle_socket_is_pinged_and_kept(hub: &mut Hub) {
             reset.send_replace(0);
         }
     });
-    let _client = soon(builder.connect()).await.unwrap();
-    soon(frames_on_socket.wait_for(|count| *count >= 2))
+    let _client = with_timeout(builder.connect()).await.unwrap();
+    with_timeout(frames_on_socket.wait_for(|count| *count >= 2))
         .await
         .unwrap();
 }
@@ -83,8 +84,8 @@ async fn observed_frames_show_no_reconnection_token(hub: &mut Hub) {
 async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {
     let (client, mut events) =
         Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
-    soon(client.join("g")).await.unwrap();
-    let count = size(300, 1_000);
+    with_timeout(client.join("g")).await.unwrap();
+    let count = scaled_count(300, 1_000);
     let mut acks = enqueue_all(&client, numbers(0..count / 2)).await;
     // The client's socket stays open, and the proxy swallows all that it writes.
     hub.inject(Action::ServerDies);
@@ -107,7 +108,7 @@ async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {
 async fn a_frozen_gateway_is_left(hub: &mut Hub) {
     let (client, mut events) =
         Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
-    soon(client.join("g")).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
     let mut acks = enqueue_all(&client, numbers(0..50)).await;
     let process_id = hub.current_gateway().process_id().unwrap();
     send_signal("STOP", process_id).unwrap();
@@ -125,11 +126,16 @@ async fn a_frozen_gateway_is_left(hub: &mut Hub) {
 /// The hub has the retry guard on, and no pong tells it that the first ack has arrived.
 async fn equal_messages_after_a_resume_are_not_taken_for_retries(hub: &mut Hub) {
     let observer = hub.bystander(&["g"]).await;
-    let client = soon(hub.builder().connect()).await.unwrap();
-    soon(client.publish("g", "+1")).await.unwrap();
+    let client = with_timeout(hub.builder().connect()).await.unwrap();
+    with_timeout(client.publish("g", "+1")).await.unwrap();
     hub.cut().await;
-    assert!(!soon(client.publish("g", "+1")).await.unwrap().is_duplicate);
-    soon(client.publish("g", "end")).await.unwrap();
+    assert!(
+        !with_timeout(client.publish("g", "+1"))
+            .await
+            .unwrap()
+            .is_duplicate
+    );
+    with_timeout(client.publish("g", "end")).await.unwrap();
     assert_eq!(texts_until_end(&observer).await, ["+1", "+1"]);
 }
 
@@ -158,12 +164,12 @@ async fn after_a_wipe_exactly_the_unknown_requests_are_listed(hub: &mut Hub) {
         .wait_for(|event| matches!(event, Event::Disconnected { .. }))
         .await;
     let unsent = enqueue_all(&client, [numbers(6..9), vec!["end".into()]].concat()).await;
-    hub.wipe().await;
+    hub.site.wipe().await;
     let observer = hub.bystander(&["g"]).await;
     hub.cut().await;
 
     assert_eq!(unknown_texts(&mut events).await, numbers(3..6));
-    for result in soon(join_all(unanswered)).await {
+    for result in with_timeout(join_all(unanswered)).await {
         assert!(
             matches!(&result, Err(Error::Unknown(cause)) if matches!(**cause, Error::SessionLost(_)))
         );
@@ -175,20 +181,20 @@ async fn after_a_wipe_exactly_the_unknown_requests_are_listed(hub: &mut Hub) {
 async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub) {
     let builder = |hub: &Hub| {
         hub.builder()
-            .store(FileStore::open(hub.path("store")).unwrap())
+            .store(FileStore::open(hub.site.path("store")).unwrap())
     };
-    let client = soon(builder(hub).connect()).await.unwrap();
-    soon(client.join("g")).await.unwrap();
+    let client = with_timeout(builder(hub).connect()).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
     assert_all_succeed(enqueue_all(&client, numbers(0..3)).await).await;
-    let old_watermark = soon(client.next_message())
+    let old_watermark = with_timeout(client.next_message())
         .await
         .unwrap()
         .watermark()
         .clone();
     hub.stall(Direction::ServerToClient);
     enqueue_all(&client, numbers(3..6)).await;
-    soon(client.suspend()).await.unwrap();
-    hub.wipe().await;
+    with_timeout(client.suspend()).await.unwrap();
+    hub.site.wipe().await;
     hub.cut().await;
 
     let (client, mut events) = Events::connect(builder(hub)).await;
@@ -205,7 +211,7 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
             )
         })
         .await;
-    soon(client.suspend()).await.unwrap();
+    with_timeout(client.suspend()).await.unwrap();
 
     // The new session numbers its messages from 1 again, so the old watermark must not hide them.
     hub.publish("g", ["first", "end"]).await;
@@ -216,14 +222,14 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
     let builder = builder(hub)
         .acknowledge(Acknowledge::Processed)
         .watermark(old_watermark);
-    let client = soon(builder.connect()).await.unwrap();
+    let client = with_timeout(builder.connect()).await.unwrap();
     assert!(client.is_resumed());
     assert_eq!(texts_until_end(&client).await, ["first"]);
 }
 
 async fn outstanding_requests_and_bytes_are_limited(hub: &mut Hub) {
     let observer = hub.bystander(&["g"]).await;
-    let client = soon(hub.builder().max_outstanding(3).connect())
+    let client = with_timeout(hub.builder().max_outstanding(3).connect())
         .await
         .unwrap();
     hub.stall(Direction::ServerToClient);
@@ -240,7 +246,7 @@ async fn outstanding_requests_and_bytes_are_limited(hub: &mut Hub) {
     );
     assert!((&mut waiting).now_or_never().is_none());
     hub.cut().await;
-    assert!(soon(waiting).await.iter().all(Result::is_ok));
+    assert!(with_timeout(waiting).await.iter().all(Result::is_ok));
     assert_eq!(texts_until_end(&observer).await, numbers(0..20));
 
     hub.stall(Direction::ServerToClient);
@@ -262,7 +268,7 @@ async fn a_full_backlog_neither_blocks_acks_nor_loses_messages(hub: &mut Hub) {
         .acknowledge(Acknowledge::Processed)
         .backlog_bytes_max(20 * 1024);
     let (client, mut events) = Events::connect(builder).await;
-    soon(client.join("g")).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
     assert_all_succeed(enqueue_all(&client, [numbers(0..40), vec!["end".into()]].concat()).await)
         .await;
     events

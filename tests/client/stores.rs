@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use oncewire_client::{Acknowledge, Direction, Error, Event, FileStore, Protocol, Store};
 use parking_lot::Mutex;
 
-use super::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
+use super::support::{Events, Hub, Setup, numbers, run, texts_until_end};
+use crate::support::with_timeout;
 
 #[derive(Clone, Default)]
 struct TestStore {
@@ -46,9 +47,9 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
                 .extend((direction == Direction::Sent && !text.contains("ping")).then_some(text));
         }))
         .await;
-        soon(client.join("g")).await.unwrap();
+        with_timeout(client.join("g")).await.unwrap();
         hub.publish("g", ["input"]).await;
-        let input = soon(client.next_message()).await.unwrap();
+        let input = with_timeout(client.next_message()).await.unwrap();
 
         store.is_broken.store(true, Ordering::Relaxed);
         sent.lock().clear();
@@ -61,11 +62,14 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
         }
         assert_eq!(*sent.lock(), [""; 0]);
         store.is_broken.store(false, Ordering::Relaxed);
-        soon(ack).await.unwrap();
+        with_timeout(ack).await.unwrap();
         assert_eq!(texts_until_end(&client).await, [""; 0]);
 
         store.is_broken.store(true, Ordering::Relaxed);
-        assert!(matches!(soon(client.suspend()).await, Err(Error::Store(_))));
+        assert!(matches!(
+            with_timeout(client.suspend()).await,
+            Err(Error::Store(_))
+        ));
         assert!(matches!(
             hub.builder().store(store.clone()).connect().await,
             Err(Error::Store(_))
@@ -83,9 +87,9 @@ fn a_session_is_resumed_while_the_store_fails_and_that_acknowledges_nothing() {
                 .acknowledge(Acknowledge::Processed)
         };
         let (client, mut events) = Events::connect(builder(hub)).await;
-        soon(client.join("g")).await.unwrap();
+        with_timeout(client.join("g")).await.unwrap();
         hub.publish("g", ["input", "end"]).await;
-        let input = soon(client.next_message()).await.unwrap();
+        let input = with_timeout(client.next_message()).await.unwrap();
 
         store.is_broken.store(true, Ordering::Relaxed);
         input.processed();
@@ -93,10 +97,13 @@ fn a_session_is_resumed_while_the_store_fails_and_that_acknowledges_nothing() {
         events
             .wait_for(|event| matches!(event, Event::Resumed))
             .await;
-        assert!(matches!(soon(client.suspend()).await, Err(Error::Store(_))));
+        assert!(matches!(
+            with_timeout(client.suspend()).await,
+            Err(Error::Store(_))
+        ));
 
         store.is_broken.store(false, Ordering::Relaxed);
-        let client = soon(builder(hub).connect()).await.unwrap();
+        let client = with_timeout(builder(hub).connect()).await.unwrap();
         assert_eq!(texts_until_end(&client).await, ["input"]);
     });
 }
@@ -119,16 +126,16 @@ fn the_next_process_continues_at_the_first_unprocessed_message_with_the_state_be
     run(Setup::Protobuf, async |hub| {
         let builder = |hub: &Hub| {
             hub.builder()
-                .store(FileStore::open(hub.path("store")).unwrap())
+                .store(FileStore::open(hub.site.path("store")).unwrap())
                 .acknowledge(Acknowledge::Processed)
         };
-        let client = soon(builder(hub).connect()).await.unwrap();
-        soon(client.join("g")).await.unwrap();
+        let client = with_timeout(builder(hub).connect()).await.unwrap();
+        with_timeout(client.join("g")).await.unwrap();
         hub.publish("g", [numbers(0..5), vec!["end".into()]].concat())
             .await;
         let mut messages = Vec::new();
         for _ in 0..4 {
-            messages.push(Some(soon(client.next_message()).await.unwrap()));
+            messages.push(Some(with_timeout(client.next_message()).await.unwrap()));
         }
         for index in [3, 1, 0] {
             messages[index]
@@ -136,10 +143,10 @@ fn the_next_process_continues_at_the_first_unprocessed_message_with_the_state_be
                 .unwrap()
                 .processed_with_state(format!("after {index}"));
         }
-        soon(client.suspend()).await.unwrap();
+        with_timeout(client.suspend()).await.unwrap();
         assert!(matches!(client.next_message().await, Err(Error::Closed)));
 
-        let client = soon(builder(hub).protocol(Protocol::Json).connect())
+        let client = with_timeout(builder(hub).protocol(Protocol::Json).connect())
             .await
             .unwrap();
         assert_eq!(
@@ -147,9 +154,9 @@ fn the_next_process_continues_at_the_first_unprocessed_message_with_the_state_be
             (true, Some(&"after 1".into()))
         );
         assert_eq!(texts_until_end(&client).await, numbers(2..5));
-        soon(client.close()).await.unwrap();
+        with_timeout(client.close()).await.unwrap();
 
-        let client = soon(builder(hub).connect()).await.unwrap();
+        let client = with_timeout(builder(hub).connect()).await.unwrap();
         assert_eq!(
             (client.is_resumed(), client.restored_state()),
             (false, Some(&"after 1".into()))

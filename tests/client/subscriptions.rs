@@ -8,8 +8,8 @@ use oncewire_proxy::{Action, Direction};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::support::{Events, Hub, numbers, size, soon, texts_until_end};
-use crate::support::Token;
+use super::support::{Events, Hub, numbers, texts_until_end};
+use crate::support::{Token, scaled_count, with_timeout};
 
 scenarios!(
     jobs_are_completed_abandoned_and_dead_lettered,
@@ -33,7 +33,7 @@ async fn create(hub: &Hub, settings: Value) {
 }
 
 async fn wait_for_completions(hub: &Hub, count: u64) {
-    soon(async {
+    with_timeout(async {
         while hub.rest("GET", "subscriptions/jobs", "").await["completed"] != count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -47,11 +47,11 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
         json!({"outstandingMax": 1, "deadLetterGroup": "kept.dead"}),
     )
     .await;
-    let without_role = soon(hub.builder_for(&Token::user("bob")).connect())
+    let without_role = with_timeout(hub.builder_for(&Token::user("bob")).connect())
         .await
         .unwrap();
     assert_eq!(
-        soon(without_role.subscribe("jobs", 1))
+        with_timeout(without_role.subscribe("jobs", 1))
             .await
             .unwrap_err()
             .name(),
@@ -59,48 +59,58 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
     );
     let client = hub.bystander(&["kept.dead"]).await;
     assert_eq!(
-        soon(client.subscribe("other", 1)).await.unwrap_err().name(),
+        with_timeout(client.subscribe("other", 1))
+            .await
+            .unwrap_err()
+            .name(),
         Some(ErrorName::BadRequest)
     );
-    let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
     assert!(matches!(
         client.subscribe("jobs", 1).await,
         Err(Error::Invalid(_))
     ));
     hub.publish("in", ["good", "bad"]).await;
 
-    let job = soon(jobs.next()).await.unwrap();
+    let job = with_timeout(jobs.next()).await.unwrap();
     let key = job.key().to_owned();
     assert_eq!((job.message().text(), job.attempt()), (Some("good"), 1));
-    soon(job.abandon(Some(Duration::ZERO))).await.unwrap();
-    drop(soon(jobs.next()).await.unwrap());
-    let job = soon(jobs.next()).await.unwrap();
+    with_timeout(job.abandon(Some(Duration::ZERO)))
+        .await
+        .unwrap();
+    drop(with_timeout(jobs.next()).await.unwrap());
+    let job = with_timeout(jobs.next()).await.unwrap();
     assert_eq!((job.key(), job.attempt()), (&*key, 3));
-    soon(client.transaction().complete(&job).commit())
+    with_timeout(client.transaction().complete(&job).commit())
         .await
         .unwrap();
     assert!(!job.is_cancelled());
     assert_eq!(
-        soon(job.complete()).await.unwrap_err().name(),
+        with_timeout(job.complete()).await.unwrap_err().name(),
         Some(ErrorName::Stale)
     );
 
-    let job = soon(jobs.next()).await.unwrap();
+    let job = with_timeout(jobs.next()).await.unwrap();
     assert_ne!(job.key(), key);
-    soon(job.dead_letter()).await.unwrap();
+    with_timeout(job.dead_letter()).await.unwrap();
     assert_eq!(
-        soon(client.next_message()).await.unwrap().text(),
+        with_timeout(client.next_message()).await.unwrap().text(),
         Some("bad")
     );
 
     drop(jobs);
-    soon(client.publish("in", "for the next worker"))
+    with_timeout(client.publish("in", "for the next worker"))
         .await
         .unwrap();
     let other = hub.bystander(&[]).await;
-    let job = soon(soon(other.subscribe("jobs", 1)).await.unwrap().next())
-        .await
-        .unwrap();
+    let job = with_timeout(
+        with_timeout(other.subscribe("jobs", 1))
+            .await
+            .unwrap()
+            .next(),
+    )
+    .await
+    .unwrap();
     assert_eq!(
         (job.message().text(), job.attempt()),
         (Some("for the next worker"), 1)
@@ -122,13 +132,13 @@ async fn a_lease_is_renewed_and_its_loss_cancels_the_job(hub: &mut Hub) {
         .builder()
         .protocol(oncewire_client::Protocol::Json)
         .on_frame(count_renewals);
-    let client = soon(builder.connect()).await.unwrap();
-    let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
+    let client = with_timeout(builder.connect()).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
     hub.publish("in", ["long"]).await;
     let job = loop {
-        let job = soon(jobs.next()).await.unwrap();
+        let job = with_timeout(jobs.next()).await.unwrap();
         tokio::select! {
-            _ = soon(renewals.acquire_many(5)) => break job,
+            _ = with_timeout(renewals.acquire_many(5)) => break job,
             () = job.cancelled() => {}
         }
     };
@@ -136,12 +146,12 @@ async fn a_lease_is_renewed_and_its_loss_cancels_the_job(hub: &mut Hub) {
     hub.set_refusing(true);
     hub.inject(Action::CutRst);
     let other = hub.bystander(&[]).await;
-    let mut other_jobs = soon(other.subscribe("jobs", 1)).await.unwrap();
-    let successor = soon(other_jobs.next()).await.unwrap();
+    let mut other_jobs = with_timeout(other.subscribe("jobs", 1)).await.unwrap();
+    let successor = with_timeout(other_jobs.next()).await.unwrap();
     assert!(successor.attempt() > job.attempt());
     hub.cut().await;
-    soon(job.cancelled()).await;
-    let late = soon(
+    with_timeout(job.cancelled()).await;
+    let late = with_timeout(
         client
             .transaction()
             .publish("out", "late")
@@ -154,24 +164,24 @@ async fn a_lease_is_renewed_and_its_loss_cancels_the_job(hub: &mut Hub) {
 
 async fn a_job_whose_lease_ran_out_in_the_outbox_is_not_handed_over(hub: &mut Hub) {
     create(hub, json!({"ackWaitSeconds": 1})).await;
-    let client = soon(
+    let client = with_timeout(
         hub.builder()
             .response_timeout(Duration::from_secs(600))
             .connect(),
     )
     .await
     .unwrap();
-    let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
     hub.stall(Direction::ServerToClient);
     hub.publish("in", ["stale"]).await;
-    soon(async {
+    with_timeout(async {
         while hub.rest("GET", "subscriptions/jobs", "").await["redelivered"] == 0 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
     .await;
     hub.cut().await;
-    assert!(soon(jobs.next()).await.unwrap().attempt() > 1);
+    assert!(with_timeout(jobs.next()).await.unwrap().attempt() > 1);
 }
 
 async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut Hub) {
@@ -184,34 +194,34 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
         while hub.rest("GET", "subscriptions/jobs", "").await["workers"] == 0 {}
         hub.cut().await;
     };
-    let mut jobs = soon(async { tokio::join!(client.subscribe("jobs", 2), lose_the_ack) })
+    let mut jobs = with_timeout(async { tokio::join!(client.subscribe("jobs", 2), lose_the_ack) })
         .await
         .0
         .unwrap();
     hub.publish("in", ["0"]).await;
-    let first = soon(jobs.next()).await.unwrap();
+    let first = with_timeout(jobs.next()).await.unwrap();
 
-    hub.restart(1).await;
+    hub.site.crash_one(1).await;
     hub.publish("in", ["1"]).await;
-    soon(soon(jobs.next()).await.unwrap().complete())
+    with_timeout(with_timeout(jobs.next()).await.unwrap().complete())
         .await
         .unwrap();
 
     hub.end_session(&connection_id).await;
     events.connection_id().await;
-    soon(first.complete())
+    with_timeout(first.complete())
         .await
         .expect("a lease outlives its session");
     hub.publish("in", ["2"]).await;
-    let last = soon(jobs.next()).await.unwrap();
+    let last = with_timeout(jobs.next()).await.unwrap();
     assert_eq!(last.message().text(), Some("2"));
     // A dropped job would be abandoned, and could come again before the deletion.
-    soon(last.complete()).await.unwrap();
+    with_timeout(last.complete()).await.unwrap();
 
     hub.rest("DELETE", "subscriptions/jobs", "").await;
     client.reconnect();
     assert_eq!(
-        soon(jobs.next()).await.unwrap_err().name(),
+        with_timeout(jobs.next()).await.unwrap_err().name(),
         Some(ErrorName::BadRequest)
     );
 }
@@ -220,10 +230,10 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
 async fn slow_consumer(hub: &mut Hub) {
     create(hub, json!({"backlogMax": 3, "outstandingMax": 1})).await;
     let (client, mut events) = Events::connect(hub.builder().max_outstanding(5)).await;
-    let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
     // Three fill the backlog, and five more are outstanding.
     for text in numbers(0..8) {
-        soon(client.enqueue("in", text)).await.unwrap();
+        with_timeout(client.enqueue("in", text)).await.unwrap();
     }
     events
         .wait_for(|event| matches!(event, Event::Retrying(error) if error.name == ErrorName::TooManyRequests))
@@ -233,11 +243,11 @@ async fn slow_consumer(hub: &mut Hub) {
         Err(Error::OutstandingLimit)
     ));
     for text in numbers(0..8) {
-        let job = soon(jobs.next()).await.unwrap();
+        let job = with_timeout(jobs.next()).await.unwrap();
         assert_eq!(job.message().text(), Some(&*text));
-        soon(job.complete()).await.unwrap();
+        with_timeout(job.complete()).await.unwrap();
     }
-    soon(client.flush()).await.unwrap();
+    with_timeout(client.flush()).await.unwrap();
 }
 
 /// The job uses up an attempt, so that one which crashes its worker is dead-lettered in the end.
@@ -253,7 +263,7 @@ async fn a_restarted_worker_hands_its_jobs_back(hub: &mut Hub) {
 
 async fn killed_workers_publish_one_output_for_each_job(hub: &mut Hub) {
     create(hub, json!({"ackWaitSeconds": 2, "outstandingMax": 100})).await;
-    let rounds = size(5, 40);
+    let rounds = scaled_count(5, 40);
     let observer = hub.bystander(&["out"]).await;
     for round in 0..rounds {
         hub.publish("in", numbers(round * 10..round * 10 + 10))

@@ -1,29 +1,23 @@
 //! Gateways behind proxies, clients in this process, and clients in processes of their own.
 
 use std::future::ready;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use futures_util::future::join_all;
 use oncewire_client::{Builder, Client, Event, Protocol};
 use oncewire_proxy::{Action, Direction, Proxy};
-use oncewire_soak::{Gateway, GatewayCommand};
-use oncewire_test_nats::Nats;
+use oncewire_soak::Gateway;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::TcpListener;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::support::Token;
-
-/// Turns a hang into a failure. No passing test waits this long for one step.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::support::{HUB, Site, Store, Token, signed_at, with_timeout};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Setup {
@@ -53,25 +47,6 @@ fn protocol(setup: Setup) -> Protocol {
     }
 }
 
-/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
-pub fn size(usual: u64, full: u64) -> u64 {
-    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
-        full
-    } else {
-        usual
-    }
-}
-
-/// Awaits `future`, and panics if it hangs.
-#[track_caller]
-pub fn soon<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
-    let caller = std::panic::Location::caller();
-    async move {
-        let result = tokio::time::timeout(STEP_TIMEOUT, future).await;
-        result.unwrap_or_else(|_| panic!("nothing happened for a long time: {caller}"))
-    }
-}
-
 /// Returns a builder whose attempts to connect take the URLs in turn. It is patient, so that on a slow machine
 /// it does not leave a socket that a test has stalled for a moment.
 pub fn builder(urls: Vec<String>, protocol: Protocol) -> Builder {
@@ -91,7 +66,7 @@ pub fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
 pub async fn texts_until_end(client: &Client) -> Vec<String> {
     let mut texts = Vec::new();
     loop {
-        let message = soon(client.next_message()).await.unwrap();
+        let message = with_timeout(client.next_message()).await.unwrap();
         let text = message.text().unwrap().to_owned();
         message.processed();
         if text == "end" {
@@ -104,13 +79,11 @@ pub async fn texts_until_end(client: &Client) -> Vec<String> {
 /// The hub `chat`. Groups named `kept.*` have history, and `room` has history and presence.
 pub struct Hub {
     pub setup: Setup,
-    pub gateways: Vec<Gateway>,
+    pub site: Site,
     pub handler: Arc<Handler>,
     /// One for each gateway. The client under test connects through them.
     proxies: Vec<Proxy>,
     spawn_count: usize,
-    _nats: Option<Nats>,
-    directory: tempfile::TempDir,
 }
 
 /// Answers an event with its body and the number of the call. The event `held` first waits for a permit.
@@ -142,7 +115,6 @@ impl Handler {
 
 impl Hub {
     async fn start(setup: Setup) -> Self {
-        let directory = tempfile::tempdir().unwrap();
         let handler = Arc::new(Handler {
             calls: AtomicUsize::new(0),
             releases: Semaphore::new(0),
@@ -154,58 +126,31 @@ impl Hub {
             axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
         tokio::spawn(axum::serve(listener, router).into_future());
 
-        let nats = (setup == Setup::Cluster).then(|| Nats::start(1).unwrap());
-        let storage = match &nats {
-            Some(nats) => format!(
-                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
-                 nats_prefix = 'ow'\nallow_single_replica = true\nhub_log_bytes_max = 268435456",
-                nats.urls(),
-                nats.monitor_urls()
-            ),
-            None => format!("data_dir = {:?}", directory.path().join("data")),
-        };
         let settings = format!(
-            "{storage}
-            session_retention_seconds = 600
-            [hubs.chat]
+            "[hubs.chat]
             message_id_metadata = 'message-id'
             retry_guard_seconds = 60
             history = [{{ groups = 'kept.*' }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]
             event_handlers = [{{ url_template = 'http://{handler_address}/', user_event_pattern = 'echo,held' }}]"
         );
-        let file = directory.path().join("oncewire.toml");
-        std::fs::write(&file, settings).unwrap();
-
-        let start = async |number| {
-            let mut arguments = vec![format!("--config={}", file.display())];
-            arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
-            let binary = env!("CARGO_BIN_EXE_oncewire").into();
-            let gateway = Gateway::start(GatewayCommand { binary, arguments })
-                .await
-                .unwrap();
-            (
-                Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address())
-                    .await
-                    .unwrap(),
-                gateway,
-            )
+        let store = match setup {
+            Setup::Json | Setup::Protobuf => Store::Disk,
+            Setup::Cluster => Store::Nats,
         };
-        let count = if nats.is_some() { 3 } else { 1 };
-        let (proxies, gateways) = join_all((0..count).map(start)).await.into_iter().unzip();
+        let site = Site::start(store, &settings).await;
+        let mut proxies = Vec::new();
+        for gateway in &site.gateways {
+            let proxy = Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address());
+            proxies.push(proxy.await.unwrap());
+        }
         Self {
             setup,
-            gateways,
+            site,
             handler,
             proxies,
             spawn_count: 0,
-            _nats: nats,
-            directory,
         }
-    }
-
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
     }
 
     /// Returns a builder for the client under test. It connects through the proxies, to the first gateway first.
@@ -217,7 +162,7 @@ impl Hub {
         builder(
             self.proxies
                 .iter()
-                .map(|proxy| url(proxy.address(), token))
+                .map(|proxy| token.client_url(proxy.address(), HUB))
                 .collect(),
             protocol(self.setup),
         )
@@ -226,16 +171,17 @@ impl Hub {
     /// Connects a client in `groups` that faults of the proxies do not affect, to the last gateway first.
     pub async fn bystander(&self, groups: &[&str]) -> Client {
         let running = self
+            .site
             .gateways
             .iter()
             .rev()
             .filter(|gateway| gateway.process_id().is_some());
-        let urls = running.map(|gateway| url(gateway.address(), &all_roles()));
-        let client = soon(builder(urls.collect(), protocol(self.setup)).connect())
+        let urls = running.map(|gateway| all_roles().client_url(gateway.address(), HUB));
+        let client = with_timeout(builder(urls.collect(), protocol(self.setup)).connect())
             .await
             .unwrap();
         for group in groups {
-            soon(client.join(group)).await.unwrap();
+            with_timeout(client.join(group)).await.unwrap();
         }
         client
     }
@@ -244,7 +190,9 @@ impl Hub {
     pub async fn publish(&self, group: &str, texts: impl IntoIterator<Item = impl Into<String>>) {
         let client = self.bystander(&[]).await;
         for text in texts {
-            soon(client.publish(group, text.into())).await.unwrap();
+            with_timeout(client.publish(group, text.into()))
+                .await
+                .unwrap();
         }
         client.close().await.unwrap();
     }
@@ -273,7 +221,7 @@ impl Hub {
         self.inject(Action::CutRst);
         for proxy in &self.proxies {
             let stopped = proxy.report().accepted;
-            soon(proxy.wait_for(oncewire_proxy::Totals {
+            with_timeout(proxy.wait_for(oncewire_proxy::Totals {
                 stopped,
                 ..Default::default()
             }))
@@ -297,66 +245,20 @@ impl Hub {
             .proxies
             .iter()
             .position(|proxy| proxy.report().forwarding > 0);
-        &mut self.gateways[index.unwrap_or_default()]
-    }
-
-    /// Kills one gateway with SIGKILL, and starts it again.
-    pub async fn restart(&mut self, number: usize) {
-        let index = number % self.gateways.len();
-        self.gateways[index].kill().await.unwrap();
-        self.gateways[index].restart().await.unwrap();
-    }
-
-    /// Kills all gateways, and starts them on an empty store.
-    pub async fn wipe(&mut self) {
-        join_all(
-            self.gateways
-                .iter_mut()
-                .map(async |gateway| gateway.kill().await.unwrap()),
-        )
-        .await;
-        let settings = std::fs::read_to_string(self.path("oncewire.toml")).unwrap();
-        std::fs::write(
-            self.path("oncewire.toml"),
-            settings.replace("prefix = 'ow", "prefix = 'owx"),
-        )
-        .unwrap();
-        if self.setup != Setup::Cluster {
-            std::fs::remove_dir_all(self.path("data")).unwrap();
-        }
-        join_all(
-            self.gateways
-                .iter_mut()
-                .map(async |gateway| gateway.restart().await.unwrap()),
-        )
-        .await;
+        &mut self.site.gateways[index.unwrap_or_default()]
     }
 
     /// Sends a REST request for the hub until it is not answered 503, and returns the body of its success.
-    pub async fn rest(&self, method: &str, path: &str, body: &str) -> Value {
-        let address = self.gateways.last().unwrap().address();
+    pub async fn rest(&self, method: &'static str, path: &str, body: &str) -> Value {
+        let address = self.site.gateways.last().unwrap().address();
         let target = format!("/api/hubs/chat/{path}?api-version=2024-12-01");
-        let request = format!(
-            "{method} {target} HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {}\r\nconnection: close\r\n\
-             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            Token::bare().sign(&format!("http://{address}{target}")),
-            body.len()
-        );
-        soon(async {
-            loop {
-                let mut stream = TcpStream::connect(address).await.unwrap();
-                let mut response = String::new();
-                stream.write_all(request.as_bytes()).await.unwrap();
-                stream.read_to_string(&mut response).await.unwrap();
-                if !response.starts_with("HTTP/1.1 503") {
-                    assert!(response.starts_with("HTTP/1.1 2"), "{response}");
-                    return serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1)
-                        .unwrap_or_default();
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await
+        let response = signed_at(address, method, &target)
+            .header("content-type", "application/json")
+            .body(body)
+            .send_until_served()
+            .await;
+        assert!((200..300).contains(&response.status), "{response:?}");
+        serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
     /// Ends a session, as the application's server can.
@@ -371,21 +273,16 @@ impl Hub {
         let mut urls: Vec<_> = self
             .proxies
             .iter()
-            .map(|proxy| url(proxy.address(), &all_roles()))
+            .map(|proxy| all_roles().client_url(proxy.address(), HUB))
             .collect();
         urls.rotate_left(self.spawn_count % self.proxies.len());
         self.spawn_count += 1;
-        Process::start(program, &urls, self.directory.path())
+        Process::start(program, &urls, &self.site.path(""))
     }
 }
 
 fn all_roles() -> Token {
     Token::user("ann").role("oncewire.subscribe")
-}
-
-fn url(address: SocketAddr, token: &Token) -> String {
-    let token = token.sign(&format!("http://{address}/client/hubs/chat"));
-    format!("ws://{address}/client/hubs/chat?access_token={token}")
 }
 
 /// A client in a process of its own, which is killed on drop.
@@ -425,7 +322,7 @@ impl Process {
     /// Returns the next line that the program prints, without those of the test harness.
     pub async fn line(&mut self) -> String {
         loop {
-            let line = soon(self.lines.next_line())
+            let line = with_timeout(self.lines.next_line())
                 .await
                 .unwrap()
                 .expect("the program has ended");
@@ -457,8 +354,12 @@ impl Process {
     }
 
     pub async fn succeeds(mut self) {
-        while soon(self.lines.next_line()).await.unwrap().is_some() {}
-        assert!(soon(self.child.wait()).await.unwrap().success());
+        while with_timeout(self.lines.next_line())
+            .await
+            .unwrap()
+            .is_some()
+        {}
+        assert!(with_timeout(self.child.wait()).await.unwrap().success());
     }
 }
 
@@ -470,13 +371,13 @@ impl Events {
     pub async fn connect(builder: Builder) -> (Client, Self) {
         let (sender, events) = mpsc::unbounded_channel();
         let builder = builder.on_event(move |event| drop(sender.send(event)));
-        (soon(builder.connect()).await.unwrap(), Self(events))
+        (with_timeout(builder.connect()).await.unwrap(), Self(events))
     }
 
     /// Skips events up to the first that `select` accepts.
     pub async fn find<T>(&mut self, select: impl Fn(Event) -> Option<T>) -> T {
         loop {
-            if let Some(found) = select(soon(self.0.recv()).await.unwrap()) {
+            if let Some(found) = select(with_timeout(self.0.recv()).await.unwrap()) {
                 return found;
             }
         }

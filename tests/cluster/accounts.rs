@@ -18,9 +18,6 @@ use super::nodes::*;
 use super::operator::Operator;
 use crate::support::*;
 
-/// Keeps sessions and sockets through slow steps.
-const PATIENT: &str = "session_retention_seconds = 600\nwebsocket_ping_seconds = 120";
-
 fn account(jetstream: &str, max_payload: usize) -> String {
     format!(
         "accounts {{ APP {{ jetstream {{ {jetstream} }}, limits {{ max_payload: {max_payload} }}, \
@@ -63,7 +60,7 @@ async fn streams_get_max_bytes_if_required_and_a_full_one_refuses_and_loses_noth
     );
     let cluster = Cluster::on(
         Nats::start_with(servers, &account(&limits, 2 << 20)).unwrap(),
-        PATIENT,
+        "",
     );
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
@@ -153,7 +150,7 @@ async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker(
         "max_bytes_required: true, max_file: 256MB, disk_max_stream_bytes: 2MB",
         2 << 20,
     );
-    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), PATIENT);
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), "");
     let a = cluster.node("a").await;
     send_json(
         &a,
@@ -189,8 +186,8 @@ async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker(
 #[ignore = "needs nats-server"]
 async fn retention_and_backlogs_fit_a_stream_that_got_less_than_its_share() {
     let limits = account("max_bytes_required: true, max_file: 1024MB", 2 << 20);
-    let settings = format!("{PATIENT}\nlog_retention_seconds = 3600");
-    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), &settings);
+    let settings = "log_retention_seconds = 3600";
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), settings);
     // This leaves 3 MiB beside the three streams that all hubs share.
     let other = json!({ "name": "OTHER", "max_bytes": 697 << 20 });
     cluster
@@ -310,7 +307,7 @@ async fn a_lowered_max_payload_refuses_large_messages_for_good_and_a_raised_one_
         (account("", 2_000_000), "max_payload: 2000000"),
         (String::new(), "max_payload: 8MB"),
     ] {
-        let mut cluster = Cluster::on(Nats::start_with(1, &extra).unwrap(), PATIENT);
+        let mut cluster = Cluster::on(Nats::start_with(1, &extra).unwrap(), "");
         let a = cluster.node("a").await;
         let mut ann = a.reliable("ann").await;
         let mut bob = a.reliable("bob").await;

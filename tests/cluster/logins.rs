@@ -244,7 +244,7 @@ async fn a_failed_connect_names_the_servers() {
     let urls = ports
         .each_ref()
         .map(|port| format!("nats://{}", port.address));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+    let mut command = Command::new(BINARY);
     command
         .args(["cluster", "status", "--nats-url", &urls.join(",")])
         .kill_on_drop(true);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use oncewire::config::{Config, Overrides};
 use oncewire_proxy::Proxy;
@@ -32,12 +32,9 @@ impl Cluster {
         Self::on(Nats::start(1).unwrap(), settings)
     }
 
-    /// Starts a cluster for a test that uses [`scaled_count`]. Its clients may be too busy to answer pings.
+    /// Starts a cluster for a test that uses [`scaled_count`].
     pub fn for_scaled_test(settings: &str) -> Self {
-        Self::on(
-            Nats::start(scaled_count(1, 3)).unwrap(),
-            &format!("websocket_ping_seconds = 120\n{settings}"),
-        )
+        Self::on(Nats::start(scaled_count(1, 3)).unwrap(), settings)
     }
 
     /// Creates a cluster on `nats`, with every stream replicated to all servers.
@@ -51,7 +48,7 @@ impl Cluster {
             urls.len()
         );
         let config = NamedTempFile::new().unwrap();
-        fs::write(config.path(), text).unwrap();
+        fs::write(config.path(), patient(&text)).unwrap();
         Self { nats, config }
     }
 
@@ -67,7 +64,7 @@ impl Cluster {
 
     /// Returns an `oncewire` command with the cluster's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let mut command = Command::new(BINARY);
         command
             .args(arguments)
             .arg("--config")
@@ -181,10 +178,7 @@ impl Node {
     pub fn rest_request(&self, method: &'static str, path: &str) -> HttpRequest {
         let sign = if path.contains('?') { '&' } else { '?' };
         let target = format!("/api/hubs/{HUB}/{path}{sign}api-version=2024-12-01");
-        let token = Token::bare().sign(&format!("http://{}{target}", self.address));
-        HttpRequest::new(self.address, method, &target)
-            .header("authorization", &format!("Bearer {token}"))
-            .body("")
+        signed_at(self.address, method, &target)
     }
 
     /// Sends a REST request and returns the response status.
@@ -293,16 +287,6 @@ pub async fn expect_output(command: &mut Command, code: i32, expected_texts: &[&
     }
 }
 
-/// Waits until `condition` holds.
-#[track_caller]
-pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
-    with_timeout(async move {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-}
-
 /// Publishes to `room` with `noEcho` set, and retries until that succeeds.
 pub async fn publish_until_stored(socket: &mut Socket, ack_id: u64, text: &str) {
     wait_until(async || socket.request_ack(publish_no_echo(ack_id, text)).await == success(ack_id))
@@ -314,15 +298,6 @@ pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
     let mut request = publish("room", ack_id, text);
     request["noEcho"] = true.into();
     request
-}
-
-/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
-pub fn scaled_count(usual: usize, full: usize) -> usize {
-    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
-        full
-    } else {
-        usual
-    }
 }
 
 /// Prints the elapsed time, for information only.

@@ -61,7 +61,7 @@ impl ConfigFile {
     }
 
     async fn start(&self, settings: &str) -> Node {
-        Node::start(&mut self.serve(env!("CARGO_BIN_EXE_oncewire"), settings)).await
+        Node::start(&mut self.serve(BINARY, settings)).await
     }
 
     fn reload(&self, node: &Node, settings: &str) {
@@ -70,7 +70,7 @@ impl ConfigFile {
     }
 
     fn rules_apply(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let mut command = Command::new(BINARY);
         command
             .args(["rules", "apply", "--config"])
             .arg(self.file.path())
@@ -114,11 +114,7 @@ async fn a_single_gateway_with_a_stale_file_keeps_its_ids_until_an_operator_conf
     assert!(!is_duplicate(&node, "1").await, "the send creates the hub");
     node.kill().await;
 
-    let node = Node::start(
-        file.serve(env!("CARGO_BIN_EXE_oncewire"), "")
-            .arg("--retry-guard"),
-    )
-    .await;
+    let node = Node::start(file.serve(BINARY, "").arg("--retry-guard")).await;
     assert!(is_duplicate(&node, "1").await);
     node.wait_for_gauge("hub_rules_differ", 1).await;
     wait_for_log(&node, "confirm it with `oncewire rules apply`").await;

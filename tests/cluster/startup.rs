@@ -228,7 +228,7 @@ async fn settings_incompatible_with_nats_are_refused_before_connecting() {
         ),
         ("dev --store nats".to_owned(), "use serve --store nats"),
     ] {
-        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let mut command = tokio::process::Command::new(BINARY);
         expect_output(
             command.args(arguments.split(' ')).kill_on_drop(true),
             2,

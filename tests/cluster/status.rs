@@ -1,6 +1,7 @@
 //! `oncewire cluster status`.
 
 use super::nodes::*;
+use crate::support::wait_until;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::gateway::crashes::CrashFixture;
+use crate::gateway::crashes::pair;
 use crate::support::*;
 
 /// The maximum number of messages in an outbox.
@@ -12,14 +12,12 @@ const OUTBOX_LIMIT: u64 = 20;
 const BETWEEN_ACKS: u64 = 8;
 
 /// Starts a gateway with small outboxes.
-async fn start_with_small_outboxes() -> (CrashFixture, tempfile::TempDir) {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("oncewire.toml");
-    std::fs::write(&file, format!("outbox_messages_max = {OUTBOX_LIMIT}\n")).unwrap();
-    (
-        CrashFixture::with(&["--config", file.to_str().unwrap()]).await,
-        directory,
+async fn start_with_small_outboxes() -> Site {
+    Site::start(
+        Store::Disk,
+        &format!("outbox_messages_max = {OUTBOX_LIMIT}"),
     )
+    .await
 }
 
 /// A subscriber, a publisher, and the number of messages published so far.
@@ -32,8 +30,8 @@ struct Pair {
 }
 
 impl Pair {
-    async fn open(fixture: &CrashFixture) -> Self {
-        let (subscriber, publisher) = fixture.pair().await;
+    async fn open(site: &Site) -> Self {
+        let (subscriber, publisher) = pair(site).await;
         let subscriber_identity = subscriber.identity();
         let publisher_identity = publisher.identity();
         Self {
@@ -72,13 +70,13 @@ impl Pair {
         }
     }
 
-    async fn resume(&mut self, fixture: &CrashFixture) {
-        self.subscriber = fixture.resume(&self.subscriber_identity).await;
-        self.publisher = fixture.resume(&self.publisher_identity).await;
+    async fn resume(&mut self, site: &Site) {
+        self.subscriber = site.resume(&self.subscriber_identity).await;
+        self.publisher = site.resume(&self.publisher_identity).await;
     }
 
     /// Stops the gateway gracefully, restarts it, and resumes both sessions.
-    async fn restart_gracefully(self, fixture: &mut CrashFixture) -> Self {
+    async fn restart_gracefully(self, site: &mut Site) -> Self {
         let Self {
             subscriber,
             publisher,
@@ -87,14 +85,14 @@ impl Pair {
             published,
         } = self;
         let (stopped, (), ()) = tokio::join!(
-            fixture.gateway.stop(),
+            site.gateways[0].stop(),
             subscriber.expect_close(1001),
             publisher.expect_close(1001)
         );
         stopped.unwrap();
-        fixture.gateway.restart().await.unwrap();
-        let subscriber = fixture.resume(&subscriber_identity).await;
-        let publisher = fixture.resume(&publisher_identity).await;
+        site.restart().await;
+        let subscriber = site.resume(&subscriber_identity).await;
+        let publisher = site.resume(&publisher_identity).await;
         Self {
             subscriber,
             publisher,
@@ -113,12 +111,12 @@ fn numbered(number: u64) -> Value {
 
 #[tokio::test]
 async fn acknowledged_messages_are_not_redelivered_after_sigterm() {
-    let mut fixture = CrashFixture::start().await;
-    let mut pair = Pair::open(&fixture).await;
+    let mut site = Site::start(Store::Disk, "").await;
+    let mut pair = Pair::open(&site).await;
     for _ in 0..3 {
         pair.publish_and_receive(5).await;
         pair.acknowledge_all().await;
-        pair = pair.restart_gracefully(&mut fixture).await;
+        pair = pair.restart_gracefully(&mut site).await;
         pair.subscriber.expect_quiet().await;
     }
     pair.publish_and_receive(1).await;
@@ -127,33 +125,36 @@ async fn acknowledged_messages_are_not_redelivered_after_sigterm() {
 /// Python's `websocket-client` package, which the official SDK uses, answers every close with 1000.
 #[tokio::test]
 async fn a_client_that_answers_the_close_of_a_stop_with_1000_gets_its_session_back() {
-    let mut fixture = CrashFixture::start().await;
+    let mut site = Site::start(Store::Disk, "").await;
     let Pair {
         mut subscriber,
         publisher,
         subscriber_identity,
         ..
-    } = Pair::open(&fixture).await;
+    } = Pair::open(&site).await;
     let answer = async {
         subscriber.expect_close_frame_unanswered(1001).await;
         subscriber.answer_close(1000).await;
     };
-    let (stopped, (), ()) =
-        tokio::join!(fixture.gateway.stop(), answer, publisher.expect_close(1001));
+    let (stopped, (), ()) = tokio::join!(
+        site.gateways[0].stop(),
+        answer,
+        publisher.expect_close(1001)
+    );
     stopped.unwrap();
-    fixture.gateway.restart().await.unwrap();
-    fixture.resume(&subscriber_identity).await;
+    site.restart().await;
+    site.resume(&subscriber_identity).await;
 }
 
 #[tokio::test]
 async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_kill_9() {
-    let (mut fixture, _directory) = start_with_small_outboxes().await;
-    let mut pair = Pair::open(&fixture).await;
+    let mut site = start_with_small_outboxes().await;
+    let mut pair = Pair::open(&site).await;
     for _ in 0..2 {
         pair.publish_beyond_the_limit().await;
         let published = pair.published;
-        fixture.crash().await;
-        pair.resume(&fixture).await;
+        site.crash().await;
+        pair.resume(&site).await;
         // The last ack floors may not have reached the log.
         let again = pair.subscriber.drain().await;
         let all: Vec<_> = (1..=published).map(numbered).collect();
@@ -167,13 +168,13 @@ async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_ki
 
 #[tokio::test]
 async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_sigterm() {
-    let (mut fixture, _directory) = start_with_small_outboxes().await;
-    let mut pair = Pair::open(&fixture).await;
+    let mut site = start_with_small_outboxes().await;
+    let mut pair = Pair::open(&site).await;
     for _ in 0..2 {
         pair.publish_beyond_the_limit().await;
         pair.publish_and_receive(2).await;
         let published = pair.published;
-        pair = pair.restart_gracefully(&mut fixture).await;
+        pair = pair.restart_gracefully(&mut site).await;
         let again = pair.subscriber.drain().await;
         assert_eq!(
             again,

@@ -1,61 +1,14 @@
-//! The protocol crate's client, through a proxy that cuts connections.
+//! The Rust client, through a proxy that cuts connections. `soak` does the same with clients that
+//! behave like the official ones.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use oncewire_protocol::client::{ClientSettings, Outcome, Output};
-use oncewire_protocol::wire::{AckId, GroupName, Metadata, Payload, PayloadKind, Upstream};
+use oncewire_client::{Builder, Client, Event};
 use oncewire_proxy::{Action, Proxy, RandomFaults};
+use tokio::sync::mpsc;
 
 use crate::gateway::tls::TlsFixture;
 use crate::support::*;
-
-fn group() -> GroupName {
-    GroupName::new("g").unwrap()
-}
-
-fn text(ack_id: AckId, text: &str) -> Upstream {
-    Upstream::SendToGroup {
-        group: group(),
-        payload: Payload {
-            kind: PayloadKind::Text,
-            bytes: text.to_owned().into(),
-        },
-        metadata: Metadata::default(),
-        ack_id: Some(ack_id),
-        no_echo: false,
-        ttl_seconds: 0,
-    }
-}
-
-/// Connects a client through the proxy and joins it to `g`.
-async fn member(
-    connector: Connector,
-    proxy: &Proxy,
-    user: &str,
-    settings: ClientSettings,
-) -> Driver {
-    let connector = connector.token(&Token::user(user)).via(proxy.address());
-    let mut driver = Driver::start(connector, settings);
-    let ack_id = driver.fresh_ack_id();
-    driver
-        .request(Upstream::JoinGroup {
-            group: group(),
-            ack_id: Some(ack_id),
-            rewind: None,
-        })
-        .unwrap();
-    loop {
-        match driver.next().await {
-            Output::Outcome {
-                outcome: Outcome::Done | Outcome::Duplicate,
-                ..
-            } => return driver,
-            Output::Connected { .. } | Output::Recovered => {}
-            other => panic!("{other:?}"),
-        }
-    }
-}
 
 async fn proxy(gateway: SocketAddr) -> Proxy {
     Proxy::start("127.0.0.1:0".parse().unwrap(), gateway)
@@ -63,158 +16,80 @@ async fn proxy(gateway: SocketAddr) -> Proxy {
         .unwrap()
 }
 
-async fn exactly_once_without_tls(settings: ClientSettings, messages: u64, seed: u64) {
-    let gateway = Gateway::start().await;
-    exactly_once(
-        gateway.connector(),
-        gateway.address(),
-        settings,
-        messages,
-        seed,
-    )
-    .await;
-}
-
-/// Publishes `messages` while both connections are repeatedly cut. Each must arrive once and in order.
-async fn exactly_once(
-    connector: Connector,
-    gateway: SocketAddr,
-    settings: ClientSettings,
-    messages: u64,
-    seed: u64,
-) {
-    let to_publisher = proxy(gateway).await;
-    let to_subscriber = proxy(gateway).await;
-    // This tests delivery, not the length of the retry delays.
-    let settings = ClientSettings {
-        connect_retry_ms: 20,
-        recovery_window_ms: 600_000,
-        ..settings
-    };
-    let mut publisher = member(connector.clone(), &to_publisher, "p", settings.clone()).await;
-    let mut subscriber = member(connector, &to_subscriber, "s", settings).await;
-    let faults = |seed| RandomFaults {
-        seed,
-        bytes_min: 600,
-        bytes_max: 12_000,
-        connections_max: 60,
-        actions: vec![Action::CutRst, Action::CutFin],
-    };
-    to_publisher.set_random(Some(faults(seed)));
-    to_subscriber.set_random(Some(faults(seed + 1)));
-    to_publisher.inject_all(Action::CutRst);
-    to_subscriber.inject_all(Action::CutRst);
-
-    let publishing = async {
-        let first = publisher.fresh_ack_id();
-        let ids = first..first + messages;
-        let mut unsent = ids.clone().peekable();
-        let mut outcomes = BTreeMap::new();
-        while outcomes.len() < messages as usize {
-            while publisher.client().pending_requests() < 20
-                && let Some(ack_id) = unsent.next()
-            {
-                publisher
-                    .request(text(ack_id, &(ack_id - first).to_string()))
-                    .unwrap();
-            }
-            match publisher.next().await {
-                Output::Outcome { ack_id, outcome } => {
-                    assert!(
-                        matches!(outcome, Outcome::Done | Outcome::Duplicate),
-                        "{ack_id}: {outcome:?}"
-                    );
-                    assert_eq!(outcomes.insert(ack_id, outcome), None);
-                }
-                Output::Recovered | Output::Deliver { .. } => {}
-                other => panic!("the publisher: {other:?}"),
-            }
-        }
-        assert!(ids.eq(outcomes.into_keys()));
-    };
-    let subscribing = async {
-        let mut next = 0;
-        while next < messages {
-            match subscriber.next().await {
-                Output::Deliver { message, .. } => {
-                    assert_eq!(message.payload.bytes, next.to_string());
-                    next += 1;
-                }
-                Output::Recovered => {}
-                other => panic!("the subscriber: {other:?}"),
-            }
-        }
-    };
-    tokio::join!(publishing, subscribing);
-    assert!(
-        to_publisher.report().faults > 5,
-        "{:?}",
-        to_publisher.report().faults
-    );
-    assert!(
-        to_subscriber.report().faults > 5,
-        "{:?}",
-        to_subscriber.report().faults
-    );
-}
-
-#[tokio::test]
-async fn messages_under_cuts_are_all_delivered_once_to_a_client_with_javascript_behaviour() {
-    exactly_once_without_tls(ClientSettings::like_javascript(), 500, 1).await;
-}
-
-#[tokio::test]
-async fn messages_under_cuts_are_all_delivered_once_to_a_client_with_python_behaviour() {
-    exactly_once_without_tls(ClientSettings::like_python(), 500, 101).await;
+/// Connects a client and joins it to `g`.
+async fn member(builder: Builder) -> Client {
+    let client = with_timeout(builder.connect()).await.unwrap();
+    with_timeout(client.join("g")).await.unwrap();
+    client
 }
 
 #[tokio::test]
 async fn messages_under_cuts_are_all_delivered_once_over_tls() {
+    const MESSAGES: usize = 500;
     let secured = TlsFixture::start().await;
-    let connector = secured.gateway.tls_connector(&secured.client);
-    let settings = ClientSettings::like_javascript();
-    exactly_once(connector, secured.gateway.tls_address(), settings, 500, 201).await;
+    let connect = async |user, seed| {
+        let proxy = proxy(secured.gateway.tls_address()).await;
+        let host = format!("localhost:{}", proxy.address().port());
+        let url = Token::user(user).client_url(host, HUB);
+        let builder = Client::builder(url.replace("ws://", "wss://"))
+            .tls(secured.client.config())
+            .max_outstanding(20);
+        let client = member(builder).await;
+        proxy.set_random(Some(RandomFaults {
+            seed,
+            bytes_min: 600,
+            bytes_max: 12_000,
+            connections_max: 20,
+            actions: vec![Action::CutRst, Action::CutFin],
+        }));
+        proxy.inject_all(Action::CutRst);
+        (client, proxy)
+    };
+    let (publisher, to_publisher) = connect("p", 201).await;
+    let (subscriber, to_subscriber) = connect("s", 202).await;
+
+    let mut acks = Vec::new();
+    for number in 0..MESSAGES {
+        let enqueued = with_timeout(publisher.enqueue("g", number.to_string())).await;
+        acks.push(enqueued.unwrap());
+    }
+    for (number, ack) in acks.into_iter().enumerate() {
+        with_timeout(ack).await.unwrap();
+        let message = with_timeout(subscriber.next_message()).await.unwrap();
+        assert_eq!(message.text().unwrap(), number.to_string());
+    }
+    for proxy in [to_publisher, to_subscriber] {
+        let faults = proxy.report().faults;
+        assert!(faults > 5, "{faults}");
+    }
 }
 
 #[tokio::test]
 async fn a_client_opens_a_new_session_and_rejoins_its_groups_after_a_gateway_restart() {
     let gateway = Gateway::start().await;
     let proxy = proxy(gateway.address()).await;
-    let settings = ClientSettings {
-        connect_retry_ms: 50,
-        ..ClientSettings::default()
-    };
-    let mut client = member(gateway.connector(), &proxy, "c", settings).await;
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let builder = Client::builder(Token::user("c").client_url(proxy.address(), HUB))
+        .on_event(move |event| drop(sender.send(event)));
+    let client = member(builder).await;
     gateway.shut_down().await;
     let gateway = Gateway::start().await;
     proxy.set_upstream(gateway.address());
-    // The URL and the token name the old gateway. The new one has the same keys.
-    client.dial(proxy.address());
+
+    let mut next_event = async || with_timeout(events.recv()).await.unwrap();
     let lost = loop {
-        match client.next().await {
-            Output::SessionLost { connection_id } => break connection_id,
-            Output::Recovered => {}
-            other => panic!("{other:?}"),
+        if let Event::SessionLost { connection_id, .. } = next_event().await {
+            break connection_id;
         }
     };
-    match client.next().await {
-        Output::Connected { connection_id, .. } => assert_ne!(connection_id, lost),
+    match next_event().await {
+        Event::Connected { connection_id, .. } => assert_ne!(connection_id, lost),
         other => panic!("{other:?}"),
     }
-    let ack_id = client.fresh_ack_id();
-    client.request(text(ack_id, "again")).unwrap();
-    match client.next().await {
-        Output::Deliver {
-            message,
-            sequence_id: Some(1),
-        } => assert_eq!(message.payload.bytes, "again"),
-        other => panic!("{other:?}"),
-    }
-    assert_eq!(
-        client.next().await,
-        Output::Outcome {
-            ack_id,
-            outcome: Outcome::Done
-        }
-    );
+    let ack = with_timeout(client.publish("g", "again")).await.unwrap();
+    assert!(!ack.is_duplicate);
+    let message = with_timeout(client.next_message()).await.unwrap();
+    assert_eq!(message.text(), Some("again"));
+    let frame: serde_json::Value = serde_json::from_slice(message.frame()).unwrap();
+    assert_eq!(frame["sequenceId"], 1);
 }

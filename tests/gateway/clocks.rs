@@ -9,7 +9,6 @@ use oncewire_soak::GatewayCommand;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::gateway::crashes::resume;
 use crate::support::*;
 
 /// Longer than the time-to-live of the messages that should expire.
@@ -32,7 +31,7 @@ impl FakeClockGateway {
              FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1\nexec {} \"$@\" 2>> {}\n",
             library.display(),
             path("clock").display(),
-            env!("CARGO_BIN_EXE_oncewire"),
+            BINARY,
             path("log").display()
         );
         fs::write(&binary, script).unwrap();
@@ -68,19 +67,16 @@ impl FakeClockGateway {
     }
 
     async fn reliable(&self, token: Token) -> Socket {
-        let token = token
-            .key(oncewire_soak::ACCESS_KEY)
-            .claim("exp", json!(now_unix_seconds() + 1_000_000));
-        let connector = Connector::new(self.gateway.address())
-            .token(&token)
-            .offer(RELIABLE);
-        let mut socket = connector.open().await.unwrap();
-        socket.read_connected().await;
-        socket
+        let token = token.claim("exp", json!(now_unix_seconds() + 1_000_000));
+        Connector::new(self.gateway.address())
+            .session(RELIABLE, &token)
+            .await
     }
 
     async fn resume(&self, identity: &Identity) -> Socket {
-        resume(self.gateway.address(), identity).await
+        Connector::new(self.gateway.address())
+            .resume(identity)
+            .await
     }
 }
 

@@ -11,7 +11,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::gateway::crashes::resume;
 use crate::support::*;
 
 /// The fixed access key that `dev` prints.
@@ -76,14 +75,7 @@ impl Dev {
 
     async fn reliable(&self, token: Token) -> Socket {
         let token = token.key(DEVELOPMENT_KEY);
-        let mut socket = Connector::new(self.address)
-            .token(&token)
-            .offer(RELIABLE)
-            .open()
-            .await
-            .unwrap();
-        socket.read_connected().await;
-        socket
+        Connector::new(self.address).session(RELIABLE, &token).await
     }
 
     /// Waits for the supervisor to exit. Returns its status, its remaining output and its log.
@@ -109,7 +101,7 @@ impl Dev {
 }
 
 fn dev(directory: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+    let mut command = Command::new(BINARY);
     let address = oncewire_test_nats::free_address().unwrap().to_string();
     command
         .args(["dev", "--listen", &address, "--data-dir"])
@@ -182,7 +174,7 @@ async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
         assert_eq!(process, dev.child_pid());
         assert!(!seen.contains(&process));
         seen.push(process);
-        subscriber = resume(dev.address, &to_subscriber).await;
+        subscriber = Connector::new(dev.address).resume(&to_subscriber).await;
         for sequence_id in 1..=kill {
             subscriber
                 .expect(message(
@@ -193,7 +185,7 @@ async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
                 ))
                 .await;
         }
-        publisher = resume(dev.address, &to_publisher).await;
+        publisher = Connector::new(dev.address).resume(&to_publisher).await;
         publisher
             .request_refused(
                 publish("g", kill, "not acknowledged by its subscriber"),
@@ -243,7 +235,11 @@ async fn the_demo_page_kills_the_gateway_and_it_restarts() {
     let after = dev.status().await;
     assert_ne!(after["boot"], before["boot"]);
     assert_eq!(after["canRestart"], true);
-    resume(dev.address, &identity).await.expect_quiet().await;
+    Connector::new(dev.address)
+        .resume(&identity)
+        .await
+        .expect_quiet()
+        .await;
     signal("TERM", dev.supervisor.id().unwrap());
     let (_, _, stderr) = dev.end().await;
     assert!(stderr.contains("fault=\"restart\""), "{stderr}");

@@ -61,7 +61,7 @@ impl LoggedGateway {
     ) -> Self {
         let directory = TempDir::new().unwrap();
         let file = directory.path().join("oncewire.toml");
-        std::fs::write(&file, format!("metrics = true\n{config}")).unwrap();
+        std::fs::write(&file, patient(&format!("metrics = true\n{config}"))).unwrap();
         let file = file.to_str().unwrap();
         let arguments = ["--config", file, "--log", "debug", "--log-format", "json"];
         let process = start(&arguments).await;
@@ -73,14 +73,9 @@ impl LoggedGateway {
     }
 
     pub async fn session(&self, subprotocol: &str, token: &Token) -> Socket {
-        let mut socket = Connector::new(self.address())
-            .token(token)
-            .offer(subprotocol)
-            .open()
+        Connector::new(self.address())
+            .session(subprotocol, token)
             .await
-            .unwrap();
-        socket.read_connected().await;
-        socket
     }
 
     /// Waits until the metrics contain `line`.

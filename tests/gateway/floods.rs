@@ -25,12 +25,9 @@ async fn start_gateway(settings: &str) -> (GatewayProcess, NamedTempFile) {
 
 /// Opens a session and reads its `connected` message.
 async fn session(gateway: &GatewayProcess, subprotocol: &str, token: &Token) -> Socket {
-    let connector = Connector::new(gateway.address)
-        .token(token)
-        .offer(subprotocol);
-    let mut socket = connector.open().await.unwrap();
-    socket.read_connected().await;
-    socket
+    Connector::new(gateway.address)
+        .session(subprotocol, token)
+        .await
 }
 
 /// A well-behaved client that joins a group, publishes, and expects only its own messages.

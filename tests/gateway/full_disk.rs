@@ -7,7 +7,6 @@ use oncewire_soak::GatewayCommand;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::gateway::crashes::resume;
 use crate::gateway::rest::subscriptions::Api;
 use crate::support::*;
 
@@ -63,23 +62,10 @@ fn is_from(message: &Value, ack_id: u64) -> bool {
 async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
-    let command = GatewayCommand::on_disk(
-        &PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
-        &data_dir,
-        "sync",
-    );
+    let command = GatewayCommand::on_disk(&PathBuf::from(BINARY), &data_dir, "sync");
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
-    let open = async |address, token: Token| {
-        let token = token.key(oncewire_soak::ACCESS_KEY);
-        let mut socket = Connector::new(address)
-            .token(&token)
-            .offer(RELIABLE)
-            .open()
-            .await
-            .unwrap();
-        socket.read_connected().await;
-        socket
-    };
+    let open =
+        async |address, token: Token| Connector::new(address).session(RELIABLE, &token).await;
     let address = gateway.address();
     let mut subscriber = open(address, Token::user("s").group("g")).await;
     let mut publisher = open(address, Token::user("p")).await;
@@ -117,7 +103,7 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     }
     subscriber.expect_quiet_on_a_full_disk().await;
     subscriber.cut();
-    let mut subscriber = resume(address, &identities[0]).await;
+    let mut subscriber = Connector::new(address).resume(&identities[0]).await;
     subscriber.expect_quiet_on_a_full_disk().await;
 
     // With space available, the same request is executed exactly once.
@@ -132,11 +118,11 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     // The same holds after a crash.
     gateway.kill().await.unwrap();
     gateway.restart().await.unwrap();
-    let mut publisher = resume(address, &identities[1]).await;
+    let mut publisher = Connector::new(address).resume(&identities[1]).await;
     publisher
         .request_refused(large_publish(full_at), "Duplicate")
         .await;
-    let mut subscriber = resume(address, &identities[0]).await;
+    let mut subscriber = Connector::new(address).resume(&identities[0]).await;
     let heard = subscriber.drain().await;
     assert!(
         heard.last().is_some_and(|last| is_from(last, full_at)),
@@ -170,24 +156,10 @@ async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: boo
 async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
-    let command = GatewayCommand::on_disk(
-        &PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
-        &data_dir,
-        "sync",
-    );
+    let command = GatewayCommand::on_disk(&PathBuf::from(BINARY), &data_dir, "sync");
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
     let address = gateway.address();
-    let open = async |token: Token| {
-        let token = token.key(oncewire_soak::ACCESS_KEY);
-        let mut socket = Connector::new(address)
-            .token(&token)
-            .offer(RELIABLE)
-            .open()
-            .await
-            .unwrap();
-        socket.read_connected().await;
-        socket
-    };
+    let open = async |token: Token| Connector::new(address).session(RELIABLE, &token).await;
     let mut idle = Vec::new();
     for session in 0..100 {
         let groups = (0..20).map(|group| format!("group-{session}-{group}"));
@@ -205,13 +177,13 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
     gateway.restart().await.unwrap();
     assert_eq!(health().await.status, 200);
-    resume(address, &idle[0].identity()).await;
-    subscriber = resume(address, &subscriber.identity()).await;
+    Connector::new(address).resume(&idle[0].identity()).await;
+    subscriber = Connector::new(address).resume(&subscriber.identity()).await;
     for _ in 1..refused {
         let sequence_id = subscriber.read().await["sequenceId"].as_u64().unwrap();
         subscriber.send(sequence_ack(sequence_id)).await;
     }
-    publisher = resume(address, &publisher.identity()).await;
+    publisher = Connector::new(address).resume(&publisher.identity()).await;
     let healed = publish_until(&mut publisher, refused, true);
     tokio::time::timeout(std::time::Duration::from_secs(120), healed)
         .await
@@ -242,7 +214,7 @@ async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
     }
     std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
     let target = format!("/api/hubs/{HUB}/groups/g/messages?last=8");
-    let page = crate::gateway::rest::signed_at(gateway.address, "GET", &target)
+    let page = signed_at(gateway.address, "GET", &target)
         .send()
         .await
         .json();

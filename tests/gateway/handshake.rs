@@ -1,6 +1,5 @@
 //! The handshake up to `connected`: statuses and their precedence, access tokens, and subprotocols.
 
-use jsonwebtoken::Algorithm;
 use oncewire::config::HubOverrides;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -45,7 +45,7 @@ impl KilledGatewayData {
     }
 
     fn log_command(&self, arguments: &[&str]) -> bool {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let mut command = std::process::Command::new(BINARY);
         command
             .arg("log")
             .args(arguments)

@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 
 use crate::gateway::diagnostics::{LoggedGateway, wait_for_metric_at};
-use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 /// Waits for each of these metric lines, given without the `oncewire_` prefix.

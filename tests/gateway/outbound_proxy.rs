@@ -221,7 +221,7 @@ fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
         "socks5://ann:s3cret@proxy:1080",
         "http://ann:1#s3cret@proxy",
     ] {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let mut command = std::process::Command::new(BINARY);
         command
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector")
             .env("HTTPS_PROXY", url)

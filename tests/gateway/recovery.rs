@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use jsonwebtoken::Algorithm;
 use serde_json::json;
 
 use crate::support::*;

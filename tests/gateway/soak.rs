@@ -8,9 +8,11 @@ use oncewire_soak::{
     FastLoad, FeatureLoad, Gateway, GatewayCommand, Round, SlowAckScenario, check_report, run,
 };
 
+use crate::support::{BINARY, patient};
+
 fn in_memory() -> GatewayCommand {
     GatewayCommand {
-        binary: PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
+        binary: PathBuf::from(BINARY),
         arguments: vec!["--store=memory".to_owned()],
     }
 }
@@ -46,7 +48,7 @@ async fn a_gateway_that_forgets_its_sessions_does_not_pass() {
 #[tokio::test]
 async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
+    let binary = PathBuf::from(BINARY);
     let fast = FastLoad {
         subscribers: 3,
         publishes_per_second: 500,
@@ -56,7 +58,7 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let features = FeatureLoad::start().await.unwrap();
     std::fs::write(
         &configuration,
-        fast.configuration() + &features.configuration(),
+        patient(&(fast.configuration() + &features.configuration())),
     )
     .unwrap();
     let mut command = GatewayCommand::on_disk(&binary, &directory.path().join("data"), "sync");
@@ -135,7 +137,7 @@ async fn outbox_limits_too_low_for_a_slowly_acknowledging_client_show_in_the_rep
 
 #[tokio::test]
 async fn damage_to_any_one_stored_file_is_survived_or_reported() {
-    let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
+    let binary = PathBuf::from(BINARY);
     let mut cases = Vec::new();
     // These seeds cover a kill and a stop.
     let summary = storage::run(&binary, Target::Disk, 25..75, |case| {

@@ -9,7 +9,6 @@ use futures_util::future::BoxFuture;
 use oncewire::store::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
 use oncewire_protocol::log::FailureCertainty;
 use oncewire_protocol::wire::HubName;
-use oncewire_soak::{GatewayCommand, Grant};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -213,7 +212,7 @@ fn damage(data: &Path, hub: &str) {
 
 /// Starts `oncewire serve` on a data directory and reads its first line.
 pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr) {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_oncewire"))
+    let mut child = Command::new(BINARY)
         .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
         .arg(data)
         .args(arguments)
@@ -300,32 +299,14 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
 /// resumed.
 #[tokio::test]
 async fn when_health_is_200_every_session_can_be_resumed() {
-    let directory = tempfile::tempdir().unwrap();
-    let data_dir = directory.path().join("data").display().to_string();
-    let command = GatewayCommand {
-        binary: PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
-        arguments: ["--data-dir".to_owned(), data_dir].to_vec(),
-    };
-    let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
+    let mut gateway = Site::start(crate::support::Store::Disk, "").await;
     let mut sessions = Vec::new();
     for number in 0..5 {
         let hub = format!("hub{number}");
-        let url = gateway
-            .client_url(Grant {
-                hub: &hub,
-                user: "u",
-                groups: &["g"],
-            })
-            .await
-            .unwrap();
-        let (_, target) = url.split_once(&gateway.address().to_string()).unwrap();
-        let mut socket = Connector::new(gateway.address())
-            .path(target)
-            .offer(RELIABLE)
-            .open()
-            .await
-            .unwrap();
-        socket.read_connected().await;
+        let connector = Connector::new(gateway.address()).hub(&hub);
+        let mut socket = connector
+            .session(RELIABLE, &Token::user("u").group("g"))
+            .await;
         for ack_id in 0..200 {
             socket.send(publish("g", ack_id, &"y".repeat(2_000))).await;
         }
@@ -333,9 +314,7 @@ async fn when_health_is_200_every_session_can_be_resumed() {
         sessions.push((hub, socket.identity()));
     }
     for _ in 0..5 {
-        gateway.kill().await.unwrap();
-        let restarting = gateway.restart();
-        restarting.await.unwrap();
+        gateway.crash().await;
         // The gateway is ready, so no response may be 503.
         let health = HttpRequest::new(gateway.address(), "HEAD", "/api/health")
             .send()

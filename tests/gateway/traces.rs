@@ -12,7 +12,6 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::gateway::diagnostics::LoggedGateway;
-use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 const TRACE: &str = "0123456789abcdef0123456789abcdef";
@@ -353,7 +352,7 @@ fn settings_that_can_never_work_are_refused_by_name() {
         ),
         ("https://collector", "OTEL_EXPORTER_OTLP_CERTIFICATE"),
     ] {
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"))
+        let output = std::process::Command::new(BINARY)
             .args(["config", "check", "--access-key", ACCESS_KEY])
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
             .env("OTEL_EXPORTER_OTLP_CERTIFICATE", "missing.pem")

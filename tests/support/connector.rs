@@ -10,7 +10,9 @@ use tokio_tungstenite::tungstenite::http::{HeaderValue, Request, Response};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use url::form_urlencoded;
 
-use super::{HUB, Identity, Socket, TlsClient, Token, Transport, with_timeout};
+use super::{
+    HUB, Identity, RELIABLE, RETRY_PAUSE, Socket, TlsClient, Token, Transport, with_timeout,
+};
 
 /// The HTTP status with which a handshake was refused.
 #[derive(Debug, PartialEq, Eq)]
@@ -119,6 +121,32 @@ impl Connector {
     /// Performs the handshake.
     pub async fn open(self) -> Result<Socket, Refused> {
         self.handshake().await.map(|(socket, _)| socket)
+    }
+
+    /// Like `open`, but repeats the handshake while it gets 503, as it does while a hub is starting.
+    pub async fn open_until_served(self) -> Result<Socket, Refused> {
+        with_timeout(async {
+            loop {
+                match self.clone().open().await {
+                    Err(Refused(503)) => tokio::time::sleep(RETRY_PAUSE).await,
+                    result => return result,
+                }
+            }
+        })
+        .await
+    }
+
+    /// Opens a session and reads its `connected` message.
+    pub async fn session(self, subprotocol: &str, token: &Token) -> Socket {
+        let mut socket = self.token(token).offer(subprotocol).open().await.unwrap();
+        socket.read_connected().await;
+        socket
+    }
+
+    /// Resumes a reliable session, once its hub has started. A refusal arrives as a close frame.
+    pub async fn resume(self, identity: &Identity) -> Socket {
+        let connector = self.recover(identity).offer(RELIABLE);
+        connector.open_until_served().await.unwrap()
     }
 
     /// Performs the handshake, and also returns the selected subprotocol.

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{
-    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, RELIABLE, RawFrame,
-    SECONDARY_KEY, Socket, TlsClient, Token, with_timeout,
+    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, PATIENT_SETTINGS, RELIABLE,
+    RawFrame, SECONDARY_KEY, Socket, TlsClient, Token, with_timeout,
 };
 
 /// A running gateway. Dropping it stops it without notifying clients.
@@ -27,7 +27,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway with the default settings.
+    /// Starts a gateway with the settings of `patient.toml`.
     pub async fn start() -> Self {
         Self::with(|_| {}).await
     }
@@ -54,7 +54,7 @@ impl Gateway {
             tls_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             access_key: Some(Secret::new(ACCESS_KEY)),
             secondary_access_key: Some(Secret::new(SECONDARY_KEY)),
-            ..Config::default()
+            ..toml::from_str(PATIENT_SETTINGS).unwrap()
         };
         change(&mut config);
         let listeners = gateway::bind(&config).await.unwrap();
@@ -131,13 +131,9 @@ impl Gateway {
 
     /// Like `reliable`, over HTTPS.
     pub async fn reliable_over_tls(&self, tls: &TlsClient, user: &str) -> Socket {
-        let connector = self
-            .tls_connector(tls)
-            .token(&Token::user(user))
-            .offer(RELIABLE);
-        let mut socket = connector.open().await.unwrap();
-        socket.read_connected().await;
-        socket
+        self.tls_connector(tls)
+            .session(RELIABLE, &Token::user(user))
+            .await
     }
 
     /// Like `reliable`, with the non-reliable JSON subprotocol.
@@ -147,15 +143,7 @@ impl Gateway {
 
     /// Opens a session and reads its `connected` message.
     pub async fn session(&self, subprotocol: &str, token: &Token) -> Socket {
-        let mut socket = self
-            .connector()
-            .token(token)
-            .offer(subprotocol)
-            .open()
-            .await
-            .unwrap();
-        socket.read_connected().await;
-        socket
+        self.connector().session(subprotocol, token).await
     }
 
     /// Opens a protobuf session and discards its `connected` message.

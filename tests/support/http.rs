@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{TlsClient, with_timeout};
+use super::{RETRY_PAUSE, TlsClient, Token, with_timeout};
 
 /// A builder for an HTTP request.
 #[derive(Clone)]
@@ -29,6 +29,14 @@ pub struct HttpResponse {
     headers: Vec<(String, String)>,
     /// The body.
     pub body: Vec<u8>,
+}
+
+/// Builds a REST request with a token for its target.
+pub fn signed_at(address: SocketAddr, method: &'static str, target: &str) -> HttpRequest {
+    let token = Token::bare().sign(&format!("http://{address}{target}"));
+    HttpRequest::new(address, method, target)
+        .header("authorization", &format!("Bearer {token}"))
+        .header("content-length", "0")
 }
 
 impl HttpRequest {
@@ -85,6 +93,20 @@ impl HttpRequest {
                     .await
             }
         }
+    }
+
+    /// Sends the request, and repeats it while it gets 503, as it does while a hub is starting.
+    pub async fn send_until_served(&self) -> HttpResponse {
+        with_timeout(async {
+            loop {
+                let response = self.send().await;
+                if response.status != 503 {
+                    return response;
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        })
+        .await
     }
 
     /// Sends the head and the first `body_bytes` of the body.

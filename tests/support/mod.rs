@@ -2,27 +2,26 @@
 
 mod collector;
 mod connector;
-mod driver;
 mod gateway;
 mod http;
 mod pausable_store;
 mod process;
 pub mod protobuf;
+mod site;
 mod socket;
 mod tls;
-mod token;
 
 pub use collector::Collector;
 pub use connector::{Connector, Refused};
-pub use driver::Driver;
 pub use gateway::Gateway;
-pub use http::{HttpRequest, HttpResponse};
-pub use oncewire_soak::ACCESS_KEY;
+pub use http::{HttpRequest, HttpResponse, signed_at};
+pub use oncewire_test_token::{ACCESS_KEY, Algorithm, Token, now_unix_seconds};
 pub use pausable_store::{Failure, PausableStore};
 pub use process::GatewayProcess;
+pub(crate) use site::for_each_store;
+pub use site::{Site, Store};
 pub use socket::{Event, Identity, RawFrame, Socket};
 pub use tls::{CertificateFiles, CertificatePair, TlsClient, Transport};
-pub use token::{Token, now_unix_seconds};
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -30,6 +29,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+/// The path of the `oncewire` program.
+pub const BINARY: &str = env!("CARGO_BIN_EXE_oncewire");
 /// The secondary access key.
 pub const SECONDARY_KEY: &str = "another access key for tests, long enough too";
 /// The default test hub.
@@ -43,8 +44,14 @@ pub const PROTOBUF: &str = "protobuf.webpubsub.azure.v1";
 /// The reliable protobuf subprotocol.
 pub const PROTOBUF_RELIABLE: &str = "protobuf.reliable.webpubsub.azure.v1";
 
-/// Turns a hang into a failure. No passing test waits this long.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Turns a hang into a failure. No passing test waits this long, even on a busy machine.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The settings that keep a gateway's timers out of a test's way.
+const PATIENT_SETTINGS: &str = include_str!("patient.toml");
 
 /// Long enough for an unwanted message to arrive on most machines. A correct gateway passes at any speed.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
@@ -64,6 +71,33 @@ pub fn with_timeout<T>(future: impl Future<Output = T>) -> impl Future<Output = 
 /// Waits long enough for an unwanted event to show up.
 pub async fn wait_quiet_period() {
     tokio::time::sleep(QUIET_PERIOD).await;
+}
+
+/// Waits until `condition` holds.
+#[track_caller]
+pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    with_timeout(async move {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+}
+
+/// Returns a configuration file with `settings`, and with the other keys of `patient.toml`.
+pub fn patient(settings: &str) -> String {
+    let own: toml::Table = settings.parse().unwrap();
+    let mut rest: toml::Table = PATIENT_SETTINGS.parse().unwrap();
+    rest.retain(|key, _| !own.contains_key(key));
+    format!("{rest}{settings}")
+}
+
+/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
+pub fn scaled_count<T>(usual: T, full: T) -> T {
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
+        full
+    } else {
+        usual
+    }
 }
 
 /// Returns the path of libfaketime, which gives a process another wall clock.

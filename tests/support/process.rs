@@ -7,7 +7,12 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use super::{ACCESS_KEY, Connector, RELIABLE, SECONDARY_KEY, Socket, Token, with_timeout};
+use super::{
+    ACCESS_KEY, BINARY, Connector, RELIABLE, SECONDARY_KEY, Socket, Token, patient, with_timeout,
+};
+
+/// The configuration file of a gateway whose arguments name none.
+const PATIENT_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/patient.toml");
 
 /// A running `oncewire serve`.
 pub struct GatewayProcess {
@@ -68,14 +73,10 @@ impl GatewayProcess {
 
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {
         let mut child = Command::new("sh")
-            .args([
-                "-c",
-                &format!("{limit}exec \"$0\" \"$@\""),
-                env!("CARGO_BIN_EXE_oncewire"),
-                "serve",
-            ])
+            .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), BINARY, "serve"])
             .args(["--listen", "127.0.0.1:0", "--store", store])
             .args(arguments)
+            .env("ONCEWIRE_CONFIG", PATIENT_FILE)
             .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
             .env("ONCEWIRE_SECONDARY_KEY", SECONDARY_KEY)
@@ -100,7 +101,7 @@ impl GatewayProcess {
     /// Starts a gateway with `settings`. The caller must keep the returned configuration file.
     pub async fn with_settings(settings: &str) -> (Self, NamedTempFile) {
         let file = NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), settings).unwrap();
+        std::fs::write(file.path(), patient(settings)).unwrap();
         (
             Self::start(None, &["--config", file.path().to_str().unwrap()]).await,
             file,

@@ -87,6 +87,11 @@ impl TlsClient {
         Self(Arc::new(config))
     }
 
+    /// Returns the client's configuration.
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0)
+    }
+
     /// Performs the TLS handshake on `stream`.
     ///
     /// # Errors

@@ -261,7 +261,7 @@ impl Bench<'_> {
             clients.open_all(
                 count,
                 endpoint,
-                &endpoint.target_with(&[], &[&format!("group-{first}")])?,
+                &endpoint.target_with(&[], &[&format!("group-{first}")]),
                 RELIABLE_JSON,
             )?;
             (0..count).try_for_each(|key| clients.reset(key))?;
@@ -412,7 +412,7 @@ pub fn subject(gateway: &RunningServer) -> Subject {
 /// # Errors
 /// The gateway refuses the session.
 pub fn await_fold(gateway: &RunningServer) -> Result<()> {
-    let target = gateway.endpoint.client_target(ClientRole::Publish)?;
+    let target = gateway.endpoint.client_target(ClientRole::Publish);
     Clients::new()?.open_all(1, &gateway.endpoint, &target, RELIABLE_JSON)
 }
 

@@ -308,7 +308,7 @@ fn publish_all(
     clients.open_all(
         1,
         &subject.endpoint,
-        &subject.endpoint.client_target(ClientRole::Publish)?,
+        &subject.endpoint.client_target(ClientRole::Publish),
         RELIABLE_JSON,
     )?;
     let mut text = Vec::new();

@@ -292,7 +292,7 @@ fn ceiling(limits_bytes: u64) -> u64 {
 fn idle_sessions(endpoint: &Endpoint, count: usize) -> Result<Clients> {
     let mut clients = Clients::new()?;
     if count > 0 {
-        let target = endpoint.client_target_in(HUB, ClientRole::Publish, Some("idle"))?;
+        let target = endpoint.client_target_in(HUB, ClientRole::Publish, Some("idle"));
         clients.open_all(count, endpoint, &target, RELIABLE_JSON)?;
     }
     Ok(clients)

@@ -55,7 +55,7 @@ pub fn run(args: &IdleMemoryArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.sessions) + 256)?;
     let machine = Machine::describe()?;
     let running = args.server.server().start(None)?;
-    let target = running.endpoint.client_target(ClientRole::Subscribe)?;
+    let target = running.endpoint.client_target(ClientRole::Subscribe);
     let before_bytes = resident_bytes(running.pid())?;
 
     let mut clients = Clients::new()?;

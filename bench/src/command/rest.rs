@@ -184,7 +184,7 @@ fn measure(
     for (user, count) in [(TARGET_USER, 1), (OTHER_USER, count as usize - 1)] {
         let target = subject
             .endpoint
-            .client_target_in(HUB, ClientRole::Subscribe, Some(user))?;
+            .client_target_in(HUB, ClientRole::Subscribe, Some(user));
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
     }
     for (name, requests) in kinds {

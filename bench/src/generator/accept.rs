@@ -16,7 +16,7 @@ use crate::message::{Downstream, JSON};
 /// A handshake fails, or none succeeds for [`STALL_TIMEOUT`].
 pub fn run(subject: &Subject, in_flight: usize, window: Window) -> Result<Measurement> {
     let mut clients = Clients::new()?;
-    let target = subject.endpoint.client_target(ClientRole::Publish)?;
+    let target = subject.endpoint.client_target(ClientRole::Publish);
     let mut meter = Meter::new(subject, window);
     let mut progress = Instant::now();
     let mut connected = Vec::new();

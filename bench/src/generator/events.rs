@@ -115,7 +115,7 @@ struct Sessions {
 impl Sessions {
     fn open(subject: &Subject, count: u16, payload_bytes: usize) -> Result<Self> {
         let mut clients = Clients::new()?;
-        let target = subject.endpoint.client_target(ClientRole::Publish)?;
+        let target = subject.endpoint.client_target(ClientRole::Publish);
         clients.open_all(
             usize::from(count),
             &subject.endpoint,

@@ -36,7 +36,7 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
         (ClientRole::Subscribe, plan.subscribers),
         (ClientRole::Publish, usize::from(plan.publishers)),
     ] {
-        let target = subject.endpoint.client_target(purpose)?;
+        let target = subject.endpoint.client_target(purpose);
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
     }
 

@@ -38,7 +38,7 @@ pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
     let publisher = plan.members;
     let target = subject
         .endpoint
-        .target_with(&["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"], &[])?;
+        .target_with(&["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"], &[]);
     clients.open_all(plan.members + 1, &subject.endpoint, &target, RELIABLE_JSON)?;
     let names: Vec<_> = (0..plan.groups)
         .map(|group| format!("group-{group:06}"))

@@ -45,7 +45,7 @@ impl Crowd {
     fn open(subject: &Subject, count: usize) -> Result<Self> {
         let target = subject
             .endpoint
-            .target_with(&["webpubsub.sendToGroup", "webpubsub.joinLeaveGroup"], &[])?;
+            .target_with(&["webpubsub.sendToGroup", "webpubsub.joinLeaveGroup"], &[]);
         let mut clients = Clients::new()?;
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
         Ok(Self {

@@ -34,7 +34,7 @@ pub fn run(subject: &Subject, plan: &InboundPlan) -> Result<Measurement> {
 /// See [`run`].
 pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> Result<Measurement> {
     let mut clients = Clients::new()?;
-    let target = subject.endpoint.client_target(ClientRole::Publish)?;
+    let target = subject.endpoint.client_target(ClientRole::Publish);
     clients.open_all(
         usize::from(plan.publishers),
         &subject.endpoint,

@@ -28,7 +28,7 @@ pub struct JoinsPlan {
 /// The server refuses or stalls.
 pub fn run(subject: &Subject, plan: &JoinsPlan) -> Result<Measurement> {
     let endpoint = &subject.endpoint;
-    let target = endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[])?;
+    let target = endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[]);
     let mut client = Client {
         clients: Clients::new()?,
         sent: 0,

@@ -150,7 +150,7 @@ impl PreparedRequest {
             deliveries,
         } = request;
         let path = format!("/api/hubs/{hub}/{path}");
-        let token = endpoint.rest_token(&path)?;
+        let token = endpoint.rest_token(&path);
         let head = format!(
             "{method} {path}?api-version=2024-12-01&{query} HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {token}\r\n\
              Accept: application/json\r\nx-ms-client-request-id: ",

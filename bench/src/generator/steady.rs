@@ -79,7 +79,7 @@ impl SteadyLoad {
     /// # Errors
     /// Fails if the system clock is before 1970.
     pub fn start_as(endpoint: &Endpoint, plan: SteadyPlan, user: Option<&str>) -> Result<Self> {
-        let target = endpoint.client_target_in(plan.hub, ClientRole::Publish, user)?;
+        let target = endpoint.client_target_in(plan.hub, ClientRole::Publish, user);
         let acknowledged = Arc::new(AtomicU64::new(0));
         let is_stopped = Arc::new(AtomicBool::new(false));
         let waits: Arc<Mutex<AckLatencies>> = Arc::default();

@@ -5,10 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::client::{Client, outcome};
-use super::deployment::{Deployment, Store};
-use super::scaled_count;
+use super::deployment::Deployment;
 use super::workers::{commit, create, settle, subscribe, wait_for, worker_token};
-use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 /// Sends a request until it succeeds, for a gateway that may not have seen the last settlement yet.
@@ -28,7 +26,7 @@ async fn send(deployment: &Deployment, group: &str) -> HttpResponse {
         "/api/hubs/{}/groups/{group}/:send",
         deployment.encoding.hub()
     );
-    let request = signed_at(deployment.gateways[0].address(), "POST", &target);
+    let request = signed_at(deployment.site.gateways[0].address(), "POST", &target);
     request
         .header("content-type", "text/plain")
         .body("by REST")
@@ -48,7 +46,7 @@ async fn reach_the_message_limit(deployment: &mut Deployment) {
         assert_eq!(outcome(&producer.response().await), expected);
     }
     let producer = producer.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
 
     let mut producer = deployment.resume(&producer).await;
     producer.expect(publish("in", 2, "2"), "Duplicate").await;
@@ -159,7 +157,7 @@ async fn reach_the_byte_limit(deployment: &mut Deployment) {
         assert!(message.as_str().unwrap().contains("'jobs'"), "{message}");
     }
     let client = client.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
 
     let mut client = deployment.resume(&client).await;
     client.expect(large(ack_id), "InternalServerError").await;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::client::{outcome, with};
-use super::deployment::{Deployment, Store};
+use super::deployment::Deployment;
 use super::handler::SECRET;
 use crate::support::*;
 
@@ -71,7 +71,7 @@ async fn replay(deployment: &mut Deployment) {
     client.send(invoke("open", "held", "x")).await;
     deployment.handler.wait_for(5, 1).await;
     let identity = client.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
 
     let mut client = deployment.resume(&identity).await;
     for (request, first) in requests.into_iter().zip(responses) {
@@ -96,7 +96,7 @@ async fn replay(deployment: &mut Deployment) {
     }
 
     // Only a call that the crash cut off is repeated. Without a crash, the duplicate waits for the first call.
-    let total = if deployment.store == Store::Memory {
+    let total = if deployment.site.store == Store::Memory {
         5
     } else {
         6

@@ -4,8 +4,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::client::{outcome, with};
-use super::deployment::{Deployment, Store};
-use super::scaled_count;
+use super::deployment::Deployment;
 use crate::support::*;
 
 fn identified(ack_id: u64, id: &str, text: &str) -> Value {
@@ -42,7 +41,7 @@ async fn start_over(deployment: &mut Deployment) {
         }
         publisher.cut();
         if kill % 20 == 5 {
-            deployment.crash().await;
+            deployment.site.crash().await;
         }
     }
 

@@ -1,6 +1,6 @@
 //! The parameters `oncewire_sequence`, `oncewire_received` and `oncewire_guard` of a resume.
 
-use super::deployment::{Deployment, Store};
+use super::deployment::Deployment;
 use crate::support::*;
 
 async fn resume_with_parameters(deployment: &mut Deployment) {
@@ -12,7 +12,7 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
         assert_eq!(ann.message().await["data"], text);
     }
     let ann = ann.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
 
     for invalid in [
         ("oncewire_sequence", "-1"),

@@ -4,7 +4,7 @@
 use serde_json::json;
 
 use super::client::{outcome, with};
-use super::deployment::{Deployment, Store};
+use super::deployment::Deployment;
 use crate::support::*;
 
 async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
@@ -29,7 +29,7 @@ async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
     }
     let member = member.cut();
     let publisher = publisher.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
 
     // One socket ends before any retry, and the next one loses the answers to some retries.
     deployment.resume(&publisher).await.cut();

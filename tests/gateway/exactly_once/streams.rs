@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::client::{Client, with};
-use super::deployment::{Deployment, Store};
+use super::deployment::Deployment;
 use crate::support::*;
 
 fn start(id: &str) -> Value {
@@ -119,7 +119,7 @@ async fn continue_stream(deployment: &mut Deployment) {
         }
         let identity = publisher.cut();
         if round == 2 {
-            deployment.crash().await;
+            deployment.site.crash().await;
         }
         publisher = resume_publisher(deployment, &identity).await;
     }
@@ -160,7 +160,7 @@ async fn lose_publisher(deployment: &mut Deployment) {
     )
     .await;
     let identity = reliable.cut();
-    deployment.crash().await;
+    deployment.site.crash().await;
     unreliable.cut();
 
     let mut member = deployment.resume(&member).await;

@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use super::client::{Client, outcome, with};
-use super::deployment::{Deployment, Store};
-use super::scaled_count;
+use super::deployment::Deployment;
 use crate::support::*;
 
 fn item(group: &str, text: &str) -> Value {
@@ -81,7 +80,7 @@ async fn kill_the_worker(deployment: &mut Deployment) {
         }
         worker.cut();
         if process % 40 == 10 {
-            deployment.crash().await;
+            deployment.site.crash().await;
         }
     }
     let mut worker = deployment.resume(&identity).await;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::client::{Client, outcome, with};
-use super::deployment::{Deployment, Store};
-use super::scaled_count;
+use super::deployment::Deployment;
 use crate::support::*;
 
 pub fn worker_token() -> Token {
@@ -117,7 +116,7 @@ async fn work_through_cuts_and_crashes(deployment: &mut Deployment) {
         };
         let identity = worker.cut();
         if number % 50 == 4 {
-            deployment.crash().await;
+            deployment.site.crash().await;
         }
         let processed = message["sequenceId"].to_string();
         worker = deployment

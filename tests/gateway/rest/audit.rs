@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use oncewire::config::Durability;
 use oncewire::engine::{Action, Engine, EngineOptions, HubRetention};
-use oncewire::store::{EmbeddedStore, Store};
+use oncewire::store::{EmbeddedStore, Store as _};
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{
     Audience, BootId, CheckpointChange, CheckpointKey, ChunkCheckpoint, DeliveryCounts, Offset,
@@ -44,7 +44,7 @@ async fn audit(address: SocketAddr, query: &str) -> Value {
 
 /// Runs `oncewire audit`, and returns its exit code and standard output.
 async fn audit_offline(directory: &Path) -> (Option<i32>, String) {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+    let mut command = tokio::process::Command::new(BINARY);
     let output = command
         .args(["audit", "--data-dir"])
         .arg(directory)
@@ -128,17 +128,17 @@ async fn the_sums_follow_the_messages() {
 
 #[tokio::test]
 async fn the_sums_survive_a_restart_and_a_kill_and_are_the_same_offline() {
-    let gateway = DiskGateway::start("").await;
+    let mut gateway = Site::start(Store::Disk, "").await;
     let (_, expected) = exchange_messages(gateway.address()).await;
     // A crash may forget the last second of acks and duplicates, but a shutdown logs them.
-    gateway.process.stop().await;
-    let (code, text) = audit_offline(&gateway.directory.path().join("data")).await;
+    gateway.gateways[0].stop().await.unwrap();
+    let (code, text) = audit_offline(&gateway.data_dir()).await;
     let lines = "hub chat: balanced\n  published: 5\n  suppressed: 2\n  owed: 9\n  delivered: 9\n  acknowledged: 3\n  \
                  expired: 0\n  waiting: 3\n  endedUnacknowledged: 3\n";
     assert_eq!((code, text.as_str()), (Some(0), lines));
-    let gateway = DiskGateway::start_in(gateway.directory).await;
+    gateway.restart().await;
     assert_eq!(audit(gateway.address(), "").await, expected);
-    let gateway = gateway.kill_and_restart().await;
+    gateway.crash().await;
     assert_eq!(audit(gateway.address(), "").await, expected);
 }
 

@@ -1,7 +1,5 @@
 //! Authentication of REST requests.
 
-use jsonwebtoken::Algorithm;
-
 use super::*;
 
 const TARGET: &str = "/api/hubs/Chat/:send?api-version=2024-12-01";

@@ -3,7 +3,6 @@
 //! With `ONCEWIRE_FULL_SIZE=1`, the test of trimming runs until NATS and the disk have deleted records too.
 
 use std::cell::Cell;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,9 +13,6 @@ use oncewire::store::{EmbeddedStore, Store as _};
 use oncewire_protocol::hub::{CheckpointConfig, PageStart};
 use oncewire_protocol::log::{Audience, BootId, Offset, Selection, Sent, Time};
 use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
-use oncewire_soak::GatewayCommand;
-use oncewire_test_nats::Nats;
-use tempfile::TempDir;
 
 use super::*;
 use crate::gateway::diagnostics::LoggedGateway;
@@ -26,118 +22,21 @@ const COMPACTED: &str = "410 Error.History.Compacted";
 const RETENTION: &str = "log_retention_seconds = 3600\nmessage_id_metadata = 'message-id'\n";
 const BUFFER: &str = "[[hubs.chat.history]]\ngroups = 'g'\nmessages_max = 3\n";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Store {
-    Memory,
-    Disk,
-    /// Three gateways. Each request goes to the next one.
-    Nats,
-}
-
-/// Defines a module with one test of the scenario of the same name for each store.
-macro_rules! on_every_store {
-    ($name:ident) => {
-        mod $name {
-            #[tokio::test]
-            async fn in_memory() {
-                super::$name(super::Store::Memory).await;
-            }
-
-            #[tokio::test]
-            async fn on_disk() {
-                super::$name(super::Store::Disk).await;
-            }
-
-            #[tokio::test]
-            #[ignore = "needs nats-server"]
-            async fn across_three_gateways() {
-                super::$name(super::Store::Nats).await;
-            }
-        }
-    };
-}
-
-/// Gateway processes on one store.
-struct Site {
-    gateways: Vec<oncewire_soak::Gateway>,
-    requests: Cell<usize>,
-    directory: TempDir,
-    _nats: Option<Nats>,
-}
-
 impl Site {
-    async fn start(store: Store, settings: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
-        let storage = match &nats {
-            Some(nats) => format!(
-                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
-                 allow_single_replica = true\nhub_log_bytes_max = 268435456",
-                nats.urls(),
-                nats.monitor_urls()
-            ),
-            None if store == Store::Disk => {
-                format!("data_dir = {:?}", directory.path().join("data"))
-            }
-            None => "store = 'memory'".to_owned(),
-        };
-        let file = directory.path().join("oncewire.toml");
-        std::fs::write(&file, format!("{storage}\n{settings}")).unwrap();
-        let start = async |number| {
-            let mut arguments = vec![
-                format!("--config={}", file.display()),
-                format!("--access-key={ACCESS_KEY}"),
-            ];
-            arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
-            let binary = env!("CARGO_BIN_EXE_oncewire").into();
-            oncewire_soak::Gateway::start(GatewayCommand { binary, arguments })
-                .await
-                .unwrap()
-        };
-        let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
-        Self {
-            gateways,
-            requests: Cell::new(0),
-            directory,
-            _nats: nats,
-        }
-    }
-
-    fn data_dir(&self) -> PathBuf {
-        self.directory.path().join("data")
-    }
-
-    fn address(&self) -> SocketAddr {
-        let number = self.requests.replace(self.requests.get() + 1);
-        self.gateways[number % self.gateways.len()].address()
-    }
-
-    /// Sends a request, and repeats it while the hub is starting.
-    async fn call(&self, request: impl Fn(SocketAddr) -> HttpRequest) -> HttpResponse {
-        with_timeout(async {
-            loop {
-                match request(self.address()).send().await {
-                    response if response.status != 503 => return response,
-                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
-                }
-            }
-        })
-        .await
-    }
-
     /// Sends a text to the group `g` under its first word as the message id, and returns its position.
     async fn send(&self, text: &str) -> String {
         let id = text.split(' ').next().unwrap();
-        let request = |at| {
-            text_request(at, "groups/g/:send", text).header("x-webpubsub-metadata-message-id", id)
-        };
-        let response = self.call(request).await;
+        let response = text_request(self.address(), "groups/g/:send", text)
+            .header("x-webpubsub-metadata-message-id", id)
+            .send_until_served()
+            .await;
         assert_eq!(response.status, 202);
         response.header("x-oncewire-position").to_owned()
     }
 
     async fn get(&self, query: &str) -> HttpResponse {
-        self.call(|address| request_at(address, "GET", &format!("{MESSAGES}?{query}")))
+        request_at(self.address(), "GET", &format!("{MESSAGES}?{query}"))
+            .send_until_served()
             .await
     }
 
@@ -204,7 +103,10 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
-on_every_store!(each_form_pages_through_log_and_buffer_also_after_crashes);
+for_each_store!(
+    each_form_pages_through_log_and_buffer_also_after_crashes,
+    super::each_form_pages_through_log_and_buffer_also_after_crashes
+);
 
 async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store) {
     let mut site = Site::start(store, &format!("{RETENTION}{BUFFER}")).await;
@@ -233,8 +135,7 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         site.gateways.len()
     } {
         if let Some(index) = crashed.checked_sub(1) {
-            site.gateways[index].kill().await.unwrap();
-            site.gateways[index].restart().await.unwrap();
+            site.crash_one(index).await;
         }
         for size in [1, 4, 1000] {
             let list = async |query: &str| site.list(&format!("{query}&maxpagesize={size}")).await;
@@ -261,8 +162,8 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         ["10"]
     );
 
-    let delete = site
-        .call(|address| request_at(address, "DELETE", MESSAGES))
+    let delete = request_at(site.address(), "DELETE", MESSAGES)
+        .send_until_served()
         .await;
     assert_eq!(delete.status, 204);
     site.send("11").await;
@@ -275,7 +176,10 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
     }
 }
 
-on_every_store!(pages_have_every_retained_message_once_while_the_log_is_trimmed);
+for_each_store!(
+    pages_have_every_retained_message_once_while_the_log_is_trimmed,
+    super::pages_have_every_retained_message_once_while_the_log_is_trimmed
+);
 
 async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: Store) {
     let site = Site::start(
@@ -408,22 +312,14 @@ async fn positions_and_tokens_from_before_a_restore_or_a_wipe_get_410() {
         site.send(&text).await;
     }
     let token = next_query(&site.page("maxpagesize=1").await).unwrap();
-    let backup = site.directory.path().join("backup");
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    command
-        .args(["log", "backup", "--to"])
-        .arg(&backup)
-        .arg("--data-dir")
-        .arg(site.data_dir());
-    assert!(command.output().unwrap().status.success());
+    let backup = site.back_up();
     site.send("lost").await;
     for kept in [numbers(0..6), Vec::new()] {
-        site.gateways[0].kill().await.unwrap();
-        std::fs::remove_dir_all(site.data_dir()).unwrap();
-        if !kept.is_empty() {
-            std::fs::rename(&backup, site.data_dir()).unwrap();
+        if kept.is_empty() {
+            site.wipe().await;
+        } else {
+            site.restore(&backup).await;
         }
-        site.gateways[0].restart().await.unwrap();
         site.expect_compacted(&token).await;
         let first = site.expect_compacted(&from).await;
         assert_eq!(site.list(&format!("from={first}")).await, kept);

@@ -63,10 +63,10 @@ async fn every_send_publishes_an_id_once_and_refuses_other_content() {
 
 #[tokio::test]
 async fn ids_are_shared_with_clients_and_survive_a_kill_of_a_hub_that_a_send_created() {
-    let gateway = DiskGateway::start(SETTINGS).await;
+    let mut gateway = Site::start(Store::Disk, SETTINGS).await;
     let send = |address, id| send_with_id(address, "groups/g/:send", id, "x");
     assert_eq!(outcome(&send(gateway.address(), "order,1")).await, "202");
-    let gateway = gateway.kill_and_restart().await;
+    gateway.crash().await;
     let address = gateway.address();
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
     let mut request = publish("g", 1, "x");

@@ -45,14 +45,6 @@ fn signed(gateway: &Gateway, method: &'static str, target: &str) -> HttpRequest 
     signed_at(gateway.address(), method, target)
 }
 
-/// Like `signed`, for the gateway at `address`.
-pub fn signed_at(address: SocketAddr, method: &'static str, target: &str) -> HttpRequest {
-    let token = Token::bare().sign(&format!("http://{address}{target}"));
-    HttpRequest::new(address, method, target)
-        .header("authorization", &format!("Bearer {token}"))
-        .header("content-length", "0")
-}
-
 /// Sends a request and asserts the response status.
 async fn expect(gateway: &Gateway, method: &'static str, path: &str, status: u16) {
     let response = rest_request(gateway, method, path).send().await;
@@ -118,45 +110,9 @@ fn summary(response: &HttpResponse) -> String {
 
 /// Opens a session in the group `g`.
 async fn member_at(address: SocketAddr, subprotocol: &str, token: Token) -> Socket {
-    let mut socket = Connector::new(address)
-        .token(&token.group("g"))
-        .offer(subprotocol)
-        .open()
+    Connector::new(address)
+        .session(subprotocol, &token.group("g"))
         .await
-        .unwrap();
-    socket.read_connected().await;
-    socket
-}
-
-/// A gateway process on the disk store.
-struct DiskGateway {
-    process: GatewayProcess,
-    directory: tempfile::TempDir,
-}
-
-impl DiskGateway {
-    async fn start(settings: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let settings = format!("data_dir = {:?}\n{settings}", directory.path().join("data"));
-        std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
-        Self::start_in(directory).await
-    }
-
-    async fn start_in(directory: tempfile::TempDir) -> Self {
-        let file = directory.path().join("oncewire.toml");
-        let process =
-            GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
-        Self { process, directory }
-    }
-
-    async fn kill_and_restart(mut self) -> Self {
-        self.process.child.kill().await.unwrap();
-        Self::start_in(self.directory).await
-    }
-
-    fn address(&self) -> SocketAddr {
-        self.process.address
-    }
 }
 
 fn id_of(socket: &Socket) -> String {

@@ -202,7 +202,7 @@ async fn malformed_epochs_get_400_and_those_that_were_never_given_are_fenced() {
 
 #[tokio::test]
 async fn duplicates_are_recognized_before_the_epoch_even_after_a_kill() {
-    let gateway = DiskGateway::start("").await;
+    let mut gateway = Site::start(Store::Disk, "").await;
     let first_fence = |address| fence_request(address, "p").header(REQUEST_ID, "start");
     let old = epoch_from(first_fence(gateway.address())).await;
     assert_eq!(
@@ -211,7 +211,7 @@ async fn duplicates_are_recognized_before_the_epoch_even_after_a_kill() {
     );
     let new = fence(gateway.address(), "p").await;
 
-    let gateway = gateway.kill_and_restart().await;
+    gateway.crash().await;
     let address = gateway.address();
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
     assert_eq!(

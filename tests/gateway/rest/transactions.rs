@@ -173,7 +173,7 @@ async fn a_failed_append_publishes_nothing_and_can_be_retried() {
 
 #[tokio::test]
 async fn a_retry_after_a_kill_is_a_duplicate() {
-    let gateway = DiskGateway::start("").await;
+    let mut gateway = Site::start(Store::Disk, "").await;
     let identity = member_at(gateway.address(), RELIABLE, Token::user("u"))
         .await
         .identity();
@@ -181,7 +181,7 @@ async fn a_retry_after_a_kill_is_a_duplicate() {
         transaction_request(address, &to_all(["a", "b"])).header("x-ms-client-request-id", "1")
     };
     assert_eq!(outcome(&request(gateway.address())).await, "202");
-    let gateway = gateway.kill_and_restart().await;
+    gateway.crash().await;
     assert_eq!(outcome(&request(gateway.address())).await, "202 duplicate");
     let mut client = Connector::new(gateway.address())
         .recover(&identity)

@@ -12,7 +12,7 @@ async fn too_old(deployment: &mut Deployment) {
     for _ in 0..2 {
         expect_refused(deployment, "short", &positions[1], "Compacted").await;
         expect_rewound(deployment, "short", &positions[2], 3..6, true).await;
-        deployment.crash().await;
+        deployment.site.crash().await;
     }
     expect_rewound(deployment, "short", "5", 3..6, true).await;
     expect_rewound(deployment, "short", "1h", 3..6, false).await;
@@ -53,7 +53,7 @@ with_history!(a_position_of_a_wiped_store_is_compacted, wiped);
 
 async fn wiped(deployment: &mut Deployment) {
     let positions = publish_numbers(deployment, "room.1", 0..3).await;
-    deployment.wipe().await;
+    deployment.site.wipe().await;
     // The new log gets longer than the old one, so that it has the old revisions too.
     publish_numbers(deployment, "room.1", 100..130).await;
     expect_refused(deployment, "room.1", &positions[1], "Compacted").await;
@@ -67,9 +67,9 @@ async fn a_position_from_before_the_restore_of_a_backup_is_compacted() {
         "hubs_max = 2\nhistory = [{ groups = '**' }]",
         async |deployment| {
             let saved = publish_numbers(deployment, "g", 0..3).await;
-            let backup = deployment.back_up();
+            let backup = deployment.site.back_up();
             let lost = publish_numbers(deployment, "g", 100..103).await;
-            deployment.restore(&backup).await;
+            deployment.site.restore(&backup).await;
             publish_numbers(deployment, "g", 3..30).await;
             for position in [&saved[2], &lost[1]] {
                 expect_refused(deployment, "g", position, "Compacted").await;

@@ -7,7 +7,7 @@ with_history!(a_rewind_takes_a_count_a_time_or_a_position, each_form);
 async fn each_form(deployment: &mut Deployment) {
     let positions = publish_numbers(deployment, "room.1", 0..30).await;
     publish_numbers(deployment, "room.2", 100..103).await;
-    deployment.crash().await;
+    deployment.site.crash().await;
     for (text, first) in [
         ("20", 10),
         ("1000", 0),
@@ -47,7 +47,7 @@ async fn each_form(deployment: &mut Deployment) {
         summary(&client.request(rewind("room.1", 2, "5")).await),
         (0, true)
     );
-    deployment.crash().await;
+    deployment.site.crash().await;
     let mut client = deployment.resume(&client.cut()).await;
     let again = client.request(rewind("room.1", 1, "2")).await;
     assert_eq!(
@@ -226,7 +226,7 @@ async fn rest_requests(deployment: &mut Deployment) {
     let added = fields_in_headers(&deployment.rest("PUT", &path, repeatable).await);
     assert_eq!(summary(&added), (2, true));
     assert_eq!(numbers(&mut client).await, [1, 2]);
-    deployment.crash().await;
+    deployment.site.crash().await;
     assert_eq!(
         fields_in_headers(&deployment.rest("PUT", &path, repeatable).await),
         added

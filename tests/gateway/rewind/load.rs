@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
 use super::*;
-use crate::gateway::exactly_once::scaled_count;
 
 const GROUP: &str = "room.busy";
 /// The number of publishes that are sent together, once every 10 ms.
@@ -85,7 +84,7 @@ async fn kill_during_joins(
         joiner.send(request.clone()).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    deployment.crash().await;
+    deployment.site.crash().await;
     let mut publisher = deployment.resume(&publisher.cut()).await;
     publish_bursts(&mut publisher, JOINERS, positions).await;
     // Concurrently, because each session waits a moment for a sequence ack after a restart.

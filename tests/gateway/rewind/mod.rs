@@ -9,7 +9,7 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use crate::gateway::exactly_once::client::{Client, outcome, with};
-use crate::gateway::exactly_once::deployment::{Deployment, Store};
+use crate::gateway::exactly_once::deployment::Deployment;
 use crate::support::*;
 
 /// Defines one test of `$scenario` for each store, with history in some groups.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use futures_util::{SinkExt as _, StreamExt as _};
 use oncewire_checker::{Acked, ClosedBy, Event, History, RecorderId};
 use oncewire_protocol::client::{
@@ -21,9 +21,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
-use tokio_tungstenite::tungstenite::http::HeaderValue;
 use tokio_tungstenite::tungstenite::{self, Message};
+
+use crate::dial::{dial, recovery_url};
 
 /// The group that all clients are in from the start. Each sends its last message there.
 pub const COMMON_GROUP: &str = "everybody";
@@ -405,20 +405,9 @@ impl Connection {
         if let Some(recovery) = recovery {
             let id = recovery.connection_id.as_str();
             let token = &recovery.reconnection_token.0;
-            url = format!("{url}&awps_connection_id={id}&awps_reconnection_token={token}");
+            url = recovery_url(&url, id, token);
         }
-        let mut request = url.into_client_request()?;
-        let name = self
-            .settings
-            .subprotocol
-            .name()
-            .context("a subprotocol with a name")?;
-        request
-            .headers_mut()
-            .insert("Sec-WebSocket-Protocol", HeaderValue::from_str(name)?);
-        let tcp = TcpStream::connect(self.spec.address).await?;
-        tcp.set_nodelay(true)?;
-        Ok(tokio_tungstenite::client_async(request, tcp).await?.0)
+        dial(self.spec.address, &url).await
     }
 
     async fn send(&mut self, socket: SocketId, frame: &Frame) -> Result<()> {

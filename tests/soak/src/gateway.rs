@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_test_nats::Port;
+use oncewire_test_token::ACCESS_KEY;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// The access key of every gateway here, unless its arguments set another.
-pub const ACCESS_KEY: &str = "a key of the soak test that guards nothing at all";
 /// The timeout for a start or a stop. It is generous, because the machine may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -32,17 +31,6 @@ pub struct Gateway {
     port: Port,
     child: Option<Child>,
     log: Option<PathBuf>,
-}
-
-/// The claims of an access token.
-#[derive(Debug, Clone, Copy)]
-pub struct Grant<'a> {
-    /// The hub.
-    pub hub: &'a str,
-    /// The user.
-    pub user: &'a str,
-    /// Groups to be in from the start.
-    pub groups: &'a [&'a str],
 }
 
 impl Gateway {
@@ -157,14 +145,6 @@ impl Gateway {
             .code())
     }
 
-    /// A client URL, made by the gateway's own command.
-    ///
-    /// # Errors
-    /// When the command fails.
-    pub async fn client_url(&self, grant: Grant<'_>) -> Result<String> {
-        grant.url(&self.command.binary, self.port.address).await
-    }
-
     fn spawn(&mut self) -> Result<BufReader<tokio::process::ChildStdout>> {
         let stderr = match &self.log {
             Some(log) => File::options().create(true).append(true).open(log)?.into(),
@@ -209,42 +189,6 @@ impl GatewayCommand {
             binary: binary.to_owned(),
             arguments: arguments.map(str::to_owned).to_vec(),
         }
-    }
-}
-
-impl Grant<'_> {
-    /// A client URL for this address, made by the gateway's program.
-    pub(crate) async fn url(self, binary: &Path, address: SocketAddr) -> Result<String> {
-        let mut command = Command::new(binary);
-        command.args([
-            "token",
-            "--hub",
-            self.hub,
-            "--user",
-            self.user,
-            "--minutes",
-            "1440",
-        ]);
-        command.args([
-            "--role",
-            "webpubsub.joinLeaveGroup",
-            "--role",
-            "webpubsub.sendToGroup",
-        ]);
-        command.args(["--endpoint", &format!("http://{address}")]);
-        for group in self.groups {
-            command.args(["--group", group]);
-        }
-        let output = command
-            .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
-            .output()
-            .await?;
-        ensure!(
-            output.status.success(),
-            "token: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
 }
 

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod storage;
 
 mod connection;
+mod dial;
 mod fast_load;
 mod features;
 mod gateway;
@@ -15,7 +16,6 @@ mod ledger;
 mod peer;
 mod rest;
 mod slow_ack;
-mod token;
 
 use std::cell::RefCell;
 use std::fmt;
@@ -27,6 +27,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
 use oncewire_proxy::{Action, Proxy, RandomFaults};
 use oncewire_recorder::quiesced;
+use oncewire_test_token::Token;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
@@ -39,7 +40,7 @@ use fast_load::FAST_HUB;
 pub use fast_load::FastLoad;
 use features::FeatureRun;
 pub use features::{FeatureCounts, FeatureLoad};
-pub use gateway::{ACCESS_KEY, Gateway, GatewayCommand, Grant, send_signal};
+pub use gateway::{Gateway, GatewayCommand, send_signal};
 use ledger::{Ledger, Termination};
 pub use ledger::{RedeliveryCounts, RedeliveryStats};
 use peer::{Peer, PeerConfig};
@@ -207,16 +208,16 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
             vec![COMMON_GROUP],
             address,
             round.clients,
-        )
-        .await?;
-        clients.spawn_local(Peer::new(place, shared.clone(), manner, random.random()).run(drop));
+        );
+        clients.spawn_local(
+            Peer::new(index, place, shared.clone(), manner, random.random()).run(drop),
+        );
     }
     if let Some(fast) = round.fast {
         let all = fast.clients();
         let count = all.len();
         for (client, name, groups) in all {
-            let place =
-                client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
+            let place = client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count);
             let shared = shared.clone();
             let ledger = Rc::clone(&ledger);
             clients.spawn_local(fast_load::run(
@@ -274,29 +275,23 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     })
 }
 
-async fn client_spec(
+fn client_spec(
     gateway: &Gateway,
     hub: &'static str,
     name: String,
     groups: Vec<&'static str>,
     address: SocketAddr,
     clients: usize,
-) -> Result<ClientSpec> {
-    let url = gateway
-        .client_url(Grant {
-            hub,
-            user: &name,
-            groups: &groups,
-        })
-        .await?;
-    Ok(ClientSpec {
+) -> ClientSpec {
+    let token = Token::user(&name).groups(&groups);
+    ClientSpec {
+        url: token.client_url(gateway.address(), hub),
         name,
         hub,
         groups,
-        url,
         address,
         clients,
-    })
+    }
 }
 
 fn early_exit_error(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -> anyhow::Error {

@@ -41,10 +41,16 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer that behaves like the JavaScript or the Python client, depending on the seed.
-    pub fn new(spec: ClientSpec, run: RunContext, config: PeerConfig, seed: u64) -> Self {
-        let mut random = SmallRng::seed_from_u64(seed);
-        let settings = if random.random() {
+    /// Creates a peer that behaves like the JavaScript or the Python client, by the parity of `index`.
+    pub fn new(
+        index: usize,
+        spec: ClientSpec,
+        run: RunContext,
+        config: PeerConfig,
+        seed: u64,
+    ) -> Self {
+        let random = SmallRng::seed_from_u64(seed);
+        let settings = if index.is_multiple_of(2) {
             ClientSettings::like_javascript()
         } else {
             ClientSettings::like_python()

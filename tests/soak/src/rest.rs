@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::{Value, json};
+use oncewire_test_token::Token;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::token::{self, HOST};
+use crate::dial::HOST;
 
 /// The time after which a client gives up on a silent gateway, and tries again.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -28,7 +29,7 @@ impl Request {
     /// Creates a request for a path below `/api/hubs/{hub}/`.
     pub fn new(method: &str, hub: &str, path: &str) -> Self {
         let target = format!("/api/hubs/{hub}/{path}");
-        let token = token::sign(&target, json!({}));
+        let token = Token::bare().sign(&format!("http://{HOST}{target}"));
         let head = format!("{method} {target} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n");
         Self {
             head,

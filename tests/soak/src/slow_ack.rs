@@ -154,12 +154,10 @@ impl SlowAckScenario {
             counts: Rc::default(),
             stage: watched,
         };
-        let connection =
-            async |name: &str, groups, address, client_settings| -> Result<Connection> {
-                let place =
-                    client_spec(gateway, self.hub, name.to_owned(), groups, address, 2).await?;
-                Ok(Connection::new(place, run.clone(), client_settings))
-            };
+        let connection = |name: &str, groups, address, client_settings| {
+            let place = client_spec(gateway, self.hub, name.to_owned(), groups, address, 2);
+            Connection::new(place, run.clone(), client_settings)
+        };
         let through = if self.cut_every.is_some() {
             proxy.address()
         } else {
@@ -167,15 +165,14 @@ impl SlowAckScenario {
         };
         let like_java = ClientSettings::like_java();
         let mut subscriber =
-            connection("subscriber", vec![COMMON_GROUP, GROUP], through, like_java).await?;
+            connection("subscriber", vec![COMMON_GROUP, GROUP], through, like_java);
         let like_javascript = ClientSettings::like_javascript();
         let mut publisher = connection(
             "publisher",
             vec![COMMON_GROUP],
             gateway.address(),
             like_javascript,
-        )
-        .await?;
+        );
 
         let stats = RefCell::new(Stats::default());
         let (present, is_present) = watch::channel(false);

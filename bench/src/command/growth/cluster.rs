@@ -127,7 +127,7 @@ impl Bench<'_> {
         let pids: Vec<_> = gateways.iter().map(RunningServer::pid).collect();
         // Open the hub on both gateways now, or the first would discover it partway through the measurement.
         for RunningServer { endpoint, .. } in &gateways {
-            let target = endpoint.client_target_in(HUB_IN_SAME_SET, ClientRole::Publish, None)?;
+            let target = endpoint.client_target_in(HUB_IN_SAME_SET, ClientRole::Publish, None);
             Clients::new()?.open_all(1, endpoint, &target, RELIABLE_JSON)?;
         }
         let mut load = FixedLoad::start(&gateways, &self.args.cluster, 0)?;
@@ -233,7 +233,7 @@ impl FixedLoad {
                 clients.open_all(
                     share,
                     endpoint,
-                    &endpoint.client_target(role)?,
+                    &endpoint.client_target(role),
                     RELIABLE_JSON,
                 )?;
             }

@@ -299,7 +299,7 @@ fn invented_hubs(endpoint: &Endpoint) -> Result<Script> {
             &format!("invented{number}"),
             ClientRole::Publish,
             Some("inventor"),
-        )?;
+        );
         Ok(upgrade(endpoint, &target))
     });
     let upgrades = upgrades.collect::<Result<Vec<_>>>()?;
@@ -314,7 +314,7 @@ fn attacker_upgrade(endpoint: &Endpoint) -> Result<String> {
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
     Ok(upgrade(
         endpoint,
-        &endpoint.target_as(Some("hoarder"), &roles, &[])?,
+        &endpoint.target_as(Some("hoarder"), &roles, &[]),
     ))
 }
 
@@ -364,7 +364,7 @@ fn many_groups(endpoint: &Endpoint) -> Result<Script> {
 }
 
 fn partial_messages(endpoint: &Endpoint) -> Result<Script> {
-    let upgrade = upgrade(endpoint, &endpoint.client_target(ClientRole::Publish)?);
+    let upgrade = upgrade(endpoint, &endpoint.client_target(ClientRole::Publish));
     let halves: [Rc<[u8]>; 2] = [unfinished_frame().into(), first_fragment().into()];
     Ok(Script {
         sockets: 400,
@@ -393,8 +393,8 @@ fn first_fragment() -> Vec<u8> {
 
 /// Returns a script in which the first `count` sockets publish. The rest subscribe and never acknowledge.
 fn publishers(endpoint: &Endpoint, count: usize, message: fn(u64) -> String) -> Result<Script> {
-    let publisher = upgrade(endpoint, &endpoint.client_target(ClientRole::Publish)?);
-    let subscriber = upgrade(endpoint, &endpoint.target_with(&[], &[FLOOD_GROUP])?);
+    let publisher = upgrade(endpoint, &endpoint.client_target(ClientRole::Publish));
+    let subscriber = upgrade(endpoint, &endpoint.target_with(&[], &[FLOOD_GROUP]));
     Ok(Script {
         sockets: count,
         upgrade: Box::new(move |index| {
@@ -438,7 +438,7 @@ fn metadata_publish(ack_id: u64) -> String {
 fn joins(endpoint: &Endpoint) -> Result<Script> {
     let upgrade = upgrade(
         endpoint,
-        &endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[])?,
+        &endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[]),
     );
     Ok(Script {
         sockets: 1,
@@ -460,7 +460,7 @@ fn join_or_leave(number: u64) -> String {
 
 fn send_head(endpoint: &Endpoint, query: &str, body_bytes: usize) -> Result<String> {
     let path = format!("/api/hubs/{HUB}/:send");
-    let token = endpoint.rest_token(&path)?;
+    let token = endpoint.rest_token(&path);
     Ok(format!(
         "POST {path}?api-version=2024-12-01{query} HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {token}\r\n\
          Content-Type: text/plain\r\nContent-Length: {body_bytes}\r\n\r\n",

@@ -76,7 +76,7 @@ fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result
     } else {
         HUB
     };
-    let target = endpoint.client_target_in(hub, ClientRole::Publish, Some(&user))?;
+    let target = endpoint.client_target_in(hub, ClientRole::Publish, Some(&user));
     let mut client = Clients::new()?;
     let dialled = Instant::now();
     let opened = client.open_all(1, endpoint, &target, RELIABLE_JSON);

@@ -54,7 +54,7 @@ fn run(endpoint: &Endpoint, is_stopped: &AtomicBool) -> Result<()> {
         (SUBSCRIBERS, ClientRole::Subscribe),
         (1, ClientRole::Publish),
     ] {
-        let target = endpoint.client_target_in(HUB, purpose, Some("subscriber"))?;
+        let target = endpoint.client_target_in(HUB, purpose, Some("subscriber"));
         clients.open_all(count, endpoint, &target, RELIABLE_JSON)?;
     }
     let mut received = [0; SUBSCRIBERS];

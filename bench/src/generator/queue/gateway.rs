@@ -103,7 +103,7 @@ impl<'a> Subscription<'a> {
     fn drain_over_websocket(&self, completions: &mut Completions) -> Result<Duration> {
         let mut socket = Socket::open(
             self.endpoint,
-            &self.endpoint.target_with(&["oncewire.subscribe"], &[])?,
+            &self.endpoint.target_with(&["oncewire.subscribe"], &[]),
         )?;
         // The number of the message that each unanswered settlement completes, by its ack id.
         let mut settling = HashMap::new();
@@ -297,7 +297,7 @@ pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
 
 /// Publishes `count` messages with at most `window` unacknowledged, and returns the time that took.
 fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
-    let mut socket = Socket::open(endpoint, &endpoint.client_target(ClientRole::Publish)?)?;
+    let mut socket = Socket::open(endpoint, &endpoint.client_target(ClientRole::Publish))?;
     let started_at = Instant::now();
     let mut text = Vec::new();
     let mut sent = 0;

@@ -18,7 +18,7 @@ impl RequestHead {
     /// `query` is percent-encoded, and may be empty.
     pub fn new(endpoint: &Endpoint, method: &str, path: &str, query: &str) -> Result<Self> {
         let host = endpoint.address;
-        let token = endpoint.rest_token(path)?;
+        let token = endpoint.rest_token(path);
         Ok(Self(format!(
             "{method} {path}?api-version=2024-12-01&{query} HTTP/1.1\r\nHost: {host}\r\n\
              Authorization: Bearer {token}\r\nContent-Type: application/json\r\n"

@@ -24,7 +24,7 @@ impl Centrifugo {
     pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
         Ok(Self {
             role,
-            token: endpoint.token("", Some(USER), Vec::new(), Vec::new())?,
+            token: endpoint.token("", Some(USER), Vec::new(), Vec::new()),
             epoch: None,
             offset: 0,
         })

@@ -26,9 +26,9 @@ impl Oncewire {
     /// Fails if the system clock is before 1970.
     pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
         let target = if role.is_subscriber {
-            endpoint.target_as(Some(USER), &[], &[&role.group])?
+            endpoint.target_as(Some(USER), &[], &[&role.group])
         } else {
-            endpoint.target_as(Some(USER), &["webpubsub.sendToGroup"], &[])?
+            endpoint.target_as(Some(USER), &["webpubsub.sendToGroup"], &[])
         };
         Ok(Self {
             group: role.group,

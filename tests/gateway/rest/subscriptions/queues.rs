@@ -4,37 +4,17 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::gateway::exactly_once::deployment::{Deployment, Store};
-use crate::gateway::exactly_once::scaled_count;
+use crate::gateway::exactly_once::deployment::Deployment;
 
 /// Defines a module with one test of `$scenario` for each store.
 macro_rules! on_every_store {
     ($name:ident, $scenario:ident) => {
-        mod $name {
-            use super::*;
-
-            async fn run(store: Store) {
-                let mut deployment = Deployment::start(store, "").await;
-                let api = Api::new(deployment.gateways.iter().map(|gateway| gateway.address()));
-                $scenario(&mut deployment, &api).await;
-            }
-
-            #[tokio::test]
-            async fn in_memory() {
-                run(Store::Memory).await;
-            }
-
-            #[tokio::test]
-            async fn on_disk() {
-                run(Store::Disk).await;
-            }
-
-            #[tokio::test]
-            #[ignore = "needs nats-server"]
-            async fn across_three_gateways() {
-                run(Store::Nats).await;
-            }
-        }
+        for_each_store!($name, async |store| {
+            let mut deployment = Deployment::start(store, "").await;
+            let gateways = deployment.site.gateways.iter();
+            let api = Api::new(gateways.map(|gateway| gateway.address()));
+            $scenario(&mut deployment, &api).await;
+        });
     };
 }
 
@@ -59,7 +39,7 @@ async fn survive_kills(deployment: &mut Deployment, api: &Api) {
         (&json!("a"), &json!(2))
     );
 
-    deployment.crash().await;
+    deployment.site.crash().await;
     api.expect(
         "jobs",
         json!({"waiting": 2, "outstanding": 1, "leased": 1, "redelivered": 1}),
@@ -87,7 +67,7 @@ async fn survive_kills(deployment: &mut Deployment, api: &Api) {
     };
     assert_eq!(settle_with_id().await, "204");
 
-    deployment.crash().await;
+    deployment.site.crash().await;
     assert_eq!(
         [commit_with_id().await, settle_with_id().await],
         ["202 duplicate", "204 duplicate"]
@@ -146,7 +126,7 @@ async fn dead_letters(deployment: &mut Deployment, api: &Api) {
     );
 
     // The last lease runs out although nobody pulls from its subscription after the restart.
-    deployment.crash().await;
+    deployment.site.crash().await;
     let dead = api.take("graveyard", 3).await;
     assert_eq!(data_of(&dead), ["rejected", "abandoned", "forgotten"]);
     for (message, (reason, attempts)) in dead.iter().zip([
@@ -191,7 +171,7 @@ async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
         "204"
     );
 
-    deployment.crash().await;
+    deployment.site.crash().await;
     let all = [&*large[0], &large[1], &large[2], "last"];
     for (name, expected) in [("later", &all[1..]), ("first", &all[..])] {
         let messages = api.take(name, expected.len()).await;
@@ -243,9 +223,9 @@ async fn compete(deployment: &mut Deployment, api: &Api) {
             .await
             .concat();
         // In a cluster, each gateway has its turn, and so the leader has too.
-        if deployment.store != Store::Memory && round % 10 < 3 {
-            let count = deployment.gateways.len();
-            let gateway = &mut deployment.gateways[round % count];
+        if deployment.site.store != Store::Memory && round % 10 < 3 {
+            let count = deployment.site.gateways.len();
+            let gateway = &mut deployment.site.gateways[round % count];
             gateway.kill().await.unwrap();
             gateway.restart().await.unwrap();
         }
@@ -285,7 +265,7 @@ async fn compete(deployment: &mut Deployment, api: &Api) {
 #[ignore = "needs nats-server"]
 async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has_died() {
     let mut deployment = Deployment::start(Store::Nats, "").await;
-    let at = |index: usize| Api::new([deployment.gateways[index].address()]);
+    let at = |index: usize| Api::new([deployment.site.gateways[index].address()]);
     let leader = at(0);
     let worker = at(1);
     let producer = at(2);
@@ -299,7 +279,7 @@ async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has
     producer.wait_for("idle", json!({"workers": 1})).await;
     worker.get("jobs").await;
     let fail_over = async {
-        deployment.gateways[0].kill().await.unwrap();
+        deployment.site.gateways[0].kill().await.unwrap();
         producer.publish("in", &["a"]).await;
     };
     let (message, ()) = tokio::join!(worker.take_one("jobs"), fail_over);

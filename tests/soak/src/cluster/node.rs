@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use oncewire_test_nats::{Port, Process};
+use oncewire_test_token::ACCESS_KEY;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::link::Link;
 use super::progress::{log_progress, wait_until};
-use crate::gateway::{ACCESS_KEY, GatewayCommand};
+use crate::gateway::GatewayCommand;
 
 /// The exit code of a gateway that the cluster has declared gone.
 const GONE_EXIT_CODE: i32 = 3;

@@ -52,7 +52,6 @@ impl Setup {
 /// A running cluster. Its processes are killed when it is dropped.
 pub struct Cluster {
     pub(super) nodes: Vec<Arc<Node>>,
-    pub(super) binary: PathBuf,
     /// The address of the balancer that ignores health checks.
     pub(super) unchecked_balancer_address: SocketAddr,
     address: SocketAddr,
@@ -113,7 +112,6 @@ impl Cluster {
         let nats = Arc::new(Mutex::new(nats));
         Ok(Self {
             nodes,
-            binary: setup.command.binary,
             unchecked_balancer_address,
             address,
             nats,

@@ -13,6 +13,7 @@ use futures_util::future::try_join_all;
 use oncewire_checker::{Event, History, Note, Signal, check};
 use oncewire_proxy::{Action, Proxy, RandomFaults};
 use oncewire_recorder::quiesced;
+use oncewire_test_token::Token;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
@@ -26,7 +27,6 @@ use super::progress::{POLL_INTERVAL, log_progress, wait_until};
 use super::stats::Stats;
 use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, RunContext, SessionLost, Stage};
 use crate::features::{FeatureCounts, FeatureLoad, FeatureRun};
-use crate::gateway::Grant;
 use crate::peer::{Peer, PeerConfig};
 use crate::rest::check_audit;
 
@@ -172,12 +172,8 @@ impl RoundRunner<'_> {
 
     async fn start_clients(&mut self, roaming: &Proxy) -> Result<JoinSet<Result<()>>> {
         let Self { cluster, round, .. } = *self;
-        let grant = Grant {
-            hub: HUB,
-            user: "soak",
-            groups: &[],
-        };
-        let url = grant.url(&cluster.binary, cluster.address()).await?;
+        let token = Token::user("soak");
+        let url = token.client_url(cluster.address(), HUB);
         let names = OFFICIAL_CLIENTS
             .into_iter()
             .filter(|_| round.has_official_clients);
@@ -185,12 +181,7 @@ impl RoundRunner<'_> {
             names.map(|name| OfficialClient::join(name, &url, self.official_clients.clone())),
         )
         .await?;
-        let url = Grant {
-            groups: &[COMMON_GROUP],
-            ..grant
-        }
-        .url(&cluster.binary, cluster.address())
-        .await?;
+        let url = token.group(COMMON_GROUP).client_url(cluster.address(), HUB);
         let mut tasks = JoinSet::new();
         let clients = round.clients + officials.len();
         for index in 0..round.clients {
@@ -216,6 +207,7 @@ impl RoundRunner<'_> {
             let event_logs = EventLog::default();
             self.event_logs.push(Rc::clone(&event_logs));
             let peer = Peer::new(
+                index,
                 place,
                 self.own_clients.clone(),
                 manner,

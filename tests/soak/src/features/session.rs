@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::{SinkExt as _, StreamExt as _};
+use oncewire_test_token::Token;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -13,13 +14,12 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::tungstenite::protocol::frame::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use crate::connection::SessionLost;
+use crate::dial::{HOST, dial, recovery_url};
 use crate::rest::{RETRY_PAUSE, SILENCE_TIMEOUT};
-use crate::token::{self, HOST};
 
 /// The probability that the socket is dropped after a request, without waiting for the response.
 const DROP_PROBABILITY: f64 = 0.1;
@@ -43,11 +43,7 @@ pub struct Session {
 impl Session {
     /// Creates a session that connects when it is first used.
     pub fn new(address: SocketAddr, hub: &str, claims: Value, seed: u64) -> Self {
-        let path = format!("/client/hubs/{hub}");
-        let url = format!(
-            "ws://{HOST}{path}?access_token={}",
-            token::sign(&path, claims)
-        );
+        let url = Token::with_claims(claims).client_url(HOST, hub);
         let inbox = VecDeque::new();
         let random = SmallRng::seed_from_u64(seed);
         Self {
@@ -187,18 +183,10 @@ impl Session {
     }
 
     async fn dial(&self) -> Result<WebSocketStream<TcpStream>> {
-        let recovery = |(id, token): &(_, _)| {
-            format!("&awps_connection_id={id}&awps_reconnection_token={token}")
-        };
-        let url = self.url.clone() + &self.identity.as_ref().map(recovery).unwrap_or_default();
-        let mut request = url.into_client_request()?;
-        request.headers_mut().insert(
-            "Sec-WebSocket-Protocol",
-            "json.reliable.webpubsub.azure.v1".parse()?,
-        );
-        let tcp = TcpStream::connect(self.address).await?;
-        tcp.set_nodelay(true)?;
-        Ok(tokio_tungstenite::client_async(request, tcp).await?.0)
+        match &self.identity {
+            Some((id, token)) => dial(self.address, &recovery_url(&self.url, id, token)).await,
+            None => dial(self.address, &self.url).await,
+        }
     }
 
     async fn write(&mut self, frame: &Value) {

@@ -9,9 +9,9 @@ use oncewire_recorder::{closed, dropped, resumed};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
-use tokio_tungstenite::tungstenite::http::HeaderValue;
-use tokio_tungstenite::tungstenite::{Error, Message as Frame};
+use tokio_tungstenite::tungstenite::Message as Frame;
+
+use crate::dial::{dial, recovery_url};
 
 /// The group of all subscribers.
 pub const GROUP: &str = "news";
@@ -56,7 +56,7 @@ impl Client {
         is_subscriber: bool,
         events: &mut Vec<Event>,
     ) -> Result<Self> {
-        let socket = Some(dial(address, &url).await?);
+        let socket = Some(connect(address, &url).await?);
         let mut client = Self {
             state: State {
                 hub,
@@ -102,8 +102,8 @@ impl Client {
             return Ok(());
         }
         let State { url, id, token, .. } = &self.state;
-        let url = format!("{url}&awps_connection_id={id}&awps_reconnection_token={token}");
-        self.socket = Some(dial(address, &url).await?);
+        let url = recovery_url(url, id, token);
+        self.socket = Some(connect(address, &url).await?);
         events.push(resumed(id));
         // After a restart the gateway holds new messages back until the first ack. This one gives it no
         // evidence of a loss.
@@ -248,18 +248,11 @@ impl Client {
     }
 }
 
-async fn dial(address: SocketAddr, url: &str) -> Result<WebSocketStream<TcpStream>> {
-    let mut request = url.into_client_request()?;
-    let subprotocol = HeaderValue::from_static("json.reliable.webpubsub.azure.v1");
-    request
-        .headers_mut()
-        .insert("Sec-WebSocket-Protocol", subprotocol);
-    let connected = async {
-        let tcp = TcpStream::connect(address).await?;
-        tcp.set_nodelay(true)?;
-        Ok::<_, Error>(tokio_tungstenite::client_async(request, tcp).await?.0)
-    };
-    Ok(connected
+async fn connect(
+    address: SocketAddr,
+    url: &str,
+) -> Result<WebSocketStream<TcpStream>, Interrupted> {
+    dial(address, url)
         .await
-        .map_err(|error| Interrupted::Retry(error.to_string()))?)
+        .map_err(|error| Interrupted::Retry(error.to_string()))
 }

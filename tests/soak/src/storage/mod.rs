@@ -24,13 +24,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{Event, History, check};
 use oncewire_recorder::quiesced;
 use oncewire_test_nats::Nats;
+use oncewire_test_token::Token;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use crate::gateway::{Gateway, GatewayCommand, Grant};
+use crate::gateway::{Gateway, GatewayCommand};
 use client::{Client, GROUP, Interrupted};
 pub use damage::Damage;
 use damage::{copy_directory, files};
@@ -554,13 +555,8 @@ struct Hub {
 impl Hub {
     async fn open(gateway: &Gateway, name: &'static str, events: &mut Vec<Event>) -> Result<Self> {
         let mut open = async |user, groups: &[&str]| {
-            let url = gateway
-                .client_url(Grant {
-                    hub: name,
-                    user,
-                    groups,
-                })
-                .await?;
+            let token = Token::user(user).groups(groups);
+            let url = token.client_url(gateway.address(), name);
             Client::open(gateway.address(), name, url, !groups.is_empty(), events).await
         };
         let publisher = open("publisher", &[]).await?;
