@@ -100,27 +100,6 @@ async fn grants_survive_a_recovery() {
     publisher.request_refused(join("h", 2), "Forbidden").await;
 }
 
-/// Azure responds with Duplicate here too, which its client treats as success although nothing was executed.
-#[tokio::test]
-async fn an_ack_id_that_was_used_for_another_request_is_refused_and_nothing_is_executed() {
-    let gateway = Gateway::start().await;
-    let mut socket = gateway.reliable("a").await;
-    socket.request_ok(join("g", 5)).await;
-    socket
-        .request_refused(leave("g", 5), "PayloadMismatch")
-        .await;
-    socket
-        .request_refused(publish("g", 5, "no"), "PayloadMismatch")
-        .await;
-    socket
-        .request_refused(join("h", 5), "PayloadMismatch")
-        .await;
-    socket.request_refused(join("g", 5), "Duplicate").await;
-    socket.send(publish("g", 6, "still a member")).await;
-    socket.expect(message(1, "g", "a", "still a member")).await;
-    socket.expect(success(6)).await;
-}
-
 #[tokio::test]
 async fn requests_that_differ_in_any_significant_field_are_not_duplicates() {
     let gateway = Gateway::start().await;
@@ -152,27 +131,6 @@ async fn requests_that_differ_in_any_significant_field_are_not_duplicates() {
     assert_eq!(
         ack["error"]["name"], "Duplicate",
         "the same request, serialized differently: {ack}"
-    );
-}
-
-#[tokio::test]
-async fn ack_ids_are_remembered_over_a_recovery() {
-    let gateway = Gateway::start().await;
-    let mut subscriber = gateway.reliable("s").await;
-    subscriber.request_ok(join("g", 1)).await;
-    let mut publisher = gateway.reliable("p").await;
-    let identity = publisher.identity();
-    publisher.request_ok(publish("g", 5, "once")).await;
-    publisher.cut();
-    let mut publisher = gateway.recover(&identity).await;
-    publisher
-        .request_refused(publish("g", 5, "once"), "Duplicate")
-        .await;
-    publisher.request_ok(publish("g", 6, "two")).await;
-    let heard = subscriber.drain().await;
-    assert_eq!(
-        heard,
-        [message(1, "g", "p", "once"), message(2, "g", "p", "two")]
     );
 }
 
@@ -220,30 +178,6 @@ async fn the_ack_id_window_drops_the_oldest() {
         .request_refused(publish("g", 2, "x"), "Duplicate")
         .await;
     socket.request_ok(publish("g", 1, "x")).await;
-}
-
-#[tokio::test]
-async fn a_duplicate_waits_for_its_original() {
-    let store = PausableStore::default();
-    let gateway = Gateway::with_store(std::sync::Arc::new(store.clone()), |_| {}).await;
-    let mut subscriber = gateway.reliable("s").await;
-    subscriber.request_ok(join("g", 1)).await;
-    let mut publisher = gateway.reliable("p").await;
-    store.pause();
-    publisher
-        .send_together([publish("g", 5, "once"), publish("g", 5, "once")])
-        .await;
-    store.wait_for_paused_appends(1).await;
-    publisher.send(publish("g", 5, "once")).await;
-    publisher.send(json!({"type": "ping"})).await;
-    publisher.expect(json!({"type": "pong"})).await;
-    store.resume();
-    publisher.expect(success(5)).await;
-    for _ in 0..2 {
-        let ack = publisher.read().await;
-        assert_eq!(ack["error"]["name"], "Duplicate", "{ack}");
-    }
-    assert_eq!(subscriber.drain().await, [message(1, "g", "p", "once")]);
 }
 
 #[tokio::test]

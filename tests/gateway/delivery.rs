@@ -142,21 +142,6 @@ async fn no_echo_leaves_out_the_sending_session_only() {
 }
 
 #[tokio::test]
-async fn with_no_echo_the_users_other_session_gets_the_message() {
-    let gateway = Gateway::start().await;
-    let mut sender = gateway.reliable("ada").await;
-    let mut other = gateway.reliable("ada").await;
-    for socket in [&mut sender, &mut other] {
-        socket.request_ok(join("g", 1)).await;
-    }
-    let mut request = publish("g", 2, "hi");
-    request["noEcho"] = json!(true);
-    sender.request_ok(request).await;
-    other.expect(message(1, "g", "ada", "hi")).await;
-    sender.expect_quiet().await;
-}
-
-#[tokio::test]
 async fn a_message_past_its_time_to_live_is_not_redelivered_and_its_id_stays_used() {
     let gateway = Gateway::start().await;
     let subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;

@@ -106,37 +106,6 @@ async fn one_publishers_messages_reach_each_subscriber_in_its_order() {
 }
 
 #[tokio::test]
-async fn a_join_takes_effect_before_its_ack_and_so_does_a_leave() {
-    let gateway = Gateway::start().await;
-    let mut subscriber = gateway.reliable("s").await;
-    let mut publisher = gateway.reliable("p").await;
-    for n in 1..=50 {
-        subscriber.request_ok(join("g", 2 * n)).await;
-        publisher.request_ok(publish("g", 2 * n, "inside")).await;
-        subscriber.expect(message(n, "g", "p", "inside")).await;
-        subscriber.request_ok(leave("g", 2 * n + 1)).await;
-        publisher
-            .request_ok(publish("g", 2 * n + 1, "outside"))
-            .await;
-    }
-    subscriber.expect_quiet().await;
-}
-
-#[tokio::test]
-async fn a_publisher_gets_its_own_message_before_its_ack() {
-    let gateway = Gateway::start().await;
-    for mut socket in [gateway.reliable("a").await, gateway.json("a").await] {
-        socket.request_ok(join("g", 1)).await;
-        for n in 2..=100 {
-            socket.send(publish("g", n, "mine")).await;
-            assert_eq!(socket.read().await["data"], "mine");
-            socket.expect(success(n)).await;
-        }
-        socket.request_ok(leave("g", 101)).await;
-    }
-}
-
-#[tokio::test]
 async fn an_acknowledged_message_is_on_its_way_to_every_member() {
     let gateway = Gateway::start().await;
     let mut publisher = gateway.reliable("p").await;

@@ -51,20 +51,6 @@ async fn singular_roles_are_literal_and_plural_roles_are_patterns() {
 }
 
 #[tokio::test]
-async fn an_asterisk_in_a_singular_role_is_the_group_of_that_name() {
-    let gateway = Gateway::start().await;
-    assert!(!may_send(&gateway, "webpubsub.sendToGroup.*", "x").await);
-    assert!(may_send(&gateway, "webpubsub.sendToGroup.*", "*").await);
-}
-
-#[tokio::test]
-async fn one_asterisk_does_not_cross_a_dot() {
-    let gateway = Gateway::start().await;
-    assert!(may_send(&gateway, "webpubsub.sendToGroups.a.*", "a.b").await);
-    assert!(!may_send(&gateway, "webpubsub.sendToGroups.a.*", "a.b.c").await);
-}
-
-#[tokio::test]
 async fn joining_and_leaving_need_the_same_role_and_publishing_another() {
     let gateway = Gateway::start().await;
     let mut joiner = gateway

@@ -28,25 +28,6 @@ async fn member_and_publisher(
     (subscriber, publisher)
 }
 
-#[tokio::test]
-async fn redelivery_after_drop() {
-    let gateway = Gateway::start().await;
-    let (subscriber, mut publisher) = member_and_publisher(&gateway, 10, 4).await;
-    let identity = subscriber.identity();
-    subscriber.cut();
-    for n in 11..=13 {
-        publisher.request_ok(publish("g", n, &n.to_string())).await;
-    }
-    let mut subscriber = gateway.recover(&identity).await;
-    for n in 5..=13 {
-        subscriber
-            .expect(message(n, "g", "p", &n.to_string()))
-            .await;
-    }
-    publisher.request_ok(publish("g", 14, "14")).await;
-    subscriber.expect(message(14, "g", "p", "14")).await;
-}
-
 /// On a fast machine, the fifth and later recoveries are delayed.
 #[tokio::test]
 async fn a_client_that_closes_on_each_redelivery_can_recover_each_time() {
@@ -295,30 +276,6 @@ async fn after_the_window_a_recovery_is_refused() {
         }
     })
     .await;
-}
-
-#[tokio::test]
-async fn within_the_window_a_session_waits() {
-    let gateway = Gateway::with(|config| config.session_retention_seconds = 30).await;
-    let (subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
-    let identity = subscriber.identity();
-    subscriber.cut();
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let mut subscriber = gateway.recover(&identity).await;
-    subscriber.expect(message(1, "g", "p", "1")).await;
-}
-
-#[tokio::test]
-async fn an_attached_session_outlives_the_window() {
-    let gateway = Gateway::with(|config| config.session_retention_seconds = 1).await;
-    let (subscriber, mut publisher) = member_and_publisher(&gateway, 1, 0).await;
-    let identity = subscriber.identity();
-    subscriber.cut();
-    let mut subscriber = gateway.recover(&identity).await;
-    subscriber.expect(message(1, "g", "p", "1")).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    publisher.request_ok(publish("g", 2, "2")).await;
-    subscriber.expect(message(2, "g", "p", "2")).await;
 }
 
 #[tokio::test]

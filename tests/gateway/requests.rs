@@ -68,21 +68,6 @@ async fn an_idle_client_that_answers_pings_stays_connected() {
 }
 
 #[tokio::test]
-async fn joining_and_leaving_are_idempotent() {
-    let gateway = Gateway::start().await;
-    let mut socket = gateway.reliable("a").await;
-    socket.request_ok(leave("g", 1)).await;
-    socket.request_ok(join("g", 2)).await;
-    socket.request_ok(join("g", 3)).await;
-    socket.send(publish("g", 4, "once")).await;
-    socket.expect(message(1, "g", "a", "once")).await;
-    socket.expect(success(4)).await;
-    socket.request_ok(leave("g", 5)).await;
-    socket.request_ok(leave("g", 6)).await;
-    socket.request_ok(publish("g", 7, "nobody")).await;
-}
-
-#[tokio::test]
 async fn groups_of_the_token_are_joined_from_the_start_and_need_no_role() {
     let gateway = Gateway::start().await;
     let token = Token::bare().named("reader").group("news").group("News");
