@@ -42,11 +42,11 @@ const LOOPBACK_HOSTS: &str =
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The CA file is unreadable, has no certificate, or has an invalid one.
-    #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
+    #[error("no certificate can be read from {}: it must be in PEM", .0.display())]
     BadCaFile(PathBuf),
     /// The system has no trusted CA certificates.
     #[error(
-        "the system has no trusted CA certificates: install them (ca-certificates), or set tls_ca"
+        "the system has no trusted CA certificates: install them (ca-certificates), or name a file of them in SSL_CERT_FILE"
     )]
     NoSystemRoots,
     /// The named environment variable is not a valid proxy URL.

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use oncewire_protocol::log::{NodeName, NodeNameError};
 
-use super::keys::ISOLATION_CLOSE_SECONDS_MIN;
 use super::{Config, Store};
 
 /// Default for [`Config::drain_seconds`] in a cluster.
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
 /// The time that the clients of an isolated gateway (one cut off from NATS) get to resume on another gateway
-/// before their sessions expire. The default for [`Config::isolation_close_seconds`] is the shortest session
-/// retention minus this time, but at least `ISOLATION_CLOSE_SECONDS_MIN`.
-const DEFAULT_FAILOVER_SECONDS: u64 = 20;
+/// before their sessions expire.
+const FAILOVER_SECONDS: u64 = 20;
+/// The minimum time before an isolated gateway closes its sockets. In less time, it cannot tell whether it is
+/// cut off from NATS or NATS is only electing a stream leader.
+const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
 /// Default for [`Config::hubs_max`] in a cluster. A cluster needs a limit, because each hub is a NATS stream
 /// with its own leader elections, and a cluster never closes a hub.
 const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
@@ -40,24 +41,19 @@ impl Config {
     /// its clients, in seconds since it became isolated. It closes all sockets at `start`. Until `end`, it
     /// also keeps closing the sockets of clients that connect to it again.
     ///
-    /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest configured
-    /// session retention, whether it is set at the top level or for one hub.
+    /// The start follows from the shortest session retention, and the end is the longest, whether they are
+    /// set at the top level or for one hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
-        let top_level_retention = self.session_retention_seconds;
-        let hub_retentions = || {
-            self.hubs
-                .values()
-                .filter_map(|hub| hub.session_retention_seconds)
-        };
-        let shortest_retention = hub_retentions().fold(top_level_retention, u64::min);
-        let default = shortest_retention.saturating_sub(DEFAULT_FAILOVER_SECONDS);
-        let close_seconds = self
-            .isolation_close_seconds
-            .unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
-        (
-            close_seconds,
-            hub_retentions().fold(top_level_retention, u64::max),
-        )
+        let mut shortest = self.session_retention_seconds;
+        let mut longest = self.session_retention_seconds;
+        for hub in self.hubs.values() {
+            if let Some(retention) = hub.session_retention_seconds {
+                shortest = shortest.min(retention);
+                longest = longest.max(retention);
+            }
+        }
+        let start = shortest.saturating_sub(FAILOVER_SECONDS);
+        (start.max(ISOLATION_CLOSE_SECONDS_MIN), longest)
     }
 
     /// Returns [`Config::hubs_max`] or its default for a cluster.
@@ -112,7 +108,7 @@ mod tests {
             (12, 60)
         );
         assert_eq!(
-            read("isolation_close_seconds = 15\n[hubs.a]\nsession_retention_seconds = 90")
+            read("session_retention_seconds = 35\n[hubs.a]\nsession_retention_seconds = 90")
                 .evacuation_seconds(),
             (15, 90)
         );

@@ -14,6 +14,7 @@ mod cluster;
 mod error;
 mod flat;
 mod keys;
+mod limits;
 mod listeners;
 mod load;
 mod schema;
@@ -29,11 +30,12 @@ pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
     Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History, HubOverrides,
     HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent,
-    RETRY_GUARD_FLAG_SECONDS, Rates, Store, SystemEvent, TokenUse, UserEventPattern,
+    RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse, UserEventPattern,
     describe_rule_changes, machine_memory_bytes,
 };
+pub use limits::{Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
-pub use load::{ClusterOverrides, Defaults, Overrides, variable_advice};
+pub use load::{ClusterOverrides, Defaults, Overrides, removal_advice, variable_advice};
 pub use secrets::{
     BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var,
     read_secret_file,

@@ -64,12 +64,11 @@ mod tests {
     const HANDLER: &str = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/'";
 
     /// Returns each table's schema, with the TOML that opens the table and sets its required keys.
-    fn tables() -> [(&'static str, &'static Value); 10] {
+    fn tables() -> [(&'static str, &'static Value); 8] {
         let general = &Config::schema()["properties"];
         let hub = &general["hubs"]["additionalProperties"];
         [
             ("", Config::schema()),
-            ("[rates]", &general["rates"]),
             ("[[oidc]]\nissuer = 'https://a'", &general["oidc"]["items"]),
             (
                 "[[gateway_sets]]\nnats_prefix = 'ow'",
@@ -85,7 +84,6 @@ mod tests {
                 &hub["properties"]["presence"]["items"],
             ),
             ("[hubs.chat]", hub),
-            ("[hubs.chat.rates]", &hub["properties"]["rates"]),
             (HANDLER, &hub["properties"]["event_handlers"]["items"]),
         ]
     }
@@ -175,7 +173,7 @@ mod tests {
                 );
             }
         }
-        assert!(range_count > 50, "{range_count}");
+        assert!(range_count > 30, "{range_count}");
     }
 
     #[test]

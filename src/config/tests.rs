@@ -29,14 +29,8 @@ fn an_empty_file_gives_the_documented_defaults() {
     assert_eq!(config.session_retention_seconds, 60);
     assert_eq!(config.outbox_messages_max, 30_000);
     assert_eq!(config.outbox_bytes_max, 33_554_432);
-    assert_eq!(config.ack_window_ids, 10_000);
     assert_eq!(config.websocket_ping_seconds, 20);
-    assert_eq!(config.websocket_message_bytes_max, 1_048_576);
-    assert_eq!(config.websocket_read_buffer_bytes, 512);
-    assert_eq!(config.pending_requests_max, 1024);
-    assert_eq!(config.pending_request_bytes_max, 4_194_304);
-    assert_eq!(config.pending_reply_bytes_max, 65_536);
-    assert_eq!(config.connections_max, None);
+    assert_eq!(config.message_bytes_max, 1_048_576);
     assert!(!config.hub("any").anonymous);
     assert_eq!(config.warnings(), []);
 }
@@ -46,7 +40,6 @@ fn every_key_can_be_set() {
     let config = read(
         r#"
         listen = "0.0.0.0:9000"
-        default_listen = "0.0.0.0:9001"
         admin_listen = "127.0.0.1:9001"
         admin_key = "an-admin-key-of-thirty-two-bytes"
         tls_cert = "/etc/oncewire/cert.pem"
@@ -63,35 +56,21 @@ fn every_key_can_be_set() {
         session_retention_seconds = 31
         outbox_messages_max = 2
         outbox_bytes_max = 3
-        ack_window_ids = 1004
         websocket_ping_seconds = 5
-        websocket_message_bytes_max = 6
-        websocket_read_buffer_bytes = 2048
-        handshakes_pending_max = 7
+        message_bytes_max = 6
         http_connections_max = 70
-        http_keep_alive_seconds = 71
-        http_write_timeout_seconds = 72
         connections_per_address_max = 73
         trusted_proxies = ["10.0.0.0/8", "::1"]
         client_address_from = "proxy-protocol"
         drain_delay_seconds = 300
-        header_read_timeout_seconds = 8
-        handshake_timeout_seconds = 9
         request_timeout_seconds = 10
-        http_body_bytes_max = 11
-        connections_max = 12
         sessions_max = 99
         sessions_per_user_max = 97
         hubs_max = 98
         message_memory_bytes_max = 13000000
-        pending_requests_max = 14
-        pending_request_bytes_max = 15
-        pending_reply_bytes_max = 16
-        groups_per_session_max = 17
         idempotency = "off"
-        idempotency_window_seconds = 98
-        idempotency_requests_max = 99
-        demo = true
+        messages_per_second = 14
+        bytes_per_second = 15
         metrics = true
         start_with_damaged_hubs = true
 
@@ -102,17 +81,13 @@ fn every_key_can_be_set() {
         session_retention_seconds = 90
         outbox_messages_max = 91
         outbox_bytes_max = 92
-        ack_window_ids = 1093
         websocket_ping_seconds = 94
         idempotency = "strict"
-        idempotency_window_seconds = 95
-        idempotency_requests_max = 96
         "#,
     )
     .unwrap();
     let expected = Config {
         listen: Some("0.0.0.0:9000".parse().unwrap()),
-        default_listen: "0.0.0.0:9001".parse().unwrap(),
         admin_listen: Some("127.0.0.1:9001".parse().unwrap()),
         admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
         tls_cert: Some("/etc/oncewire/cert.pem".into()),
@@ -132,35 +107,21 @@ fn every_key_can_be_set() {
         session_retention_seconds: 31,
         outbox_messages_max: 2,
         outbox_bytes_max: 3,
-        ack_window_ids: 1004,
         websocket_ping_seconds: 5,
-        websocket_message_bytes_max: 6,
-        websocket_read_buffer_bytes: 2048,
-        handshakes_pending_max: 7,
+        message_bytes_max: 6,
         http_connections_max: 70,
-        http_keep_alive_seconds: 71,
-        http_write_timeout_seconds: 72,
         connections_per_address_max: Some(73),
         trusted_proxies: vec!["10.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()],
         client_address_from: ClientAddressFrom::ProxyProtocol,
         drain_delay_seconds: 300,
-        header_read_timeout_seconds: 8,
-        handshake_timeout_seconds: 9,
         request_timeout_seconds: 10,
-        http_body_bytes_max: 11,
-        connections_max: Some(12),
         sessions_max: Some(99),
         sessions_per_user_max: Some(97),
         hubs_max: Some(98),
         message_memory_bytes_max: 13_000_000,
-        pending_requests_max: 14,
-        pending_request_bytes_max: 15,
-        pending_reply_bytes_max: 16,
-        groups_per_session_max: 17,
         idempotency: Idempotency::Off,
-        idempotency_window_seconds: 98,
-        idempotency_requests_max: 99,
-        demo: true,
+        messages_per_second: 14,
+        bytes_per_second: 15,
         metrics: true,
         start_with_damaged_hubs: true,
         is_key_public: false,
@@ -173,11 +134,8 @@ fn every_key_can_be_set() {
                 session_retention_seconds: Some(90),
                 outbox_messages_max: Some(91),
                 outbox_bytes_max: Some(92),
-                ack_window_ids: Some(1093),
                 websocket_ping_seconds: Some(94),
                 idempotency: Some(Idempotency::Strict),
-                idempotency_window_seconds: Some(95),
-                idempotency_requests_max: Some(96),
                 ..HubOverrides::default()
             },
         )]),
@@ -185,21 +143,21 @@ fn every_key_can_be_set() {
         ..Config::default()
     };
     assert_eq!(config, expected);
-    assert_eq!(config.warnings(), [ConfigWarning::DemoEnabled]);
+    assert_eq!(config.warnings(), []);
 }
 
 #[test]
 fn a_hub_inherits_unset_keys_from_the_general_settings() {
     let config = read(
-        "session_retention_seconds = 45\nack_window_ids = 2000\ndurability = \"os\"\n\
-         [hubs.Chat]\nanonymous = true\nack_window_ids = 3000\ndurability = \"memory\"",
+        "session_retention_seconds = 45\noutbox_messages_max = 2000\ndurability = \"os\"\n\
+         [hubs.Chat]\nanonymous = true\noutbox_messages_max = 3000\ndurability = \"memory\"",
     )
     .unwrap();
     for name in ["chat", "CHAT", "Chat"] {
         let hub = config.hub(name);
         assert!(hub.anonymous);
         assert_eq!(
-            (hub.session_retention_seconds, hub.ack_window_ids),
+            (hub.session_retention_seconds, hub.outbox_messages_max),
             (45, 3000)
         );
         assert_eq!(hub.durability, Durability::Memory);
@@ -207,7 +165,7 @@ fn a_hub_inherits_unset_keys_from_the_general_settings() {
     let other = config.hub("other");
     assert!(!other.anonymous);
     assert_eq!(
-        (other.session_retention_seconds, other.ack_window_ids),
+        (other.session_retention_seconds, other.outbox_messages_max),
         (45, 2000)
     );
     assert_eq!(other.durability, Durability::Os);
@@ -281,6 +239,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
     assert_eq!(config.data_dir.to_str(), Some("/flag"));
     assert_eq!(config.durability, Some(Durability::Os));
     assert!(config.demo && !read(file).unwrap().demo);
+    assert!(config.warnings().contains(&ConfigWarning::DemoEnabled));
     assert_eq!(config.rules("any").retry_guard_seconds, 10);
     let from_file = read(file).unwrap();
     assert_eq!(
@@ -337,6 +296,7 @@ fn a_wrong_type_is_refused_by_key_and_line() {
         ("trusted_proxies = [\"proxy\"]", "trusted_proxies"),
         ("client_address_from = 'forwarded'", "trusted_proxies"),
         ("drain_delay_seconds = 301", "drain_delay_seconds"),
+        ("messages_per_second = 1000001", "messages_per_second"),
         ("is_key_public = true", "is_key_public"),
     ] {
         assert!(refusal(text).contains(key), "{}", refusal(text));
@@ -349,31 +309,16 @@ fn numbers_out_of_range_are_refused_by_key() {
         ("session_retention_seconds", 1, 604_800),
         ("outbox_messages_max", 1, 1_000_000),
         ("outbox_bytes_max", 1, 1 << 30),
-        ("ack_window_ids", 1024, 1_000_000),
         ("websocket_ping_seconds", 1, 120),
-        ("websocket_message_bytes_max", 1, 64 << 20),
-        ("websocket_read_buffer_bytes", 64, 1 << 20),
-        ("handshakes_pending_max", 1, 1_000_000),
+        ("message_bytes_max", 1, 64 << 20),
         ("http_connections_max", 1, 1_000_000),
-        ("http_keep_alive_seconds", 1, 3600),
-        ("http_write_timeout_seconds", 1, 300),
         ("connections_per_address_max", 1, 10_000_000),
-        ("header_read_timeout_seconds", 1, 300),
-        ("handshake_timeout_seconds", 1, 300),
         ("request_timeout_seconds", 1, 300),
-        ("connections_max", 1, 10_000_000),
         ("sessions_max", 1, 100_000_000),
         ("sessions_per_user_max", 1, 1_000_000),
         ("hubs_max", 1, 1_000_000),
         ("message_memory_bytes_max", 1 << 20, 1_u64 << 40),
-        ("pending_requests_max", 1, 10_000),
-        ("pending_request_bytes_max", 1, 1 << 30),
-        ("pending_reply_bytes_max", 1, 64 << 20),
-        ("groups_per_session_max", 1, 1_000_000),
         ("hub_log_bytes_max", 1 << 20, 1 << 40),
-        ("isolation_close_seconds", 12, 604_800),
-        ("idempotency_window_seconds", 60, 604_800),
-        ("idempotency_requests_max", 1, 1_000_000),
     ] {
         for good in [minimum, maximum] {
             assert!(read(&format!("{key} = {good}")).is_ok(), "{key} = {good}");
@@ -386,12 +331,6 @@ fn numbers_out_of_range_are_refused_by_key() {
             );
         }
     }
-    assert!(read("http_body_bytes_max = 0").is_ok());
-    assert!(refusal("http_body_bytes_max = 67108865").starts_with("http_body_bytes_max"));
-    assert!(
-        refusal("pending_requests_max = 9\n[hubs.\"chat\"]\nack_window_ids = 8")
-            .contains("9 to 1000000")
-    );
     let message = refusal("[hubs.\"chat\"]\nwebsocket_ping_seconds = 121");
     assert!(
         message.starts_with("hubs.\"chat\".websocket_ping_seconds"),
@@ -410,16 +349,6 @@ fn questionable_values_cause_warnings() {
         }]
     );
     assert_eq!(warnings("session_retention_seconds = 30"), []);
-    assert_eq!(
-        warnings("pending_requests_max = 999\nack_window_ids = 999"),
-        [ConfigWarning::ShortAckWindow {
-            key: key("ack_window_ids")
-        }]
-    );
-    assert_eq!(
-        warnings("pending_requests_max = 999\nack_window_ids = 1000"),
-        []
-    );
     for durability in ["sync", "os"] {
         let text = format!("store = \"memory\"\n[hubs.chat]\ndurability = \"{durability}\"");
         assert_eq!(
@@ -502,14 +431,14 @@ fn with_tls_plain_http_is_served_only_if_listen_is_set() {
         config.https_address(),
         Some("127.0.0.1:8443".parse().unwrap())
     );
-    // Setting `default_listen`, as a container image does, doesn't enable plain HTTP either.
-    let image = read(&format!("{PAIR}default_listen = \"0.0.0.0:7080\"")).unwrap();
-    assert_eq!(image.http_address(), None);
-    let image = read("default_listen = \"localhost:7081\"").unwrap();
-    assert_eq!(
-        image.http_address(),
-        Some("127.0.0.1:7081".parse().unwrap())
-    );
+    // A different default address, as a container image has, doesn't enable plain HTTP either.
+    let in_image = |text| {
+        let mut overrides = Overrides::default();
+        overrides.defaults.listen = Some("0.0.0.0:7081".parse().unwrap());
+        Config::from_toml(text, overrides).unwrap().http_address()
+    };
+    assert_eq!(in_image(PAIR), None);
+    assert_eq!(in_image(""), Some("0.0.0.0:7081".parse().unwrap()));
     let both = read(&format!("{PAIR}listen = \"127.0.0.1:8080\"")).unwrap();
     assert_eq!(both.http_address(), Some("127.0.0.1:8080".parse().unwrap()));
     assert_eq!(both.https_address(), config.https_address());
@@ -620,12 +549,12 @@ fn a_file_is_read_and_a_missing_one_is_named() {
     assert!(missing.to_string().contains("oncewire.toml"), "{missing}");
     std::fs::File::create(&path)
         .unwrap()
-        .write_all(b"ack_window_ids = 1234")
+        .write_all(b"outbox_messages_max = 1234")
         .unwrap();
     assert_eq!(
         Config::load(Some(&path), Overrides::default())
             .unwrap()
-            .ack_window_ids,
+            .outbox_messages_max,
         1234
     );
     assert_eq!(

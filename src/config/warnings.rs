@@ -13,8 +13,6 @@ use super::{
 
 /// The time for which the official clients try to resume a session.
 const CLIENT_RESUME_SECONDS: u64 = 30;
-/// The number of ack ids per session that Azure Web PubSub remembers.
-const AZURE_ACK_WINDOW_IDS: usize = 1000;
 
 /// A setting that is valid but questionable. Each message names the configuration key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,13 +48,11 @@ pub enum ConfigWarning {
         /// The path of the configuration key.
         key: String,
     },
-    /// `ack_window_ids`, the number of executed ack ids that a session remembers, is below Azure Web PubSub's
-    /// 1,000.
-    #[error("{key} is below 1000: a request that a client retries may be executed twice")]
-    ShortAckWindow {
-        /// The path of the configuration key.
-        key: String,
-    },
+    /// `nats_replicas` is 1.
+    #[error(
+        "with nats_replicas = 1 the loss of one NATS server loses acknowledged messages: use 3"
+    )]
+    SingleReplica,
     /// `message_id_messages_max` lets the hubs remember more message ids than fit in the memory allowed for
     /// them.
     #[error(
@@ -115,81 +111,72 @@ pub enum ConfigWarning {
 impl Config {
     /// Returns warnings about settings that are valid but deserve the operator's attention.
     pub fn warnings(&self) -> Vec<ConfigWarning> {
-        use ConfigWarning as Warning;
-        let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
+        let mut warnings = Vec::new();
+        if self.demo {
+            warnings.push(ConfigWarning::DemoEnabled);
+        }
         // The number of hubs that may exist in addition to those with their own section in the file.
-        let other_hubs = self
-            .hubs_max
-            .map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
-        let conditions = [
-            (self.demo, Warning::DemoEnabled),
-            (
-                self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max(),
-                Warning::HistoryInEveryHub,
-            ),
-            (
-                self.has_unused_tls_listen(),
-                Warning::HttpsWithoutCertificate,
-            ),
-            (
-                requires_certificates && self.http_address().is_some(),
-                Warning::ClientCertificateBypass,
-            ),
-            (
-                self.trusted_proxies
-                    .iter()
-                    .any(|range| range.contains_all()),
-                Warning::AllProxiesTrusted,
-            ),
-            (
-                self.store == Store::Nats && self.oidc.iter().any(lets_users_create_hubs),
-                Warning::UsersCreateHubs,
-            ),
-        ];
-        let mut warnings: Vec<_> = conditions
-            .into_iter()
-            .filter_map(|(applies, warning)| applies.then_some(warning))
-            .collect();
-        // Checks the top level of the file, or one hub's section. `prefix` is the start of its keys' paths.
-        // An argument is `None` if the section does not set that key.
-        let mut check_section =
-            |prefix: &str, retention: Option<u64>, ack_window: Option<usize>, durability| {
-                if retention.is_some_and(|seconds| seconds < CLIENT_RESUME_SECONDS) {
-                    warnings.push(Warning::ShortRetention {
-                        key: format!("{prefix}session_retention_seconds"),
-                    });
-                }
-                if ack_window.is_some_and(|ids| ids < AZURE_ACK_WINDOW_IDS) {
-                    warnings.push(Warning::ShortAckWindow {
-                        key: format!("{prefix}ack_window_ids"),
-                    });
-                }
-                if self.store == Store::Memory
-                    && matches!(durability, Some(Durability::Sync | Durability::Os))
-                {
-                    warnings.push(Warning::DurabilityIgnored {
-                        key: format!("{prefix}durability"),
-                    });
-                }
-            };
-        check_section(
-            "",
-            Some(self.session_retention_seconds),
-            Some(self.ack_window_ids),
-            self.durability,
-        );
+        let other_hubs = match self.hubs_max {
+            Some(hubs_max) => hubs_max.saturating_sub(self.hubs.len()) as u64,
+            None => u64::MAX,
+        };
+        if self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max() {
+            warnings.push(ConfigWarning::HistoryInEveryHub);
+        }
+        if self.has_unused_tls_listen() {
+            warnings.push(ConfigWarning::HttpsWithoutCertificate);
+        }
+        let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
+        if requires_certificates && self.http_address().is_some() {
+            warnings.push(ConfigWarning::ClientCertificateBypass);
+        }
+        if self
+            .trusted_proxies
+            .iter()
+            .any(|range| range.contains_all())
+        {
+            warnings.push(ConfigWarning::AllProxiesTrusted);
+        }
+        if self.store == Store::Nats && self.nats_replicas == 1 {
+            warnings.push(ConfigWarning::SingleReplica);
+        }
+        if self.store == Store::Nats && self.oidc.iter().any(lets_users_create_hubs) {
+            warnings.push(ConfigWarning::UsersCreateHubs);
+        }
+        let retention = Some(self.session_retention_seconds);
+        warnings.extend(self.section_warnings("", retention, self.durability));
         for (name, hub) in &self.hubs {
-            check_section(
-                &hub_key(name, ""),
-                hub.session_retention_seconds,
-                hub.ack_window_ids,
-                hub.durability,
-            );
+            let prefix = hub_key(name, "");
+            let retention = hub.session_retention_seconds;
+            warnings.extend(self.section_warnings(&prefix, retention, hub.durability));
         }
         for (name, hub) in &self.hubs {
             warnings.extend(handler_warnings(name, &hub.event_handlers));
         }
         warnings.extend(self.message_id_memory_warning());
+        warnings
+    }
+
+    /// Returns the warnings for the top level of the file, or for one hub's section. `prefix` is the start of
+    /// its keys' paths. An argument is `None` if the section does not set that key.
+    fn section_warnings(
+        &self,
+        prefix: &str,
+        retention_seconds: Option<u64>,
+        durability: Option<Durability>,
+    ) -> Vec<ConfigWarning> {
+        let mut warnings = Vec::new();
+        if retention_seconds.is_some_and(|seconds| seconds < CLIENT_RESUME_SECONDS) {
+            warnings.push(ConfigWarning::ShortRetention {
+                key: format!("{prefix}session_retention_seconds"),
+            });
+        }
+        let is_durable = matches!(durability, Some(Durability::Sync | Durability::Os));
+        if self.store == Store::Memory && is_durable {
+            warnings.push(ConfigWarning::DurabilityIgnored {
+                key: format!("{prefix}durability"),
+            });
+        }
         warnings
     }
 

@@ -127,8 +127,11 @@ impl Shared {
         let engine = edge.engine.clone();
         let budget = admission.socket_budget(move || engine.hub_descriptors());
         let counters = edge.engine.counters();
-        let sockets =
-            SocketRegistry::with_budget(edge.config.connections_max, budget, Arc::clone(counters));
+        let sockets = SocketRegistry::with_budget(
+            edge.config.limits.sockets_max,
+            budget,
+            Arc::clone(counters),
+        );
         admission.register_sockets(Arc::downgrade(&sockets));
         Arc::new(Self {
             admission,
@@ -239,7 +242,7 @@ pub async fn serve_admin(
     router: Router,
     counters: Arc<Counters>,
 ) {
-    let timeout = Duration::from_secs(config.request_timeout_seconds);
+    let timeout = config.request_timeout();
     let router = routes::with_limits(
         router,
         || ADMIN_CONNECTIONS_MAX,

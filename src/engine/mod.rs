@@ -71,9 +71,7 @@ use std::time::Duration;
 
 use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::log::{BootId, Time};
-use oncewire_protocol::session::{
-    MemoryBudget, OutboxLimits, RequestLimits, is_within_group_limits,
-};
+use oncewire_protocol::session::{MemoryBudget, OutboxLimits, is_within_group_limits};
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
 
@@ -259,7 +257,10 @@ impl Engine {
     /// groups and on the total size of their names.
     pub fn is_within_group_limit(&self, groups: &[GroupName]) -> bool {
         let groups: BTreeSet<_> = groups.iter().collect();
-        is_within_group_limits(groups.into_iter(), self.0.config.groups_per_session_max)
+        is_within_group_limits(
+            groups.into_iter(),
+            self.0.config.limits.groups_per_session_max,
+        )
     }
 
     /// Waits for a fatal error. The process must exit immediately when this returns.
@@ -306,29 +307,22 @@ pub fn hub_config(config: &Config, name: &HubName) -> HubConfig {
     if config.store == crate::config::Store::Nats {
         // An event handler's response may be stored in the log, so it must fit the `max_payload` of the NATS
         // servers. Only the maximum size of a message is known to fit, so limit responses to that size.
-        response_bytes_max = response_bytes_max.min(config.message_bytes_max());
+        response_bytes_max = response_bytes_max.min(config.message_bytes_max);
     }
     HubConfig {
         outbox: OutboxLimits {
             messages_max: hub_config.outbox_messages_max,
             bytes_max: hub_config.outbox_bytes_max,
         },
-        requests: RequestLimits {
-            requests_max: config.pending_requests_max,
-            request_bytes_max: config.pending_request_bytes_max,
-            reply_bytes_max: config.pending_reply_bytes_max,
-        },
-        ack_window_ids: saturating_u32(hub_config.ack_window_ids as u64),
+        requests: config.limits.requests,
+        ack_window_ids: config.limits.ack_window_ids,
         session_retention_seconds: saturating_u32(hub_config.session_retention_seconds),
-        retention_after_close_seconds: saturating_u32(
-            hub_config.session_retention_after_close_seconds,
-        ),
         sessions_max: config.sessions_max.unwrap_or(usize::MAX),
         sessions_per_user_max: config.sessions_per_user_max,
-        groups_per_session_max: config.groups_per_session_max,
+        groups_per_session_max: config.limits.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
         response_bytes_max,
-        is_log_in_memory: false,
+        ..HubConfig::default()
     }
 }
 

@@ -28,7 +28,7 @@ use crate::traces::SpanIds;
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
 /// The maximum number of notifications of one kind in flight to one handler. The kinds are `connected`,
-/// `disconnected`, and presence events (`joined` and `left`). If the handler's `requests_max` setting is
+/// `disconnected`, and presence events (`joined` and `left`). If `SenderContext::requests_max` is
 /// lower, that is the limit for each kind. Notifications have their own limits so that they don't delay
 /// events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX: usize = 128;
@@ -134,18 +134,12 @@ impl Handler {
         let validation_uri =
             Uri::try_from(url.for_event(VALIDATION_EVENT)).map_err(|_| bad_url())?;
         let client = clients
-            .get_or_create(url.is_https(), settings.tls_ca.as_deref())
+            .get_or_create(url.is_https(), context.ca_file.as_deref())
             .map_err(|source| WebhookConfigError::Client {
                 key: config_key.to_owned(),
                 source,
             })?;
-        let retry_delays = Vec::from_iter(
-            settings
-                .retry_after_seconds
-                .iter()
-                .copied()
-                .map(Duration::from_secs),
-        );
+        let retry_delays = settings.retry_delays().to_vec();
         let validation = ValidationRequest {
             client: client.clone(),
             uri: validation_uri.clone(),
@@ -157,7 +151,7 @@ impl Handler {
             "an event handler call failed",
             format!("hub {hub}, handler {masked_url}"),
         );
-        let notifications_max = NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX.min(settings.requests_max);
+        let notifications_max = NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX.min(context.requests_max);
         Ok(Self {
             settings: settings.clone(),
             hub: hub.clone(),
@@ -174,7 +168,7 @@ impl Handler {
                 .then(|| validation.into_validator(hub.clone(), masked_url)),
             retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
-            request_permits: Arc::new(Semaphore::new(settings.requests_max)),
+            request_permits: Arc::new(Semaphore::new(context.requests_max)),
             connected_queue_permits: Arc::new(Semaphore::new(CONNECTED_PENDING_MAX)),
             connected_permits: Semaphore::new(notifications_max),
             disconnected_permits: Semaphore::new(notifications_max),
@@ -214,7 +208,7 @@ impl Handler {
             &self.request_permits,
             event,
             bytes,
-            "requests_max events are in flight",
+            "twice http_connections_max events are in flight",
         )
     }
 

@@ -27,6 +27,7 @@ mod validation;
 
 use std::fmt;
 use std::future::ready;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -109,6 +110,16 @@ impl Webhooks {
         access_keys: AccessKeys,
         counters: Arc<Counters>,
     ) -> Result<Self, WebhookConfigError> {
+        Self::trusting(None, config, access_keys, counters)
+    }
+
+    /// Like `new`, but trusts the authorities in `ca_file`, if there is one, instead of those of the system.
+    fn trusting(
+        ca_file: Option<PathBuf>,
+        config: &Config,
+        access_keys: AccessKeys,
+        counters: Arc<Counters>,
+    ) -> Result<Self, WebhookConfigError> {
         let origin = HeaderValue::try_from(config.public_host())
             .map_err(|_| WebhookConfigError::BadOrigin)?;
         let memory = EventMemory::new(config.message_memory_bytes_max);
@@ -119,6 +130,8 @@ impl Webhooks {
             counters,
             memory,
             jars,
+            requests_max: config.handler_requests_max(),
+            ca_file,
         });
         let routes = Routes::build(config, &context, &Routes::default())?;
         Ok(Self(Arc::new(WebhooksState {

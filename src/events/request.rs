@@ -3,6 +3,7 @@
 //! The headers follow the public reference "CloudEvents extension for Azure Web PubSub": CloudEvents 1.0 in
 //! binary content mode.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::header::CONTENT_TYPE;
@@ -87,6 +88,10 @@ pub(super) struct SenderContext {
     pub memory: EventMemory,
     /// The cookies that handlers have set for each session.
     pub jars: CookieJars,
+    /// The maximum number of events that clients may wait for at one handler.
+    pub requests_max: usize,
+    /// The PEM file with the authorities for HTTPS handlers, or `None` for those of the system.
+    pub ca_file: Option<PathBuf>,
 }
 
 /// The named header has an invalid value. A retry can't succeed.
@@ -279,6 +284,8 @@ mod tests {
             counters: Arc::default(),
             memory: EventMemory::new(1 << 30),
             jars: CookieJars::default(),
+            requests_max: 1,
+            ca_file: None,
         }
     }
 

@@ -101,12 +101,11 @@ pub fn nats_settings(config: &Config) -> NatsSettings {
             .clone()
             .zip(config.nats_tls_key.clone()),
         replicas: config.nats_replicas,
-        allow_single_replica: config.allow_single_replica,
         prefix: config.nats_prefix.clone(),
         gateway_sets: config.gateway_sets.clone(),
         monitor_urls: config.nats_monitor_urls.clone(),
         hub_log_bytes_max: config.hub_log_bytes_max,
-        message_bytes_max: config.message_bytes_max(),
+        message_bytes_max: config.message_bytes_max,
         hubs_max: config.cluster_hubs_max(),
     }
 }

@@ -140,10 +140,10 @@ impl Caller {
         claims: &IssuedClaims,
     ) -> Result<Self, TokenError> {
         let claim = settings.rights_claim.as_str();
-        let prefix = settings.rights_prefix.as_deref();
+        let prefix = settings.permission_prefix.as_deref();
         let rights = claims.list_with_prefix(claim, prefix);
         if rights.is_empty() {
-            tracing::debug!(rights_claim = claim, rights_prefix = prefix, %claims, "an issuer's token lists no rights");
+            tracing::debug!(rights_claim = claim, permission_prefix = prefix, %claims, "an issuer's token lists no rights");
         }
         Ok(Self(Credential::IssuedToken {
             user: claims.user(&settings.user_claim)?,

@@ -101,7 +101,7 @@ impl Authenticator {
             // Ask for an HTTP client with TLS even if the URL is `http`, because a discovery document may
             // name a key set on `https`. For an `http` URL, do without TLS if the system has no CA
             // certificates.
-            let client = match clients.get_or_create(true, settings.tls_ca.as_deref()) {
+            let client = match clients.get_or_create(true, None) {
                 Err(ClientError::NoSystemRoots) if source.url().scheme() == "http" => {
                     clients.get_or_create(false, None)
                 }
@@ -111,7 +111,7 @@ impl Authenticator {
             issuers.push(Issuer {
                 settings: settings.clone(),
                 discovery: Discovery { client, source },
-                keys: KeyCache::new(settings, KEY_WAITERS_MAX / config.oidc.len()),
+                keys: KeyCache::new(&settings.issuer, KEY_WAITERS_MAX / config.oidc.len()),
             });
         }
         let local_keys = if config.local_auth {
@@ -202,7 +202,8 @@ impl Authenticator {
         }
         Ok(ClientClaims {
             user_id,
-            roles: claims.list_with_prefix(&settings.roles_claim, settings.roles_prefix.as_deref()),
+            roles: claims
+                .list_with_prefix(&settings.roles_claim, settings.permission_prefix.as_deref()),
             groups: claims.list(&settings.groups_claim),
         })
     }

@@ -182,9 +182,8 @@ pub(super) fn idempotency_key(
             body,
         })
     };
-    let saturate_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-    let window_size = saturate_u32(settings.idempotency_requests_max as u64);
-    let window_seconds = saturate_u32(settings.idempotency_window_seconds);
+    let window_size = request.id_window.ids_max;
+    let window_seconds = request.id_window.seconds;
     if let Some(RepeatabilityHeaders {
         id,
         client_id,
@@ -196,7 +195,7 @@ pub(super) fn idempotency_key(
             // A retry is accepted until one window after the first-sent time, and that time may be up to
             // `CLOCK_AHEAD_SECONDS_MAX` in the future. So the hub must remember the request for the sum of
             // the two.
-            window_seconds: saturate_u32(u64::from(window_seconds) + CLOCK_AHEAD_SECONDS_MAX),
+            window_seconds: window_seconds + CLOCK_AHEAD_SECONDS_MAX as u32,
             window_size,
             first_sent_at: Some(*first_sent),
             is_strict: true,

@@ -483,7 +483,7 @@ impl From<CommandError> for RestError {
             CommandError::UnknownUser => Self::not_found("Warning.User.NotExisted", "User"),
             CommandError::Permission(error) => Self::conflict(error.to_string()),
             CommandError::TooManyGroups => Self::conflict(
-                "A connection would be in more than twice groups_per_session_max groups, or in groups whose names take more than 2 MiB.",
+                "A connection would be in more than 20,000 groups, or in groups whose names take more than 2 MiB.",
             ),
             CommandError::TooManyMemberships => Self::bad_request(
                 "groups",

@@ -48,7 +48,7 @@ use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::auth::{
     ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
 };
-use crate::config::{Config, Scheme};
+use crate::config::{Config, RequestIdWindow, Scheme};
 use crate::engine::{self, CommandTarget, Engine, Principal};
 use crate::identity::{Authenticator, Caller};
 use crate::telemetry::RestRefusal;
@@ -133,6 +133,9 @@ struct Request {
     caller: Caller,
     /// The repeatability headers, if present.
     repeatability: Option<RepeatabilityHeaders>,
+    /// The hub's window of request ids. It is read once, so that a reload can't change it between the check of
+    /// `repeatability` and the command.
+    id_window: RequestIdWindow,
 }
 
 /// The router's state: the API's dependencies and the reporter of refused tokens.
@@ -236,13 +239,11 @@ impl RouterState {
             dedup::check_not_repeatable(&head.headers)?;
         }
         let span = request_metrics.start_span(&head, &call);
-        let window_seconds = self
-            .api
-            .config
-            .hub(call.hub.as_str())
-            .idempotency_window_seconds;
+        let config = self.api.engine.current_config().get();
+        let id_window = config.request_id_window(call.hub.as_str());
         let now = engine::wall_clock().unix_seconds();
-        let repeatability = RepeatabilityHeaders::parse(&head.headers, window_seconds, now)?;
+        let repeatability =
+            RepeatabilityHeaders::parse(&head.headers, id_window.seconds.into(), now)?;
         let request = Request {
             head,
             query,
@@ -250,6 +251,7 @@ impl RouterState {
             call,
             caller,
             repeatability,
+            id_window,
         };
         let operation = operations::run(&self.api, &request, body, audit);
         let mut response = SpanIds::scope(span, operation).await.into_response();
@@ -309,7 +311,7 @@ impl RestApi {
         let charge = MemoryCharge::new(self.engine.memory_budget(), &request.call.hub);
         let bytes_max = self
             .config
-            .http_body_bytes_max
+            .message_bytes_max
             .min(self.engine.message_bytes_max(&request.call.hub));
         body::read(&request.head.headers, body, bytes_max, charge).await
     }

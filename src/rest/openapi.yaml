@@ -1370,7 +1370,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     TooLarge:
-      description: The body is larger than `http_body_bytes_max`.
+      description: The body is larger than `message_bytes_max`.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:

@@ -308,7 +308,7 @@ pub(super) async fn pull(
         .unwrap_or(WAIT_SECONDS_MAX);
     // Wait for at most two thirds of the request timeout. The rest is for appending the log records that
     // start and end the pull.
-    let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
+    let wait_max = api.config.request_timeout() * 2 / 3;
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
     // Read the body although a pull does not use it: the HTTP server notices that a caller has disconnected
     // only after the body has been read. A failure to read it is ignored.

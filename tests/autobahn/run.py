@@ -37,7 +37,7 @@ LARGER_THAN_1_MIB = ["9.1.4", "9.1.5", "9.1.6", "9.2.4", "9.2.5", "9.2.6", "9.3.
 MIB = 1024 * 1024
 RUNS = {
     # The largest message of the suite has 16 MiB, and the client's own copy of it waits in its outbox.
-    "raised-limit": (f"websocket_message_bytes_max = {16 * MIB}\noutbox_bytes_max = {64 * MIB}\n", COMPRESSION),
+    "raised-limit": (f"message_bytes_max = {16 * MIB}\noutbox_bytes_max = {64 * MIB}\n", COMPRESSION),
     "default-limit": ("", COMPRESSION + LARGER_THAN_1_MIB),
 }
 

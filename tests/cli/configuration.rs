@@ -47,8 +47,8 @@ fn check_refuses_what_a_start_refuses() {
         ("log = 'verbose'", "verbose"),
         ("tls_cert = 'none.pem'\ntls_key = 'none.pem'", "none.pem"),
         (
-            "[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'",
-            "none.pem",
+            "[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'",
+            "SSL_CERT_FILE",
         ),
         (
             "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\nnats_credentials = 'none.creds'",
@@ -57,15 +57,46 @@ fn check_refuses_what_a_start_refuses() {
     ] {
         let directory = directory_with(text);
         let arguments = ["config", "check", "oncewire.toml", "--access-key", KEY];
-        let message = expect_usage_error(&mut oncewire_in(directory.path(), &arguments));
+        let mut check = oncewire_in(directory.path(), &arguments);
+        let message = expect_usage_error(without_authorities(&mut check));
         assert!(message.contains(reason), "{message}");
     }
 }
 
 #[test]
+fn a_removed_setting_is_refused_with_its_replacement() {
+    const ADVICE: &str = "was removed: nats_replicas = 1 is enough";
+    let directory = directory_with("allow_single_replica = true");
+    let check = |arguments: &[&str]| {
+        let mut command = oncewire_in(directory.path(), &["config", "check", "--access-key", KEY]);
+        command.args(arguments);
+        command
+    };
+    let mut with_variable = check(&[]);
+    with_variable.env("ONCEWIRE_ALLOW_SINGLE_REPLICA", "true");
+    for (mut command, name) in [
+        (check(&["oncewire.toml"]), "allow_single_replica"),
+        (check(&["--allow-single-replica"]), "--allow-single-replica"),
+        (
+            check(&["--allow-single-replica=true"]),
+            "--allow-single-replica",
+        ),
+        (with_variable, "ONCEWIRE_ALLOW_SINGLE_REPLICA"),
+    ] {
+        let (code, _, stderr) = run_to_completion(&mut command);
+        assert_eq!(code, 2, "{stderr}");
+        assert!(stderr.contains(&format!("{name} {ADVICE}")), "{stderr}");
+    }
+    // These are no longer keys of the file, but they are still variables.
+    let variables = [("ONCEWIRE_DEMO", "true"), ("ONCEWIRE_TLS_CA", "ca.pem")];
+    let (code, _, stderr) = run_to_completion(check(&[]).envs(variables));
+    assert_eq!(code, 0, "{stderr}");
+}
+
+#[test]
 fn show_names_the_source_of_each_value_and_no_secret() {
     let directory = directory_with(
-        "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhubs_max = 1\nnats_password = 'hidden'\n\
+        "access_key = '{file:key}'\nlog = 'warn'\nstart_with_damaged_hubs = true\nhubs_max = 1\nnats_password = 'hidden'\n\
          [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
     );
     let mut show = oncewire_in(
@@ -75,7 +106,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
     show.arg("--retry-guard");
     show.env("ONCEWIRE_SECONDARY_KEY", "hidden")
         .env("ONCEWIRE_LOG", "error")
-        .env("ONCEWIRE_DEMO", "false");
+        .env("ONCEWIRE_START_WITH_DAMAGED_HUBS", "false");
     let (code, stdout, stderr) =
         run_to_completion(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
     assert_eq!(code, 0, "{stderr}");
@@ -92,7 +123,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
         r#"log = "debug" # flag --log"#,
         "retry_guard_seconds = 10 # flag --retry-guard",
-        "demo = true # file",
+        "start_with_damaged_hubs = true # file",
         "hubs_max = 1 # file",
         r#"durability = "sync" # default"#,
         "# sessions_max is not set",
@@ -164,7 +195,8 @@ impl ReloadFixture {
             "--config",
             "oncewire.toml",
         ]);
-        let mut running = RunningProcess::start(serve.current_dir(directory.path()));
+        let mut running =
+            RunningProcess::start(without_authorities(serve.current_dir(directory.path())));
         let stderr = BufReader::new(running.child.stderr.take().unwrap());
         let (sender, log) = channel();
         std::thread::spawn(move || {
@@ -289,10 +321,8 @@ fn a_file_with_one_mistake_changes_nothing() {
             "oncewire dev is public",
         ),
         (
-            format!(
-                "{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'"
-            ),
-            "none.pem",
+            format!("{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'"),
+            "SSL_CERT_FILE",
         ),
         ("log = 'debug'".to_owned(), "access_key is missing"),
         (String::new(), "is empty"),
@@ -326,7 +356,7 @@ fn the_variables_of_the_image_yield_to_the_file() {
         let output = command.output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    let file = "default_listen = '[::]:1'\ntls_listen = '[::]:2'\nadmin_listen = '[::1]:3'\ndata_dir = 'of-the-file'";
+    let file = "listen = '[::]:1'\ntls_listen = '[::]:2'\nadmin_listen = '[::1]:3'\ndata_dir = 'of-the-file'";
     for (file, expected, unexpected) in [
         ("", [":1001", ":1002", ":1003", "of-the-image"], "[::"),
         (

@@ -126,10 +126,7 @@ fn a_handler_that_cannot_be_used_is_named_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");
     for (keys, reason) in [
-        (
-            "url_template = \"https://a.example/\"\ntls_ca = \"/nowhere/ca.pem\"",
-            "/nowhere/ca.pem",
-        ),
+        ("url_template = \"https://a.example/\"", "SSL_CERT_FILE"),
         (
             "url_template = \"http://a.example/{env:HOOK_CODE}\"",
             "HOOK_CODE is not set",
@@ -148,7 +145,7 @@ fn a_handler_that_cannot_be_used_is_named_at_the_start() {
             "127.0.0.1:0",
             "--config",
         ];
-        let message = expect_usage_error(oncewire(&arguments).arg(&file));
+        let message = expect_usage_error(without_authorities(oncewire(&arguments).arg(&file)));
         assert!(
             message.contains(reason) && message.contains("event_handlers[0]"),
             "{message}"

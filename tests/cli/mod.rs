@@ -51,6 +51,13 @@ fn run_to_completion(command: &mut Command) -> (i32, String, String) {
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
+/// Makes a command trust no certificate authority, so that it can't use an HTTPS handler.
+fn without_authorities(command: &mut Command) -> &mut Command {
+    command
+        .env("SSL_CERT_FILE", "none.pem")
+        .env_remove("SSL_CERT_DIR")
+}
+
 /// Expects exit code 2 with nothing on standard output, and returns standard error.
 fn expect_usage_error(command: &mut Command) -> String {
     let (code, stdout, stderr) = run_to_completion(command);

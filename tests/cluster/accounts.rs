@@ -285,13 +285,10 @@ async fn a_start_fails_with_advice_if_the_max_payload_of_the_account_is_too_smal
     let nats = || Nats::start_with(1, &account("", 524_288)).unwrap();
     let said = [
         "account or user has a max_payload of 524288",
-        "http_body_bytes_max to 458752",
+        "message_bytes_max to 458752",
     ];
     expect_output(&mut Cluster::on(nats(), "").serve("a"), 2, &said).await;
-    let cluster = Cluster::on(
-        nats(),
-        "websocket_message_bytes_max = 458752\nhttp_body_bytes_max = 458752",
-    );
+    let cluster = Cluster::on(nats(), "message_bytes_max = 458752");
     let a = cluster.node("a").await;
     a.reliable("ann")
         .await

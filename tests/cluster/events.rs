@@ -179,7 +179,7 @@ async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     let sessions = scaled_count(100, 5_000);
     // All clients connect before the first one sends its request, and none of them retries.
-    let settings = "handshakes_pending_max = 8192\nheader_read_timeout_seconds = 60";
+    let settings = "http_connections_max = 4096";
     let (handler, cluster) = Handler::with_cluster(Cluster::for_scaled_test, settings).await;
     let (a, b) = cluster.pair().await;
     let old: Vec<_> = stream::iter(0..sessions)

@@ -77,8 +77,9 @@ async fn a_frozen_gateway_is_declared_gone_and_does_no_harm_when_it_wakes() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn an_isolated_gateway_sends_its_clients_to_the_others() {
+    // The retention of the unused hub makes an isolated gateway close its sockets after 12 s.
     let cluster = Cluster::with(
-        "isolation_close_seconds = 12\nsession_retention_seconds = 300\nhandshake_timeout_seconds = 300",
+        "session_retention_seconds = 300\nrequest_timeout_seconds = 300\nhubs.unused.session_retention_seconds = 32",
     );
     let ((a, link), b) = tokio::join!(cluster.node_behind_proxy("a"), cluster.node("b"));
     let mut bob = b.reliable("bob").await;
@@ -110,7 +111,7 @@ async fn an_isolated_gateway_sends_its_clients_to_the_others() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn gateways_keep_their_sockets_through_a_full_nats_outage() {
-    let mut cluster = Cluster::with("isolation_close_seconds = 600");
+    let mut cluster = Cluster::with("session_retention_seconds = 620");
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
     let mut bob = b.reliable("bob").await;
@@ -134,7 +135,7 @@ async fn gateways_keep_their_sockets_through_a_full_nats_outage() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn sessions_do_not_expire_during_a_full_nats_outage() {
-    let mut cluster = Cluster::with("isolation_close_seconds = 12\nsession_retention_seconds = 20");
+    let mut cluster = Cluster::with("session_retention_seconds = 20");
     let (a, b) = cluster.pair().await;
     let mut socket = a.reliable("ann").await;
     let _bob = b.reliable("bob").await;

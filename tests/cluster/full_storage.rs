@@ -117,7 +117,7 @@ async fn an_account_at_max_file_refuses_publishes_and_heals() {
 async fn an_account_filled_by_another_application_is_reported_as_full_and_keeps_its_sockets() {
     let cluster = Cluster::on(
         Nats::start_with(1, &account("4MB")).unwrap(),
-        "isolation_close_seconds = 12",
+        "session_retention_seconds = 32",
     );
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;

@@ -145,7 +145,7 @@ async fn a_session_that_ended_at_one_gateway_is_refused_at_the_other() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_request_that_needs_nats_is_503_while_it_is_unreachable() {
-    let mut cluster = Cluster::with("handshake_timeout_seconds = 1\nrequest_timeout_seconds = 1");
+    let mut cluster = Cluster::with("request_timeout_seconds = 1");
     let a = cluster.node("a").await;
     cluster.nats.kill(0);
     let identity = Identity {

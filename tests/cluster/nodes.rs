@@ -43,7 +43,7 @@ impl Cluster {
         let monitors = nats.monitor_urls();
         let text = format!(
             "store = 'nats'\nnats_urls = {urls:?}\nnats_monitor_urls = {monitors:?}\nnats_replicas = {}\n\
-             allow_single_replica = true\nhub_log_bytes_max = 268435456\ndrain_seconds = 0\n\
+             hub_log_bytes_max = 268435456\ndrain_seconds = 0\n\
              listen = '127.0.0.1:0'\naccess_key = '{ACCESS_KEY}'\nmetrics = true\n{settings}",
             urls.len()
         );

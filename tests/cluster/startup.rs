@@ -214,8 +214,8 @@ async fn settings_incompatible_with_nats_are_refused_before_connecting() {
     let nats = "--store nats --nats-url nats://127.0.0.1:1";
     for (arguments, said) in [
         (
-            format!("serve {nats} --nats-replicas 1"),
-            "--allow-single-replica",
+            format!("serve {nats} --nats-replicas 2"),
+            "nats_replicas must be 3 or 5",
         ),
         (format!("serve {nats}"), "--allow-unchecked-sync"),
         (

@@ -169,7 +169,7 @@ async fn at_least_1000_ack_ids_are_remembered_in_any_order() {
 
 #[tokio::test]
 async fn the_ack_id_window_drops_the_oldest() {
-    let gateway = Gateway::with(|config| config.ack_window_ids = 10).await;
+    let gateway = Gateway::with(|config| config.limits.ack_window_ids = 10).await;
     let mut socket = gateway.reliable("a").await;
     for ack_id in 1..=11 {
         socket.request_ok(publish("g", ack_id, "x")).await;

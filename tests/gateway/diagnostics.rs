@@ -431,7 +431,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
     let mute = start_handler(&[("OPTIONS", "200 OK"), ("POST", "200 OK")]).await;
     let gateway = LoggedGateway::start(&format!(
         "[[hubs.chat.event_handlers]]\nurl_template = \"http://{failing}/{{event}}?code=s3cret\"\n\
-         system_events = [\"connect\"]\nabuse_protection = false\nretry_after_seconds = [0]\n\
+         system_events = [\"connect\"]\nabuse_protection = false\ntimeout_seconds = 10\n\
          [[hubs.mute.event_handlers]]\nurl_template = \"http://{mute}/{{event}}?code=s3cret\"\n\
          system_events = [\"connect\"]\n"
     ))
@@ -482,7 +482,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
         "{refusal}"
     );
     let calls = lines.find_all("DEBUG", "event handler called");
-    assert_eq!(calls.len(), 6, "each attempt: {calls:#?}");
+    assert_eq!(calls.len(), 12, "each attempt: {calls:#?}");
     assert!(
         calls
             .iter()
@@ -727,7 +727,7 @@ async fn a_process_whose_log_nobody_reads_ends_all_the_same() {
 async fn sighup_reloads_the_files_and_disconnects_nobody() {
     let gateway = LoggedGateway::start("").await;
     let mut socket = gateway.session(RELIABLE, &Token::user("u")).await;
-    let handler = "[[hubs.chat.event_handlers]]\nurl_template = \"http://127.0.0.1:9/\"\nuser_event_pattern = \"*\"\nabuse_protection = false\nretry_after_seconds = []\n";
+    let handler = "[[hubs.chat.event_handlers]]\nurl_template = \"http://127.0.0.1:9/\"\nuser_event_pattern = \"*\"\nabuse_protection = false\ntimeout_seconds = 10\n";
     let file = gateway.directory.path().join("oncewire.toml");
     std::fs::write(file, format!("metrics = true\n{handler}")).unwrap();
     gateway.process.signal("HUP");

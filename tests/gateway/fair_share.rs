@@ -108,7 +108,7 @@ fn send_to_all(address: SocketAddr, hub: &str) -> HttpRequest {
 #[tokio::test]
 async fn refused_resumes_that_never_close_are_displaced() {
     for before in ["", HEALTH] {
-        let (served, _file) = GatewayProcess::with_settings("handshakes_pending_max = 8").await;
+        let (served, _file) = GatewayProcess::with_settings("http_connections_max = 4").await;
         let waiting = served.reliable("waiting").await.unwrap();
         let identity = waiting.identity();
         waiting.cut();
@@ -138,7 +138,7 @@ async fn refused_resumes_that_never_close_are_displaced() {
 
 #[tokio::test]
 async fn a_request_in_the_backlog_is_read_before_later_idle_connections_displace_it() {
-    let gateway = Gateway::with(|config| config.handshakes_pending_max = 32).await;
+    let gateway = Gateway::with(|config| config.limits.handshakes_max = Some(32)).await;
     // These calls block the thread of the gateway, so all connections wait in its backlog.
     let dial = || std::net::TcpStream::connect(gateway.address()).unwrap();
     let mut honest = dial();
@@ -205,7 +205,7 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
 
 #[tokio::test]
 async fn one_user_with_all_of_connections_max_loses_its_oldest_socket_and_keeps_the_session() {
-    let gateway = Gateway::with(|config| config.connections_max = Some(5)).await;
+    let gateway = Gateway::with(|config| config.limits.sockets_max = Some(5)).await;
     let mut held = take_all(gateway.address(), "greedy", |_| HUB.to_owned()).await;
     assert_eq!(held.len(), 5);
     let _bystander = expect_served(gateway.address(), HUB, "bystander").await;

@@ -189,8 +189,7 @@ async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_mo
 
 #[tokio::test]
 async fn slow_request_heads_are_cut_and_keep_nobody_out() {
-    let (gateway, _file) =
-        start_gateway("header_read_timeout_seconds = 1\nhandshakes_pending_max = 50\n").await;
+    let (gateway, _file) = start_gateway("http_connections_max = 25\n").await;
     let mut bystander = Bystander::of(&gateway).await;
     let slow = (0..400).map(|n| {
         let address = gateway.address;

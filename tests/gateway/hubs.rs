@@ -15,7 +15,7 @@ async fn on_disk(directory: &TempDir, hubs_max: Option<usize>) -> Gateway {
     let store = EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap();
     Gateway::with_store(Arc::new(store), |config| {
         config.hubs_max = hubs_max;
-        config.groups_per_session_max = 1;
+        config.limits.groups_per_session_max = 1;
     })
     .await
 }

@@ -217,7 +217,7 @@ async fn a_slow_reader_without_recovery_is_dropped_and_the_others_are_not() {
 async fn reading_pauses_at_the_limit_of_pending_requests() {
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |config| {
-        config.pending_requests_max = 100
+        config.limits.requests.requests_max = 100
     })
     .await;
     let mut socket = gateway.reliable("p").await;
@@ -246,8 +246,9 @@ async fn reading_pauses_at_the_limit_of_pending_requests() {
 #[tokio::test]
 async fn reading_pauses_at_the_limit_of_pending_bytes() {
     let store = PausableStore::default();
-    let change =
-        |config: &mut oncewire::config::Config| config.pending_request_bytes_max = 1_000_000;
+    let change = |config: &mut oncewire::config::Config| {
+        config.limits.requests.request_bytes_max = 1_000_000
+    };
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut socket = gateway.reliable("p").await;
     store.pause();
@@ -327,7 +328,7 @@ async fn a_flood_of_websocket_pings_is_bounded_too() {
 
 #[tokio::test]
 async fn a_request_head_that_comes_too_slowly_is_cut() {
-    let gateway = Gateway::with(|config| config.header_read_timeout_seconds = 1).await;
+    let gateway = Gateway::with(|config| config.limits.head_timeout = Duration::from_secs(1)).await;
     let mut silent = TcpStream::connect(gateway.address()).await.unwrap();
     let mut slow = TcpStream::connect(gateway.address()).await.unwrap();
     slow.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\n")
@@ -343,7 +344,7 @@ async fn a_request_head_that_comes_too_slowly_is_cut() {
 #[tokio::test]
 async fn an_upgrade_that_takes_too_long_is_503_and_the_hub_keeps_working() {
     let store = PausableStore::default();
-    let change = |config: &mut oncewire::config::Config| config.handshake_timeout_seconds = 1;
+    let change = |config: &mut oncewire::config::Config| config.request_timeout_seconds = 1;
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut early = gateway.reliable("early").await;
     store.pause();
@@ -368,8 +369,8 @@ async fn an_upgrade_that_takes_too_long_is_503_and_the_hub_keeps_working() {
 #[tokio::test]
 async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
     let gateway = Gateway::with(|config| {
-        config.handshakes_pending_max = 2;
-        config.header_read_timeout_seconds = 2;
+        config.limits.handshakes_max = Some(2);
+        config.limits.head_timeout = Duration::from_secs(2);
     })
     .await;
     let mut open = Vec::new();
@@ -398,7 +399,7 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
 
 #[tokio::test]
 async fn groups_of_a_session_are_bounded() {
-    let gateway = Gateway::with(|config| config.groups_per_session_max = 3).await;
+    let gateway = Gateway::with(|config| config.limits.groups_per_session_max = 3).await;
     let mut socket = gateway
         .session(RELIABLE, &Token::user("a").group("1").group("2"))
         .await;

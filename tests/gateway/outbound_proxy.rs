@@ -101,7 +101,7 @@ async fn start_tls_front(server: SocketAddr) -> (SocketAddr, String) {
 fn handler_config(origin: &str) -> String {
     format!(
         "[[hubs.chat.event_handlers]]\nurl_template = '{origin}/events'\nuser_event_pattern = '*'\n\
-         abuse_protection = false\nretry_after_seconds = []\n"
+         abuse_protection = false\n"
     )
 }
 
@@ -140,13 +140,13 @@ async fn https_is_tunneled_through_https_proxy() {
     let proxy = ForwardProxy::start(front).await;
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certificate).unwrap();
-    let config = format!(
-        "{}tls_ca = {:?}",
-        handler_config("https://app.invalid"),
-        ca_file.path()
-    );
+    let config = handler_config("https://app.invalid");
     let gateway = LoggedGateway::start_with_env(
-        &[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")],
+        &[
+            ("HTTPS_PROXY", &proxy.url),
+            ("NO_PROXY", "none"),
+            ("SSL_CERT_FILE", ca_file.path().to_str().unwrap()),
+        ],
         &config,
     )
     .await;
@@ -166,13 +166,14 @@ async fn the_keys_of_an_identity_provider_are_fetched_through_https_proxy() {
     let proxy = ForwardProxy::start(front).await;
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certificate).unwrap();
-    let config = format!(
-        "[[oidc]]\nissuer = 'https://app.invalid'\ntls_ca = {:?}",
-        ca_file.path()
-    );
+    let config = "[[oidc]]\nissuer = 'https://app.invalid'";
     let _gateway = LoggedGateway::start_with_env(
-        &[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")],
-        &config,
+        &[
+            ("HTTPS_PROXY", &proxy.url),
+            ("NO_PROXY", "none"),
+            ("SSL_CERT_FILE", ca_file.path().to_str().unwrap()),
+        ],
+        config,
     )
     .await;
     proxy.wait_for("CONNECT app.invalid:443 ").await;

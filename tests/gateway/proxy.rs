@@ -1,6 +1,7 @@
 //! Clients behind a proxy are accounted under their own addresses. `tests/operations` uses real proxies.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use oncewire::config::{ClientAddressFrom, Config};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -98,7 +99,7 @@ async fn a_trusted_proxy_must_use_the_proxy_protocol_and_nobody_else_may() {
 async fn a_proxy_that_never_ends_its_header_is_cut() {
     let gateway = Gateway::with(|config| {
         one_per_address(ClientAddressFrom::ProxyProtocol, "127.0.0.1")(config);
-        config.header_read_timeout_seconds = 1;
+        config.limits.head_timeout = Duration::from_secs(1);
     })
     .await;
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();

@@ -49,7 +49,7 @@ async fn silent_handler() -> (TcpListener, String) {
     let handler = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let settings = format!(
         "[[hubs.guarded.event_handlers]]\nurl_template = 'http://{}/'\nsystem_events = ['connect']\n\
-         abuse_protection = false\nretry_after_seconds = []\n",
+         abuse_protection = false\n",
         handler.local_addr().unwrap()
     );
     (handler, settings)
@@ -153,8 +153,7 @@ async fn connections_over_the_per_address_limit_are_logged() {
 
 #[tokio::test]
 async fn evicted_idle_connections_are_logged() {
-    let gateway =
-        LoggedGateway::start("handshakes_pending_max = 4\nheader_read_timeout_seconds = 300").await;
+    let gateway = LoggedGateway::start("http_connections_max = 2").await;
     let mut crowd = connections(&gateway, 10).await;
     for stream in &mut crowd[..6] {
         wait_for_close(stream).await;
@@ -235,7 +234,7 @@ fn demo_request_head(address: SocketAddr) -> String {
 
 #[tokio::test]
 async fn requests_rejected_under_load_are_counted_and_get_retry_after() {
-    let gateway = LoggedGateway::start("demo = true").await;
+    let gateway = LoggedGateway::start_with_env(&[("ONCEWIRE_DEMO", "true")], "").await;
     let address = gateway.address();
     let head = demo_request_head(address) + "{";
     let mut slow = connections(&gateway, 66).await;

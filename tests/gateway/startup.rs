@@ -80,7 +80,7 @@ async fn start_with_stored_hubs(start_with_damaged_hubs: bool) -> (Gateway, watc
     });
     let gateway = Gateway::with_store(store, |config| {
         config.start_with_damaged_hubs = start_with_damaged_hubs;
-        config.handshake_timeout_seconds = 1;
+        config.request_timeout_seconds = 1;
         config.metrics = true;
     })
     .await;

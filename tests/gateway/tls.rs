@@ -281,8 +281,8 @@ async fn shutdown_closes_tls_sockets_with_1001_and_does_not_wait_for_partial_han
 #[tokio::test]
 async fn partial_handshakes_count_as_pending_and_time_out() {
     let fixture = TlsFixture::with(|config| {
-        config.handshakes_pending_max = 2;
-        config.header_read_timeout_seconds = 2;
+        config.limits.handshakes_max = Some(2);
+        config.limits.head_timeout = Duration::from_secs(2);
     })
     .await;
     let mut open = fixture.reliable("early").await;
@@ -317,7 +317,7 @@ async fn partial_handshakes_count_as_pending_and_time_out() {
 
 #[tokio::test]
 async fn an_idle_listener_takes_no_permit_from_the_other() {
-    let fixture = TlsFixture::with(|config| config.handshakes_pending_max = 1).await;
+    let fixture = TlsFixture::with(|config| config.limits.handshakes_max = Some(1)).await;
     for name in ["a", "b"] {
         fixture
             .gateway

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -185,8 +186,8 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
 async fn idle_connections_keep_nobody_out() {
     // Timeouts are long enough to play no part in this test.
     let gateway = Gateway::with(|config| {
-        config.handshakes_pending_max = 20;
-        config.header_read_timeout_seconds = 300;
+        config.limits.handshakes_max = Some(20);
+        config.limits.head_timeout = Duration::from_secs(300);
     })
     .await;
     let mut early = gateway.reliable("early").await;
@@ -212,8 +213,8 @@ async fn idle_connections_keep_nobody_out() {
 #[tokio::test]
 async fn the_longest_idle_connection_is_evicted_first() {
     let gateway = Gateway::with(|config| {
-        config.handshakes_pending_max = 2;
-        config.header_read_timeout_seconds = 300;
+        config.limits.handshakes_max = Some(2);
+        config.limits.head_timeout = Duration::from_secs(300);
     })
     .await;
     let [mut first, mut second] = silent_connections(gateway.address(), 2)
@@ -261,7 +262,7 @@ async fn an_idle_http_connection_is_evicted_at_the_limit_and_a_websocket_is_not(
 
 #[tokio::test]
 async fn an_http_connection_outlives_the_header_timeout() {
-    let gateway = Gateway::with(|config| config.header_read_timeout_seconds = 1).await;
+    let gateway = Gateway::with(|config| config.limits.head_timeout = Duration::from_secs(1)).await;
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     assert!(
         request_on(&mut stream, &health(""))
@@ -286,7 +287,7 @@ async fn an_http_connection_outlives_the_header_timeout() {
 
 #[tokio::test]
 async fn an_http_connection_is_closed_after_its_keep_alive_timeout() {
-    let gateway = Gateway::with(|config| config.http_keep_alive_seconds = 1).await;
+    let gateway = Gateway::with(|config| config.limits.keep_alive = Duration::from_secs(1)).await;
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     for _ in 0..3 {
         assert!(
@@ -350,8 +351,9 @@ async fn connections_per_address_are_limited_except_for_a_trusted_proxy() {
 async fn unread_responses_time_out() {
     const REQUESTS: usize = 100;
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "http_write_timeout_seconds = 1\ndemo = true\n").unwrap();
+    std::fs::write(file.path(), "request_timeout_seconds = 3\n").unwrap();
     let arguments = [
+        "--demo",
         "--config",
         file.path().to_str().unwrap(),
         "--log",
@@ -526,11 +528,7 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
 async fn with_an_admin_listener_metrics_are_served_only_there() {
     let free = oncewire_test_nats::free_address().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(
-        file.path(),
-        "metrics = true\nheader_read_timeout_seconds = 300\n",
-    )
-    .unwrap();
+    std::fs::write(file.path(), "metrics = true\n").unwrap();
     let arguments = [
         "--config",
         file.path().to_str().unwrap(),

@@ -68,7 +68,7 @@ impl Site {
         let storage = match &nats {
             Some(nats) => format!(
                 "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
-                 nats_prefix = 'ow'\nallow_single_replica = true\nhub_log_bytes_max = 268435456",
+                 nats_prefix = 'ow'\nhub_log_bytes_max = 268435456",
                 nats.urls(),
                 nats.monitor_urls()
             ),

@@ -223,6 +223,9 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
         .ok()
         .context("a path is not valid UTF-8")?;
     let mut arguments = vec!["--config".to_owned(), config];
+    if kind == Kind::UnreadResponses {
+        arguments.push("--demo".to_owned());
+    }
     if kind.is_on_disk() {
         let data = scratch.path().join("data");
         arguments.extend([

@@ -106,7 +106,7 @@ impl Builder {
     }
 
     /// Sets the size of the largest request, in bytes. It must not exceed the gateway's
-    /// `websocket_message_bytes_max`. The default of both is 1 MiB.
+    /// `message_bytes_max`. The default of both is 1 MiB.
     pub fn message_bytes_max(mut self, bytes: usize) -> Self {
         self.settings.message_bytes_max = bytes;
         self

@@ -28,7 +28,7 @@ export interface ClientOptions {
   protocol?: "json" | "protobuf";
   /** The metadata key for message ids. It must equal the hub's `message_id_metadata`. Default: `message-id`. */
   messageIdKey?: string;
-  /** The gateway's `websocket_message_bytes_max`. The client refuses a larger request, which would end the session. Default: 1 MiB. */
+  /** The gateway's `message_bytes_max`. The client refuses a larger request, which would end the session. Default: 1 MiB. */
   messageBytesMax?: number;
   /**
    * How late a response may be before the client pings, and how long it then waits before it replaces the socket, in

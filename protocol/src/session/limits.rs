@@ -14,7 +14,7 @@ pub struct OutboxLimits {
 }
 
 /// Limits on a socket's pending requests and replies. The socket is not read while any limit is reached (R9).
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
     /// The maximum number of requests that have been read but not resolved.
     pub requests_max: usize,

@@ -195,10 +195,6 @@ pub struct NatsArgs {
     #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
     nats_replicas: Option<u8>,
 
-    /// Allow --nats-replicas 1. Losing that server then loses messages
-    #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
-    allow_single_replica: bool,
-
     /// Prefix of the cluster's NATS subjects and streams [default: ow]
     #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
     nats_prefix: Option<String>,
@@ -226,7 +222,6 @@ impl NatsArgs {
             nats_tls_cert: self.nats_tls_cert.clone(),
             nats_tls_key: self.nats_tls_key.clone(),
             nats_replicas: self.nats_replicas,
-            allow_single_replica: self.allow_single_replica.then_some(true),
             nats_prefix: self.nats_prefix.clone(),
             nats_monitor_urls: self.nats_monitor_urls.clone(),
             ..ClusterOverrides::default()

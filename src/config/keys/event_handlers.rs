@@ -1,6 +1,6 @@
 //! Settings for event handlers: the application's HTTP endpoints that receive session and user events.
 
-use std::path::PathBuf;
+use std::time::Duration;
 
 use oncewire_protocol::log::PresenceKind;
 use oncewire_protocol::session::GroupPattern;
@@ -11,6 +11,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::history::deserialize_group_pattern;
 use crate::config::{Secret, UrlTemplate};
+
+const DEFAULT_TIMEOUT_SECONDS: u64 = 100;
+/// The delay before each retry of an event, if the timeout is at least `DEFAULT_TIMEOUT_SECONDS`.
+const RETRY_DELAYS_MS: [u64; 3] = [1000, 3000, 5000];
 
 /// One event handler of a hub.
 // Not declared with `table!`, which needs a default for every key.
@@ -68,41 +72,22 @@ pub struct EventHandler {
 
     /// Time limit for one event, in seconds, including all retries and reading the response.
     ///
+    /// After a network error, status 408, or a status of 500 or above, an event is retried after 1, 3 and 5
+    /// seconds. These delays shrink in proportion if the time limit is below 100. A retry has the same
+    /// `ce-id`, so the handler can detect duplicates.
+    ///
     /// Cost: the client's later requests wait for the event.
     ///
     /// Danger: a client that waits for `connect` may give up earlier. That wait does not count towards
-    /// `handshake_timeout_seconds`.
+    /// `request_timeout_seconds`.
     #[serde(default = "default_timeout_seconds")]
     #[schemars(range(min = 1, max = 600))]
     pub timeout_seconds: u64,
-
-    /// The delay before each retry, in seconds, or `[]` for no retries. An event is retried after a network
-    /// error, status 408, or a status of 500 or above. A retry has the same `ce-id`, so the handler can
-    /// detect duplicates.
-    ///
-    /// Cost: while the handler is down, each event waits through all delays before it fails.
-    #[serde(default = "default_retry_after_seconds")]
-    #[schemars(length(max = 10), inner(range(min = 0, max = 60)))]
-    pub retry_after_seconds: Vec<u64>,
-
-    /// Maximum number of events in flight to this handler. At the limit, `connect` is refused with 503, and a
-    /// user event fails as if the handler had failed.
-    ///
-    /// Cost: with HTTP/1.1, each event uses a connection, and so a file descriptor on both sides.
-    #[serde(default = "default_requests_max")]
-    #[schemars(range(min = 1, max = 100_000))]
-    pub requests_max: usize,
 
     /// A token that is sent with each event as `Authorization: Bearer`.
     #[serde(default, deserialize_with = "deserialize_bearer_token")]
     #[schemars(required, example = &"{file:/etc/oncewire/bearer-token}")]
     pub bearer_token: Option<Secret>,
-
-    /// PEM file with the certificate authorities for an HTTPS handler. Defaults to the system's authorities.
-    /// The file is read at startup, and when this handler's settings change.
-    #[serde(default)]
-    #[schemars(required, example = &"/etc/oncewire/handler-ca.pem")]
-    pub tls_ca: Option<PathBuf>,
 }
 
 /// The user events that a handler receives.
@@ -198,6 +183,14 @@ pub enum PresenceEvent {
 }
 
 impl EventHandler {
+    /// Returns the delay before each retry of an event. The delays shrink with a short timeout, so that all
+    /// retries fit in it.
+    pub fn retry_delays(&self) -> [Duration; 3] {
+        let timeout_seconds = self.timeout_seconds.min(DEFAULT_TIMEOUT_SECONDS);
+        RETRY_DELAYS_MS
+            .map(|ms| Duration::from_millis(ms * timeout_seconds / DEFAULT_TIMEOUT_SECONDS))
+    }
+
     /// Returns true if the handler receives presence events of this kind for `group`.
     pub fn accepts_presence_event(&self, kind: PresenceKind, group: &str) -> bool {
         let event = if kind == PresenceKind::Joined {
@@ -220,15 +213,7 @@ fn default_abuse_protection() -> bool {
 }
 
 fn default_timeout_seconds() -> u64 {
-    100
-}
-
-fn default_retry_after_seconds() -> Vec<u64> {
-    vec![1, 3, 5]
-}
-
-fn default_requests_max() -> usize {
-    4096
+    DEFAULT_TIMEOUT_SECONDS
 }
 
 fn deserialize_bearer_token<'de, D: Deserializer<'de>>(
@@ -272,13 +257,24 @@ mod tests {
         assert_eq!(handler.user_event_pattern, None);
         assert_eq!(handler.system_events, []);
         assert!(handler.abuse_protection);
-        assert_eq!((handler.timeout_seconds, handler.requests_max), (100, 4096));
-        assert_eq!(handler.retry_after_seconds, [1, 3, 5]);
-        assert_eq!((handler.bearer_token, handler.tls_ca), (None, None));
+        assert_eq!(handler.timeout_seconds, 100);
+        assert_eq!(handler.bearer_token, None);
         assert_eq!(
             read("").unwrap().hub("chat").on_event_failure,
             EventFailure::Ack
         );
+    }
+
+    #[test]
+    fn retry_delays_shrink_with_a_short_timeout() {
+        for (keys, expected_ms) in [
+            ("", [1000, 3000, 5000]),
+            ("timeout_seconds = 600", [1000, 3000, 5000]),
+            ("timeout_seconds = 10", [100, 300, 500]),
+        ] {
+            let delays = handler(keys).unwrap().retry_delays();
+            assert_eq!(delays, expected_ms.map(Duration::from_millis), "{keys}");
+        }
     }
 
     #[test]
@@ -294,10 +290,7 @@ mod tests {
             system_events = ["connect", "connected", "disconnected"]
             abuse_protection = false
             timeout_seconds = 7
-            retry_after_seconds = []
-            requests_max = 8
             bearer_token = "{env:CARGO_PKG_NAME}"
-            tls_ca = "/etc/ca.pem"
             [[hubs."Chat".event_handlers]]
             url_template = "http://second.example/"
             user_event_pattern = "*"
@@ -321,13 +314,11 @@ mod tests {
         ];
         assert_eq!(first.system_events, all);
         assert!(!first.abuse_protection);
-        assert_eq!((first.timeout_seconds, first.requests_max), (7, 8));
-        assert_eq!(first.retry_after_seconds, [0_u64; 0]);
+        assert_eq!(first.timeout_seconds, 7);
         assert_eq!(
             first.bearer_token.as_ref().map(Secret::expose),
             Some("oncewire")
         );
-        assert_eq!(first.tls_ca, Some("/etc/ca.pem".into()));
         assert_eq!(second.user_event_pattern, Some(UserEventPattern::All));
         assert_eq!(config.hub("CHAT").on_event_failure, EventFailure::Close);
         assert_eq!(config.hub("other").on_event_failure, EventFailure::Ack);
@@ -383,13 +374,6 @@ mod tests {
                 "hubs.\"chat\".event_handlers[0].timeout_seconds = 0 is out of range",
             ),
             ("timeout_seconds = 601", "1 to 600"),
-            ("requests_max = 0", "1 to 100000"),
-            ("requests_max = 100001", "1 to 100000"),
-            ("retry_after_seconds = [1, 61]", "retry_after_seconds = 61"),
-            (
-                "retry_after_seconds = [0,0,0,0,0,0,0,0,0,0,0]",
-                "retry_after_seconds may have at most 10 entries",
-            ),
             (
                 "bearer_token = \"{env:ONCEWIRE_NOT_SET}\"",
                 "ONCEWIRE_NOT_SET is not set",
@@ -398,13 +382,7 @@ mod tests {
             let message = handler(keys).unwrap_err();
             assert!(message.contains(part), "{keys}: {message}");
         }
-        for (key, value) in [
-            ("timeout_seconds", "600"),
-            ("requests_max", "100000"),
-            ("retry_after_seconds", "[60, 0, 0, 0, 0, 0, 0, 0, 0, 60]"),
-        ] {
-            assert!(handler(&format!("{key} = {value}")).is_ok(), "{key}");
-        }
+        assert!(handler("timeout_seconds = 600").is_ok());
         let message = read("[[hubs.chat.event_handlers]]\n")
             .unwrap_err()
             .to_string();

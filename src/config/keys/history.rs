@@ -303,10 +303,12 @@ mod tests {
     #[test]
     fn the_history_of_the_demo_counts_against_the_memory_limit_and_takes_only_what_is_left() {
         let load = |mib: u64| {
-            load(&format!(
-                "message_memory_bytes_max = {}\ndemo = true\nhubs.a.{ROOMS}",
-                mib * MIB
-            ))
+            let text = format!("message_memory_bytes_max = {}\nhubs.a.{ROOMS}", mib * MIB);
+            let overrides = Overrides {
+                demo: Some(true),
+                ..Overrides::default()
+            };
+            Config::from_toml(&text, overrides).map_err(|error| error.to_string())
         };
         assert_eq!(load(256).unwrap().rules("demo").history_bytes_max, 64 * MIB);
         assert_eq!(load(130).unwrap().rules("demo").history_bytes_max, MIB);

@@ -35,7 +35,6 @@ mod macros;
 mod memory;
 mod oidc;
 mod presence;
-mod rates;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -44,6 +43,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
+use super::limits::Limits;
 use super::secrets::Secret;
 use super::values::{AddressRange, AllowedOrigin, address};
 pub use choices::{
@@ -59,32 +59,22 @@ use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
 pub use oidc::{KeySource, Oidc, TokenUse};
 pub use presence::Presence;
-pub(super) use rates::DEFAULT_BURST_SECONDS;
-pub use rates::Rates;
 pub use rules::{DEMO_GUARD_HUBS, DEMO_HUB, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
-/// The minimum of `isolation_close_seconds`. In less time, a gateway cannot tell whether it is cut off from
-/// NATS or NATS is only electing a stream leader.
-pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
 
 config_tables! {
     /// The configuration of an Oncewire gateway.
     pub struct Config {
         /// Address and port for plain HTTP. The address may be a name such as `localhost`, and port 0 picks a
-        /// free port. If unset, `default_listen` is used without TLS, and plain HTTP is off with TLS.
+        /// free port. If unset, it is `127.0.0.1:7080` without TLS, and plain HTTP is off with TLS.
         ///
         /// Danger: on an address that others can reach, tokens travel unencrypted unless a proxy terminates
         /// TLS.
         #[serde(deserialize_with = "address::deserialize_optional_listen")]
         listen: Option<SocketAddr> = None, example: "127.0.0.1:7080";
-
-        /// Address and port for plain HTTP if `listen` is unset and TLS is off. It lets container images and
-        /// packages change the default address without enabling plain HTTP alongside TLS.
-        #[serde(deserialize_with = "address::deserialize_listen")]
-        default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
 
         /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It
         /// keeps responding when the other listeners are overloaded. The other listeners still serve
@@ -226,15 +216,12 @@ config_tables! {
         /// PEM file with the private key of `nats_tls_cert`.
         nats_tls_key: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-key.pem";
 
-        /// The number of NATS servers that store each new stream: 3 or 5, or 1 with `allow_single_replica`.
-        /// The cluster works while more than half of them are up.
+        /// The number of NATS servers that store each new stream: 3 or 5, or 1 for trying things out. The
+        /// cluster works while more than half of them are up.
+        ///
+        /// Danger: with 1, all sessions and messages are lost if that server's disk fails.
         #[schemars(extend("enum" = [1, 3, 5]))]
         nats_replicas: u8 = 3;
-
-        /// Allows streams with a single replica.
-        ///
-        /// Danger: if that server's disk fails, all sessions and messages are lost.
-        allow_single_replica: bool = false;
 
         /// The prefix of the cluster's NATS subjects and streams: 1 to 32 lowercase letters and digits.
         /// Gateways with different prefixes form separate clusters, unless `gateway_sets` lists both.
@@ -257,12 +244,6 @@ config_tables! {
         /// Cost: each hub may use this much disk space on each replica.
         hub_log_bytes_max: u64 = 8 * GIB, range: MIB..=1024 * GIB;
 
-        /// Time without NATS, in seconds, after which a gateway closes its sockets so that their clients try
-        /// another gateway. Defaults to 20 seconds less than the shortest `session_retention_seconds`.
-        ///
-        /// Danger: if it exceeds the retention, sessions expire before their clients move.
-        isolation_close_seconds: Option<u64> = None, range: ISOLATION_CLOSE_SECONDS_MIN..=WEEK_SECONDS, example: 40;
-
         /// The secret that signs reconnection tokens and the REST API's continuation tokens (for paging), at
         /// least 32 bytes. Defaults to a random secret that is kept in the store.
         ///
@@ -282,44 +263,22 @@ config_tables! {
         /// balancer needs to notice, so that no client is refused.
         drain_delay_seconds: u64 = 0, range: 0..=300;
 
-        /// Maximum size of a message from a client, in bytes, after its frames are reassembled. A larger
-        /// message closes the socket with code 1009 and ends the session.
+        /// Maximum size of a WebSocket message from a client, and of the body of an HTTP request, in bytes. A
+        /// larger message closes the socket with code 1009 and ends the session. A larger request gets 413.
         ///
-        /// Cost: each socket may buffer this much while it reads.
-        websocket_message_bytes_max: usize = MIB as usize, range: 1..=64 * MIB;
-
-        /// Initial size of a socket's read buffer, in bytes. The buffer grows for larger messages.
-        ///
-        /// Cost: this much for each socket in mid-message. With a smaller buffer, busy sockets copy more.
-        websocket_read_buffer_bytes: usize = 512, range: 64..=MIB;
-
-        /// Maximum number of connections per listener that have not finished their request headers or their
-        /// upgrade. A refused resume counts until its connection closes. At the limit, the gateway finds the
-        /// client address with the most connections that are waiting for their client, and closes the oldest
-        /// of those connections. If all connections are waiting for the gateway, the new one waits.
-        ///
-        /// Cost: a read buffer of up to 64 KiB each.
-        ///
-        /// Danger: if it is too low, slow clients are dropped when many reconnect after a restart.
-        handshakes_pending_max: usize = 4096, range: 1..=1_000_000;
+        /// Cost: each connection may buffer this much while it reads.
+        message_bytes_max: usize = MIB as usize, range: 1..=64 * MIB;
 
         /// Maximum number of HTTP connections per listener, including idle ones but not WebSockets. At the
         /// limit, the address with the most idle connections loses its oldest. If all are busy, the new one
         /// gets 503 with `Retry-After`.
         ///
+        /// In addition, twice as many connections may be in their handshake, and twice as many events may be
+        /// in flight to each event handler.
+        ///
         /// Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does
         /// not read its response.
         http_connections_max: usize = 2048, range: 1..=1_000_000;
-
-        /// Time for which an idle HTTP connection stays open, in seconds.
-        ///
-        /// Danger: if a proxy keeps idle connections for longer, it sometimes uses a closed one and responds
-        /// with 502.
-        http_keep_alive_seconds: u64 = 75, range: 1..=3600;
-
-        /// Time after which an HTTP connection is closed if its client reads none of the response, in
-        /// seconds. It does not apply to WebSockets.
-        http_write_timeout_seconds: u64 = 30, range: 1..=300;
 
         /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets.
         /// Further connections are closed immediately. Unlimited if unset.
@@ -339,25 +298,11 @@ config_tables! {
         /// Danger: if the proxy does not set the chosen header, clients can claim any address.
         client_address_from: ClientAddressFrom = ClientAddressFrom::Connection;
 
-        /// Time limit for a client to send its request headers, in seconds.
-        header_read_timeout_seconds: u64 = 10, range: 1..=300;
-
-        /// Time limit for a WebSocket upgrade, in seconds, from the request headers to the 101 response.
+        /// Time limit for an HTTP request or a WebSocket upgrade, in seconds. One that takes longer gets 503.
+        /// An HTTP connection is also closed if its client reads none of a response for this long.
         ///
-        /// Danger: the official clients give up after 30 seconds.
-        handshake_timeout_seconds: u64 = 30, range: 1..=300;
-
-        /// Time limit for an HTTP request other than an upgrade, in seconds. A request that takes longer gets
-        /// 503.
+        /// Danger: the official clients give up on an upgrade after 30 seconds.
         request_timeout_seconds: u64 = 30, range: 1..=300;
-
-        /// Maximum size of an HTTP request body, in bytes. A larger request gets 413.
-        http_body_bytes_max: usize = MIB as usize, range: 0..=64 * MIB;
-
-        /// Maximum number of WebSocket connections. If unset, only the limit on open files applies. At the
-        /// limit, a new client replaces a socket of the user or address that has the most sockets. If that is
-        /// the new client's own user or address, the client gets 503, unless it is resuming a session.
-        connections_max: Option<usize> = None, range: 1..=10_000_000, example: 50_000;
 
         /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit,
         /// new sessions get 503, and existing ones can still be resumed.
@@ -402,34 +347,6 @@ config_tables! {
         message_memory_bytes_max: u64 = memory::default_budget_bytes(),
             range: MIB..=1024 * GIB, example: 536_870_912;
 
-        /// Maximum number of requests per socket that are waiting for the log. At the limit, the gateway
-        /// stops reading from the socket.
-        ///
-        /// Cost: the requests are held in memory.
-        pending_requests_max: usize = 1024, range: 1..=10_000;
-
-        /// Maximum total size of a socket's requests that are waiting for the log, in bytes. At the limit,
-        /// the gateway stops reading from the socket.
-        pending_request_bytes_max: usize = 4 * MIB as usize, range: 1..=GIB;
-
-        /// Maximum total size of the replies that are waiting to be written to a socket, in bytes. At the
-        /// limit, the gateway stops reading from the socket.
-        pending_reply_bytes_max: usize = 64 * 1024, range: 1..=64 * MIB;
-
-        /// Maximum number of groups per session. Further joins are refused, as are joins that would take the
-        /// group names above 1 MiB in total. The application may add a session to twice as many groups.
-        ///
-        /// Cost: each membership uses memory and is part of the session's checkpoint.
-        groups_per_session_max: usize = 10_000, range: 1..=1_000_000;
-
-
-        /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts
-        /// of `public_urls`. `oncewire dev` turns it on. The hub `demo` then has history and presence.
-        ///
-        /// Danger: anyone who can reach it gets access tokens for the hubs `demo`, `demo_guard_off` and
-        /// `demo_guard_on`, and can disrupt their sockets.
-        demo: bool = false;
-
         /// Serves `GET /metrics` on the client listeners, in the OpenMetrics text format. If `admin_listen`
         /// is set, this key is ignored and metrics are served only there.
         ///
@@ -446,6 +363,23 @@ config_tables! {
         ///
         /// Danger: missing sessions and messages may go unnoticed.
         start_with_damaged_hubs: bool = false;
+
+        /// The address for plain HTTP if `listen` is unset and TLS is off. Container images change it through
+        /// [`Defaults`](super::Defaults). Not a key of the TOML file.
+        #[serde(skip)]
+        default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
+
+        /// The fixed limits. Not a key of the TOML file.
+        #[serde(skip)]
+        limits: Limits = Limits::default();
+
+        /// True if the gateway serves the demo page at `/` and its API under `/demo/`, as with the `dev`
+        /// command and `serve --demo`. Not a key of the TOML file.
+        ///
+        /// They are served only for loopback hosts and the hosts of [`Config::public_urls`]. Anyone who can
+        /// reach them gets access tokens for the demo's hubs, and can disrupt their sockets.
+        #[serde(skip)]
+        demo: bool = false;
 
         /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
         ///
@@ -502,14 +436,6 @@ config_tables! {
         #[schemars(length(max = 16))]
         oidc: Vec<Oidc> = Vec::new();
 
-        /// Rate limits for clients, all off by default. Requests above a rate are delayed and stay in order.
-        /// `[hubs."name".rates]` overrides individual limits for one hub.
-        ///
-        /// Danger: if a client exceeds its rate by so much that a request would wait more than 10 seconds, or
-        /// too many requests wait, its session is ended with close code 1008.
-        #[schemars(extend("x-hub-override" = true))]
-        rates: Rates = Rates::default(), reloadable: true;
-
         /// Settings for individual hubs, one `[hubs."name"]` section each. Hub names are case-insensitive.
         // The map's keys are converted to lower case when the configuration is loaded.
         hubs: BTreeMap<String, HubOverrides> = BTreeMap::new();
@@ -517,18 +443,11 @@ config_tables! {
 
     overridable {
         /// Time for which a session without a socket waits for its client, in seconds. The official clients
-        /// try to resume for 30 seconds, so a lower value causes a warning.
+        /// try to resume for 30 seconds, so a lower value causes a warning. After a close frame without a
+        /// code, as `stop()` of the JavaScript SDK sends, a session waits for at most 10 seconds.
         ///
         /// Cost: the session and its outbox stay in memory, even if the client never returns.
         session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
-
-        /// Time for which a session waits for its client after a close frame without a code, in seconds, if
-        /// that is less than `session_retention_seconds`. The JavaScript SDK's `stop()` closes in this way,
-        /// and so does a browser's `close()`. Others learn that the client has left only when its session
-        /// ends.
-        ///
-        /// Danger: a client that closes without a code and resumes later than this has lost its session.
-        session_retention_after_close_seconds: u64 = 10, range: 1..=WEEK_SECONDS;
 
         /// Ends each session when the access token that opened it expires, with close code 1008. The client
         /// needs a new token for its next session. A change applies to the sessions that open afterwards.
@@ -550,14 +469,20 @@ config_tables! {
         /// Danger: a single message that is larger than this ends every session that it is sent to.
         outbox_bytes_max: usize = 32 * MIB as usize, range: 1..=GIB;
 
-        /// The number of executed ack ids that each session remembers, so that a retried request is not
-        /// executed again. It must be at least `pending_requests_max`. Azure Web PubSub remembers 1,000, so a
-        /// lower value causes a warning.
+        /// Maximum number of messages and events that a user may send per second, in one hub on one gateway.
+        /// A session without a user counts as a user of its own. A user may also join or leave this many
+        /// groups per second. Requests above the rate are delayed and stay in order. Unlimited if 0.
         ///
-        /// Cost: up to about 50 bytes of memory each.
+        /// Danger: if a request would wait more than 10 seconds, or too many requests wait, the session is
+        /// ended with close code 1008. The official clients join all their groups at once when they start a
+        /// new session.
+        messages_per_second: u64 = 0, range: 0..=1_000_000, reloadable: true;
+
+        /// Like `messages_per_second`, but for the size of a user's requests, in bytes.
         ///
-        /// Danger: if a client has more requests in flight than this, one may be executed twice.
-        ack_window_ids: usize = 10_000, range: 1..=1_000_000;
+        /// Danger: after one message that is much larger than 10 times this value, the next request ends its
+        /// session.
+        bytes_per_second: u64 = 0, range: 0..=GIB, reloadable: true;
 
         /// Interval between WebSocket pings, in seconds.
         ///
@@ -575,22 +500,6 @@ config_tables! {
         /// remove, add", the second add would be skipped.
         idempotency: Idempotency = Idempotency::Sends;
 
-        /// Time for which REST request ids are remembered, in seconds. It is also the maximum age of a
-        /// request's `Repeatability-First-Sent`.
-        ///
-        /// Cost: up to about 150 bytes of memory for each remembered request. Requests with
-        /// `Repeatability-Request-ID` are remembered for five minutes longer.
-        idempotency_window_seconds: u64 = 300, range: 60..=WEEK_SECONDS;
-
-        /// Maximum number of remembered REST request ids. `x-ms-client-request-id` and
-        /// `Repeatability-Request-ID` are counted separately. At the limit, the oldest id is dropped.
-        ///
-        /// Cost: 40 bytes per id in each checkpoint.
-        ///
-        /// Danger: if the application makes more requests than this before it retries one, that request may
-        /// be executed twice. With `Repeatability-Request-ID`, it gets 412 instead.
-        idempotency_requests_max: usize = 100_000, range: 1..=1_000_000;
-
         /// Time after a resume, in seconds, during which the gateway recognizes a request that an SDK sends
         /// again under a new ack id, and does not execute it twice. Off if 0. The official SDKs need 10. This
         /// is a hub rule.
@@ -603,10 +512,15 @@ config_tables! {
 
         /// Time for which a message id is remembered, in seconds. See `message_id_metadata`. This is a hub
         /// rule: lowering it needs `oncewire rules apply`.
+        ///
+        /// The ids of REST requests (see `idempotency`) are remembered as long, but for at least 300 seconds.
+        /// That is also the maximum age of a request's `Repeatability-First-Sent`.
         message_id_window_seconds: u32 = 300, range: 60..=WEEK_SECONDS, reloadable: true;
 
         /// Maximum number of remembered message ids per hub. At the limit, the oldest id is dropped, with a
         /// warning. This is a hub rule: lowering it needs `oncewire rules apply`.
+        ///
+        /// A hub remembers as many ids of REST requests, but at least 100,000 and at most 1,000,000.
         ///
         /// Cost: about 100 bytes of memory for each id. The ids of all hubs may use 3/16 of
         /// `message_memory_bytes_max`, and at least 24 MiB. Beyond that, messages with new ids are refused.
@@ -654,9 +568,6 @@ config_tables! {
         #[schemars(length(max = 100))]
         presence: Vec<Presence> = Vec::new(), reloadable: true;
 
-        /// Rate limits for this hub's clients. Each key overrides the same key of `[rates]`.
-        rates: Rates = Rates::default(), reloadable: true;
-
         /// The point at which a message of this hub is acknowledged. Overrides the general `durability`.
         durability: Option<Durability> = None;
 
@@ -685,12 +596,6 @@ impl Config {
                 .get(&name.to_ascii_lowercase())
                 .unwrap_or(&no_overrides),
         )
-    }
-
-    /// Returns the size of the largest message that a client or the application may send, in bytes.
-    pub fn message_bytes_max(&self) -> usize {
-        self.websocket_message_bytes_max
-            .max(self.http_body_bytes_max)
     }
 
     /// Returns true if `address` is in [`Config::trusted_proxies`].

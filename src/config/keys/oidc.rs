@@ -1,7 +1,6 @@
 //! Settings for OpenID Connect providers.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,16 +13,9 @@ table! {
     /// An OpenID Connect provider whose tokens are accepted.
     #[schemars(extend("required" = ["issuer"]))]
     pub struct Oidc {
-        /// The provider's URL, exactly as in the `iss` claim of its tokens. Unless `discovery_url` or
-        /// `jwks_url` is set, the gateway finds the provider's keys through the discovery document under this
-        /// URL.
+        /// The provider's URL, exactly as in the `iss` claim of its tokens. Unless `jwks_url` is set, the
+        /// gateway finds the provider's keys through the discovery document under this URL.
         issuer: String = String::new(), example: "https://login.example.com/realms/main";
-
-        /// The URL of the provider's discovery document, if it is not under `issuer`. The document must still
-        /// name `issuer`, and the keys are fetched from its `jwks_uri`.
-        #[schemars(with = "Option<String>")]
-        discovery_url: Option<Url> = None,
-            example: "https://login.internal/realms/main/.well-known/openid-configuration";
 
         /// The URL of the provider's key set. If it is set, no discovery document is read.
         #[schemars(with = "Option<String>")]
@@ -63,10 +55,6 @@ table! {
         /// that starts with `/` is a JSON Pointer.
         rights_claim: String = "roles".into();
 
-        /// A prefix of the rights in `rights_claim`, such as `ow/` for the scope `ow/owner`. Values without it
-        /// are ignored.
-        rights_prefix: Option<String> = None, example: "ow/";
-
         /// The hubs that this provider's tokens are valid for. `*` matches all hubs.
         ///
         /// Danger: with `*`, any client can create hubs, and so use up most of `hubs_max`.
@@ -85,24 +73,12 @@ table! {
         /// The claim that lists a client's roles, such as `webpubsub.sendToGroup`.
         roles_claim: String = "role".into();
 
-        /// A prefix of the roles in `roles_claim`. Values without it are ignored.
-        roles_prefix: Option<String> = None, example: "ow/";
+        /// A prefix of the rights in `rights_claim` and the roles in `roles_claim`, such as `ow/` for the
+        /// scope `ow/owner`. Values without it are ignored.
+        permission_prefix: Option<String> = None, example: "ow/";
 
         /// The claim that lists the groups that a client joins when it connects.
         groups_claim: String = "webpubsub.group".into();
-
-        /// Interval between fetches of the provider's keys, in seconds.
-        ///
-        /// Danger: a key that the provider has revoked stays valid until the next fetch.
-        keys_refresh_seconds: u64 = 300, range: 1..=3600;
-
-        /// Minimum time between the extra fetches that tokens with an unknown key trigger, in seconds.
-        ///
-        /// Cost: an unauthenticated client can make each gateway call the provider this often.
-        keys_cooldown_seconds: u64 = 30, range: 1..=3600;
-
-        /// PEM file with the certificate authorities for the provider. Defaults to the system's authorities.
-        tls_ca: Option<PathBuf> = None, example: "login-ca.pem";
     }
 }
 
@@ -134,26 +110,19 @@ impl KeySource {
 }
 
 impl Oidc {
-    /// Returns the source of the provider's keys: `jwks_url` if it is set, else `discovery_url`, else the
-    /// standard discovery document under `issuer`. In the last case, returns `None` if `issuer` is not a URL
-    /// that [`Oidc::may_fetch`] accepts, or if it has a query or a fragment.
+    /// Returns the source of the provider's keys: `jwks_url` if it is set, else the standard discovery
+    /// document under `issuer`. In that case, returns `None` if `issuer` is not a URL that
+    /// [`Oidc::may_fetch`] accepts, or if it has a query or a fragment.
     pub fn key_source(&self) -> Option<KeySource> {
         if let Some(url) = &self.jwks_url {
             return Some(KeySource::KeySet(url.clone()));
         }
-        let under_issuer = || {
-            let url = format!(
-                "{}/.well-known/openid-configuration",
-                self.issuer.trim_end_matches('/')
-            );
-            Url::parse(&url)
-                .ok()
-                .filter(|url| is_base_url(url) && self.may_fetch(url))
-        };
-        self.discovery_url
-            .clone()
-            .or_else(under_issuer)
-            .map(KeySource::Discovery)
+        let issuer = self.issuer.trim_end_matches('/');
+        let url = Url::parse(&format!("{issuer}/.well-known/openid-configuration")).ok()?;
+        if !is_base_url(&url) || !self.may_fetch(&url) {
+            return None;
+        }
+        Some(KeySource::Discovery(url))
     }
 
     /// Returns true if `url` has no user name or password, and uses `https`. Plain `http` is also accepted if

@@ -257,16 +257,20 @@ mod tests {
     #[test]
     fn the_demo_fixes_the_guard_of_its_two_hubs_and_of_no_other() {
         let [off, on] = DEMO_GUARD_HUBS;
-        let seconds = |text| [off, on, "demo"].map(|hub| load(text).rules(hub).retry_guard_seconds);
-        assert_eq!(seconds("demo = true"), [0, 10, 0]);
-        assert_eq!(seconds("demo = true\nretry_guard_seconds = 5"), [0, 10, 5]);
-        assert_eq!(seconds("retry_guard_seconds = 5"), [5, 5, 5]);
+        let seconds = |demo, text| {
+            let config = Config { demo, ..load(text) };
+            [off, on, "demo"].map(|hub| config.rules(hub).retry_guard_seconds)
+        };
+        assert_eq!(seconds(true, ""), [0, 10, 0]);
+        assert_eq!(seconds(true, "retry_guard_seconds = 5"), [0, 10, 5]);
+        assert_eq!(seconds(false, "retry_guard_seconds = 5"), [5, 5, 5]);
     }
 
     #[test]
     fn the_hubs_like_the_demo_get_history_and_presence_within_the_memory_limit() {
-        let config = load("demo = true\nmessage_memory_bytes_max = 8388608");
+        let config = load("message_memory_bytes_max = 8388608");
         let config = Config {
+            demo: true,
             history_and_presence_hubs: vec!["Chat".to_owned()],
             ..config
         };

@@ -6,16 +6,17 @@
 
 mod overrides;
 mod parse;
+mod removed_key;
 mod unknown_key;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::keys::DEFAULT_BURST_SECONDS;
 use super::{Config, ConfigError, HubOverrides, Store};
 pub use overrides::{ClusterOverrides, Defaults, Overrides};
 use parse::parse;
+pub use removed_key::removal_advice;
 pub use unknown_key::variable_advice;
 
 impl Config {
@@ -118,13 +119,9 @@ impl Config {
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
         self.drain_seconds = Some(self.drain_duration().as_secs());
-        self.rates
-            .burst_seconds
-            .get_or_insert(DEFAULT_BURST_SECONDS);
         match self.node() {
             Some(node) => {
                 self.node_name = Some(node.to_string());
-                self.isolation_close_seconds = Some(self.evacuation_seconds().0);
                 self.hubs_max = Some(self.cluster_hubs_max());
             }
             None => self.durability = self.durability.or(Some(self.effective_durability(None))),

@@ -77,23 +77,16 @@ impl Defaults {
     /// the contents of that file.
     fn apply(self, config: &mut Config, text: &str) {
         let file: toml::Table = text.parse().unwrap_or_default();
-        let lacks = |key: &str| !file.contains_key(key);
-        replace(
-            &mut config.default_listen,
-            self.listen.filter(|_| lacks("default_listen")),
-        );
-        replace(
-            &mut config.tls_listen,
-            self.tls_listen.filter(|_| lacks("tls_listen")),
-        );
-        replace(
-            &mut config.admin_listen,
-            self.admin_listen.filter(|_| lacks("admin_listen")),
-        );
-        replace(
-            &mut config.data_dir,
-            self.data_dir.filter(|_| lacks("data_dir")),
-        );
+        replace(&mut config.default_listen, self.listen);
+        if !file.contains_key("tls_listen") {
+            replace(&mut config.tls_listen, self.tls_listen);
+        }
+        if !file.contains_key("admin_listen") {
+            replace(&mut config.admin_listen, self.admin_listen);
+        }
+        if !file.contains_key("data_dir") {
+            replace(&mut config.data_dir, self.data_dir);
+        }
     }
 }
 
@@ -119,8 +112,6 @@ pub struct ClusterOverrides {
     pub nats_tls_key: Option<PathBuf>,
     /// See [`Config::nats_replicas`].
     pub nats_replicas: Option<u8>,
-    /// See [`Config::allow_single_replica`].
-    pub allow_single_replica: Option<bool>,
     /// See [`Config::nats_prefix`].
     pub nats_prefix: Option<String>,
     /// See [`Config::nats_monitor_urls`].
@@ -190,10 +181,6 @@ impl Overrides {
         replace(&mut config.nats_tls_cert, self.cluster.nats_tls_cert);
         replace(&mut config.nats_tls_key, self.cluster.nats_tls_key);
         replace(&mut config.nats_replicas, self.cluster.nats_replicas);
-        replace(
-            &mut config.allow_single_replica,
-            self.cluster.allow_single_replica,
-        );
         replace(&mut config.nats_prefix, self.cluster.nats_prefix);
         replace_list(
             &mut config.nats_monitor_urls,

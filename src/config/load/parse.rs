@@ -1,5 +1,6 @@
 //! Parses the TOML file, and turns the parser's errors into messages that contain no secret.
 
+use super::removed_key::removal_advice;
 use super::unknown_key::advice;
 use crate::config::secrets::{has_credentials, mask_value, redacted};
 use crate::config::{Config, ConfigError};
@@ -29,6 +30,13 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
     let message = error.message();
     if message.starts_with("unknown field") {
         let unknown_key = key.rsplit('.').next().unwrap_or_default();
+        if let Some(advice) = removal_advice(unknown_key) {
+            return ConfigError::RemovedKey {
+                line,
+                key: redacted(key).to_owned(),
+                advice,
+            };
+        }
         let advice = advice(unknown_key, message);
         return ConfigError::UnknownKey {
             line,

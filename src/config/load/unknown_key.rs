@@ -43,7 +43,7 @@ const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
 ];
 
 /// The prefix of the gateway's environment variables.
-const VARIABLE_PREFIX: &str = "ONCEWIRE_";
+pub(super) const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const SIMILARITY_MIN: f64 = 0.6;
@@ -57,9 +57,6 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     let snake_key = snake_case(unknown_name);
     if is_known(&snake_key) {
         return Some(format!("it is called {snake_key} here"));
-    }
-    if is_known("rates") && (snake_key.ends_with("_per_second") || snake_key == "burst_seconds") {
-        return Some("rate limits belong under [rates] or [hubs.\"name\".rates]".to_owned());
     }
     let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
     if let Some(hub_key) = hub_keys.get(&snake_key).filter(|_| is_known("hubs")) {

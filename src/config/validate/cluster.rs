@@ -43,14 +43,8 @@ pub enum ClusterConfigError {
     #[error("a client certificate for NATS needs both nats_tls_cert and nats_tls_key")]
     IncompleteCertificate,
     /// `nats_replicas`, the number of NATS servers that store each log, is not 1, 3 or 5.
-    #[error("nats_replicas must be 3 or 5, or 1 with allow_single_replica")]
+    #[error("nats_replicas must be 3 or 5, or 1 for trying things out")]
     BadReplicas,
-    /// `nats_replicas` is 1 without `allow_single_replica`.
-    #[error(
-        "with nats_replicas = 1 the loss of one NATS server loses acknowledged messages: use 3, or accept that with \
-         allow_single_replica = true (--allow-single-replica)"
-    )]
-    SingleReplica,
     /// `nats_monitor_urls` has fewer entries than `nats_urls`, and `allow_unchecked_sync` is off. The gateway
     /// needs each server's monitoring URL to check that the server syncs every write to disk.
     #[error(
@@ -122,10 +116,6 @@ impl Config {
             Error::IncompleteCertificate,
         )?;
         require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
-        require(
-            self.nats_replicas > 1 || self.allow_single_replica,
-            Error::SingleReplica,
-        )?;
         require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
         require(
             self.gateway_sets
@@ -171,7 +161,7 @@ fn is_valid_prefix(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Overrides;
+    use crate::config::{ConfigWarning, Overrides};
 
     const NATS: &str =
         "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
@@ -202,7 +192,6 @@ mod tests {
             ),
             (with("nats_tls_cert = 'f'"), "nats_tls_key"),
             (with("nats_replicas = 2"), "3 or 5"),
-            (with("nats_replicas = 1"), "--allow-single-replica"),
             (with("nats_prefix = 'a.b'"), "nats_prefix"),
             (
                 with(&format!(
@@ -236,8 +225,15 @@ mod tests {
                 "{text}: {refusal}"
             );
         }
-        read(
-            "nats_replicas = 1\nallow_single_replica = true\nnats_user = 'ann'\nnats_password = 'hush'",
+        read("nats_user = 'ann'\nnats_password = 'hush'");
+    }
+
+    #[test]
+    fn a_single_replica_gets_a_warning() {
+        assert_eq!(read("").warnings(), []);
+        assert_eq!(
+            read("nats_replicas = 1").warnings(),
+            [ConfigWarning::SingleReplica]
         );
     }
 }

@@ -89,8 +89,6 @@ fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static s
             "issuer",
             "must be an https URL without a user, query or fragment (http needs loopback or allow_insecure_http)",
         )
-    } else if is_refused(&section.discovery_url) {
-        ("discovery_url", url_problem)
     } else if is_refused(&section.jwks_url) {
         ("jwks_url", url_problem)
     } else if earlier_sections.iter().any(overlaps) {
@@ -178,9 +176,9 @@ mod tests {
             (
                 section(
                     "https://a",
-                    "discovery_url = 'file:///a'\nallow_insecure_http = true",
+                    "jwks_url = 'file:///a'\nallow_insecure_http = true",
                 ),
-                "oidc[0].discovery_url must be",
+                "oidc[0].jwks_url must be",
             ),
             (
                 section("https://a", "client_ids = ['*']"),
@@ -209,14 +207,6 @@ mod tests {
             (section("https://a", "for = []"), "oidc[0].for"),
             (section("https://a", "hubs = []"), "oidc[0].hubs"),
             (section("https://a", "hubs = ['chat*']"), "oidc[0].hubs"),
-            (
-                section("https://a", "keys_refresh_seconds = 3601"),
-                "oidc[0].keys_refresh_seconds",
-            ),
-            (
-                section("https://a", "keys_cooldown_seconds = 0"),
-                "oidc[0].keys_cooldown_seconds",
-            ),
             (sections(OIDC_SECTIONS_MAX + 1), "at most 16"),
             ("local_auth = false".to_owned(), "needs an [[oidc]]"),
             (
@@ -237,11 +227,7 @@ mod tests {
     #[test]
     fn values_at_the_limits_are_accepted() {
         load(&sections(OIDC_SECTIONS_MAX)).unwrap();
-        load(&section(
-            "http://localhost:1/",
-            "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1",
-        ))
-        .unwrap();
+        load(&section("http://localhost:1/", "")).unwrap();
         load(&(section("https://a", "") + &section("https://a", "for = ['clients']"))).unwrap();
     }
 

@@ -67,7 +67,7 @@ impl Config {
                 bytes_max,
             });
         }
-        self.check_ack_windows()
+        Ok(())
     }
 
     /// Checks every hub's `message_id_metadata`, which names the metadata entry that holds a message's id. It
@@ -106,26 +106,6 @@ impl Config {
             }
         }
         Ok(())
-    }
-
-    /// Checks that `ack_window_ids`, the number of executed ack ids that a session remembers, is at least
-    /// `pending_requests_max` for every hub.
-    ///
-    /// Up to `pending_requests_max` requests of a socket can wait to be appended, so a request and its
-    /// duplicate can be that many requests apart. A session that remembers fewer ack ids could forget the
-    /// first request before it gets to the duplicate, and execute both.
-    fn check_ack_windows(&self) -> Result<(), ConfigError> {
-        const KEY: &str = "ack_window_ids";
-        let maximum = Self::schema()["properties"][KEY]["maximum"]
-            .as_u64()
-            .unwrap_or(u64::MAX);
-        let check = |key: &str, ids| {
-            check_range(key, ids as u64, self.pending_requests_max as u64..=maximum)
-        };
-        check(KEY, self.ack_window_ids)?;
-        self.hubs
-            .keys()
-            .try_for_each(|hub| check(&hub_key(hub, KEY), self.hub(hub).ack_window_ids))
     }
 }
 

@@ -21,7 +21,7 @@
 //! its client closes too. `Handling` becomes `ReadingBody` while it waits for the request's body, and
 //! `Stalled` while the client does not read.
 //!
-//! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit (`handshakes_pending_max`). All
+//! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All
 //! other stages except `Exempt` share the HTTP connection limit (`http_connections_max`). A connection that
 //! counts against a limit occupies one of its slots.
 //!
@@ -71,7 +71,7 @@ pub enum Stage {
     ReadingBody,
 }
 
-/// A set of stages that share a limit: `handshakes_pending_max` or `http_connections_max`.
+/// A set of stages that share a limit: the handshake limit or the HTTP connection limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LimitClass {
     Handshake,

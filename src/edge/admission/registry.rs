@@ -309,7 +309,7 @@ impl SocketRegistry {
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
             tracing::warn!(
                 sockets,
-                "evicting sockets of the user or address that has the most: connections_max or the open file \
+                "evicting sockets of the user or address that has the most: the open file \
                  limit (ulimit -n) is reached"
             );
         }

@@ -98,7 +98,7 @@ impl RejectionReporter {
         let (throttle, warning) = match reason {
             Rejection::EvictedAtPoolLimit => (
                 &self.pool_limit_throttle,
-                "closing idle connections: handshakes_pending_max or http_connections_max is reached",
+                "closing idle connections: http_connections_max is reached, or twice as many are in their handshake",
             ),
             Rejection::AddressLimit => (
                 &self.address_limit_throttle,

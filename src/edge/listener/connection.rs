@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ConnectInfo;
@@ -103,7 +102,7 @@ impl Connection {
     /// `None` if the step times out, the connection is evicted or the gateway stops. The first two are logged
     /// and counted as rejections.
     async fn run_setup_step<T>(&self, step: impl Future<Output = T>) -> Option<T> {
-        let header_timeout = Duration::from_secs(self.listener.config.header_read_timeout_seconds);
+        let header_timeout = self.listener.config.limits.head_timeout;
         tokio::select! {
             result = timeout(header_timeout, step) => match result {
                 Ok(output) => return Some(output),

@@ -105,7 +105,7 @@ impl Listener {
             config: Arc::clone(config),
             router,
             admission: Arc::clone(admission),
-            pool: Pool::new(config.handshakes_pending_max, config.http_connections_max),
+            pool: Pool::new(config.handshakes_max(), config.http_connections_max),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
         }

@@ -38,9 +38,9 @@ pub(super) struct Timeouts {
 impl Timeouts {
     pub(super) fn new(config: &Config) -> Self {
         Self {
-            head: Duration::from_secs(config.header_read_timeout_seconds),
-            idle: Duration::from_secs(config.http_keep_alive_seconds),
-            write: Duration::from_secs(config.http_write_timeout_seconds),
+            head: config.limits.head_timeout,
+            idle: config.keep_alive(),
+            write: config.request_timeout(),
         }
     }
 

@@ -51,7 +51,7 @@ pub struct HttpRoutes {
 pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;
     let HttpRoutes { probes, api, demo } = http_routes;
-    let timeout = Duration::from_secs(config.request_timeout_seconds);
+    let timeout = config.request_timeout();
     let counters = shared.edge.engine.counters();
     // Pulls count as API requests, but have a limit of their own. So raise the API's limit by the number of
     // pulls in progress. Otherwise pulls that wait for messages could use it up, and workers could not make

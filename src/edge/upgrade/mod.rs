@@ -15,7 +15,6 @@ mod request;
 mod resume;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
@@ -46,6 +45,9 @@ use new_session::PendingSession;
 pub(super) use refusal::RefusalReporter;
 use refusal::{Refusal, RequestInfo};
 use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
+
+/// The initial size of a socket's read buffer. It grows for larger messages.
+const READ_BUFFER_BYTES: usize = 512;
 
 /// Returns the routes of the client endpoint: `/client/hubs/{hub}` and `/client/?hub={hub}`.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {
@@ -88,7 +90,7 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
     let (mut head, _) = request.into_parts();
     let config = shared.edge.engine.current_config().get();
     let mut handshake = Handshake {
-        deadline: Instant::now() + Duration::from_secs(config.handshake_timeout_seconds),
+        deadline: Instant::now() + config.request_timeout(),
         pool_slot: head.extensions.remove(),
         permit: head.extensions.remove(),
         shared: Arc::clone(&shared),
@@ -263,7 +265,7 @@ impl Handshake {
     async fn without_limits<T>(&mut self, step: impl Future<Output = T>) -> T {
         self.pool_slot = None;
         let output = step.await;
-        self.deadline = Instant::now() + Duration::from_secs(self.config.handshake_timeout_seconds);
+        self.deadline = Instant::now() + self.config.request_timeout();
         output
     }
 
@@ -316,8 +318,8 @@ impl Handshake {
             encoding: selection.subprotocol.encoding(),
             raw_target,
             ping_seconds: config.hub(hub.as_str()).websocket_ping_seconds,
-            read_buffer_bytes: config.websocket_read_buffer_bytes,
-            message_bytes_max: config.websocket_message_bytes_max,
+            read_buffer_bytes: READ_BUFFER_BYTES,
+            message_bytes_max: config.message_bytes_max,
             faults: shared
                 .edge
                 .faults

@@ -258,9 +258,7 @@ impl RefusalReporter {
                 tracing::warn!(%protocol, peer = peer.map(tracing::field::display), "{refusal}");
             }
             Refusal::SocketLimit if self.connections_max_throttle.should_log(now) => {
-                tracing::warn!(
-                    "refusing clients: connections_max or the open file limit (ulimit -n) is reached"
-                );
+                tracing::warn!("refusing clients: the open file limit (ulimit -n) is reached");
             }
             Refusal::AtCapacity if self.at_capacity_throttle.should_log(now) => tracing::warn!(
                 hub,

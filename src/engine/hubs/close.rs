@@ -120,11 +120,14 @@ impl Engine {
 
     /// Returns the idle time after which a hub is removed. It is at least the hub's idempotency window.
     pub(super) fn removal_delay(&self, name: &HubName) -> Duration {
-        let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
-        self.0
-            .hub_retention
-            .remove_after
-            .max(Duration::from_secs(window))
+        let remove_after = self.0.hub_retention.remove_after;
+        remove_after.max(self.idempotency_window(name))
+    }
+
+    /// Returns the time for which a hub remembers the ids of REST requests.
+    pub(super) fn idempotency_window(&self, name: &HubName) -> Duration {
+        let window = self.current_config().get().request_id_window(name.as_str());
+        Duration::from_secs(window.seconds.into())
     }
 
     /// Returns the time since the hub was last used.

@@ -194,10 +194,8 @@ impl Engine {
                 // Removing the hub too early would forget the ids of recent requests, and their retries would
                 // be executed again. So cap the idle time: the hub is kept for at least one more idempotency
                 // window, the time for which it recognizes duplicate requests.
-                let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
-                let idle_max = self
-                    .removal_delay(&name)
-                    .saturating_sub(Duration::from_secs(window));
+                let window = self.idempotency_window(&name);
+                let idle_max = self.removal_delay(&name).saturating_sub(window);
                 entry.last_used_at = to_instant(
                     handle.0.clock.now(),
                     empty_since.filter(|_| !is_used),

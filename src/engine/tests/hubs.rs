@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use super::restart::store;
 use super::*;
+use crate::config::{Limits, RequestIdWindow};
 use crate::engine::hubs::HUBS_PER_SWEEP_MAX;
 use crate::store::EmbeddedStore;
 
@@ -30,7 +31,13 @@ pub(super) const CLOSE_IMMEDIATELY: HubRetention = HubRetention {
 /// Disables the idempotency window, so that only the retention times keep an empty hub.
 fn config() -> Config {
     Config {
-        idempotency_window_seconds: 0,
+        limits: Limits {
+            request_id_window: Some(RequestIdWindow {
+                seconds: 0,
+                ids_max: 100_000,
+            }),
+            ..Limits::default()
+        },
         ..Config::default()
     }
 }
@@ -416,11 +423,7 @@ async fn a_hub_that_has_long_been_empty_is_removed() {
 #[tokio::test]
 async fn a_hub_is_not_removed_within_its_idempotency_window() {
     let directory = TempDir::new().unwrap();
-    let dedup_config = Config {
-        idempotency_window_seconds: 300,
-        ..Config::default()
-    };
-    let engine = engine(&directory, 1, dedup_config, REMOVE_IMMEDIATELY).await;
+    let engine = engine(&directory, 1, Config::default(), REMOVE_IMMEDIATELY).await;
     run_one_session(&engine, "one").await;
     assert_eq!(
         execute(&engine, send_to_all(), idempotency_key("once")).await,

@@ -7,6 +7,7 @@ use tempfile::TempDir;
 use super::hubs::{CLOSE_IMMEDIATELY, REMOVE_IMMEDIATELY, open_files, sweep_until};
 use super::restart::store;
 use super::*;
+use crate::config::{Limits, RequestIdWindow};
 use crate::store::conformance::CheckpointLookup;
 
 const FENCE: Action = Action::ChangeProducer(Producer {
@@ -20,7 +21,13 @@ const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer {
 
 fn without_ids() -> Config {
     Config {
-        idempotency_window_seconds: 0,
+        limits: Limits {
+            request_id_window: Some(RequestIdWindow {
+                seconds: 0,
+                ids_max: 100_000,
+            }),
+            ..Limits::default()
+        },
         ..Config::default()
     }
 }
@@ -128,7 +135,7 @@ async fn only_actions_that_leave_state_create_a_hub() {
 fn load(text: &str) -> Config {
     let config = Config::from_toml(text, crate::config::Overrides::default()).unwrap();
     Config {
-        idempotency_window_seconds: 0,
+        limits: without_ids().limits,
         ..config
     }
 }
@@ -589,8 +596,7 @@ fn a_stored_response_is_no_larger_than_what_nats_is_known_to_accept() {
     let bytes_max = |store, bytes| {
         let config = Config {
             store,
-            websocket_message_bytes_max: bytes,
-            http_body_bytes_max: 0,
+            message_bytes_max: bytes,
             ..without_ids()
         };
         hub_config(&config, &hub_name()).response_bytes_max

@@ -64,7 +64,7 @@ async fn an_unsupported_response_encoding_fails_without_a_retry() {
             .unwrap()
     })
     .await;
-    let handlers = application.handlers("retry_after_seconds = [0, 0]");
+    let handlers = application.handlers("timeout_seconds = 10");
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,
         Err(EventError::Failed)
@@ -186,7 +186,7 @@ async fn a_failed_attempt_is_retried_with_an_identical_request() {
             _ => echo(request),
         })
         .await;
-    let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
+    let handlers = application.handlers("timeout_seconds = 10");
     let result = reply(&handlers, user_event("c", "hi")).await;
     assert_eq!(result, (PayloadKind::Text, Bytes::from_static(b"hi")));
     let attempts = application.events();
@@ -216,7 +216,7 @@ async fn non_retryable_statuses_fail_immediately() {
             _ => status(200),
         })
         .await;
-        let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
+        let handlers = application.handlers("timeout_seconds = 10");
         let result = handlers.user_event(&hub(), user_event("c", "hi")).await;
         assert_eq!(result, Err(EventError::Failed), "{code}");
         let paths: Vec<_> = application
@@ -234,7 +234,7 @@ async fn an_unreachable_handler_fails_after_its_retries() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let extra_config = "retry_after_seconds = [0, 0]\nabuse_protection = false";
+    let extra_config = "timeout_seconds = 10\nabuse_protection = false";
     let handlers = webhooks(&handler_config(address, extra_config));
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,
@@ -381,7 +381,7 @@ async fn a_refused_client_gets_the_handlers_status() {
         (302, ConnectError::Failed),
     ] {
         let application = FakeApplication::start(move |_| status(code)).await;
-        let handlers = application.handlers("retry_after_seconds = [0]");
+        let handlers = application.handlers("timeout_seconds = 10");
         assert_eq!(handlers.connect(connect_request("c")).await, Err(expected));
         assert_eq!(
             application.events().len(),

@@ -65,7 +65,7 @@ async fn stalled_notifications_do_not_block_other_events() {
         _ => std::future::ready(status(204)).boxed(),
     })
     .await;
-    let handlers = application.handlers("requests_max = 4");
+    let handlers = application.handlers_with_requests_max(4);
     let tasks: Vec<_> = (0..1000)
         .map(|number| {
             tokio::spawn(handlers.disconnected(&hub(), disconnected(&number.to_string())))

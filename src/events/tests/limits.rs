@@ -31,7 +31,7 @@ async fn the_response_size_limit_applies_with_and_without_content_length() {
             })
         })
         .await;
-        let handlers = application.handlers("retry_after_seconds = [0]");
+        let handlers = application.handlers("timeout_seconds = 10");
         let outcome = handlers.user_event(&hub(), user_event("c", "hi")).await;
         let reply_bytes = outcome.map(|handled| handled.reply.unwrap().payload.bytes.len());
         assert_eq!(
@@ -57,7 +57,7 @@ async fn response_header_size_is_limited() {
                 .unwrap()
         })
         .await;
-        let handlers = application.handlers("retry_after_seconds = []");
+        let handlers = application.handlers("timeout_seconds = 10");
         let outcome = handlers.user_event(&hub(), user_event("c", "hi")).await;
         assert_eq!(outcome.is_ok(), expected, "{bytes}");
     }
@@ -117,7 +117,7 @@ async fn events_in_flight_are_limited() {
         .boxed()
     })
     .await;
-    let handlers = application.handlers("requests_max = 2");
+    let handlers = application.handlers_with_requests_max(2);
     let first = tokio::spawn(handlers.user_event(&hub(), user_event("a", "hi")));
     let second = tokio::spawn(handlers.connect(connect_request("b")));
     assert_eq!(
@@ -157,7 +157,7 @@ async fn a_response_may_arrive_before_the_request_body_is_read() {
     });
     let handlers = webhooks(&handler_config(
         address,
-        "abuse_protection = false\nretry_after_seconds = []",
+        "abuse_protection = false\ntimeout_seconds = 10",
     ));
     let large = user_event("c", &"x".repeat(1024 * 1024));
     let handled = handlers.user_event(&hub(), large).await.unwrap();
@@ -185,7 +185,7 @@ async fn a_lost_connection_is_retried() {
     });
     let handlers = webhooks(&handler_config(
         address,
-        "abuse_protection = false\nretry_after_seconds = [0, 0]",
+        "abuse_protection = false\ntimeout_seconds = 10",
     ));
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,

@@ -105,6 +105,12 @@ impl FakeApplication {
     fn handlers(&self, extra_config: &str) -> Webhooks {
         webhooks(&handler_config(self.address, extra_config))
     }
+
+    /// Like `handlers`, with a limit on the events in flight. It must be even.
+    fn handlers_with_requests_max(&self, requests_max: usize) -> Webhooks {
+        let limit = format!("http_connections_max = {}\n", requests_max / 2);
+        webhooks(&(limit + &handler_config(self.address, "")))
+    }
 }
 
 fn router(

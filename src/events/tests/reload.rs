@@ -66,7 +66,7 @@ async fn an_unchanged_handler_is_not_validated_again() {
     let both = format!(
         "{}{}",
         handler_config(application.address, ""),
-        handler_config(application.address, "requests_max = 1")
+        handler_config(application.address, "timeout_seconds = 1")
     );
     assert!(handlers.reload(&config(&both)).unwrap());
     handlers
@@ -87,7 +87,14 @@ async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the
     write(&handler_config(old.address, ""));
     let initial_config = Config::load(Some(&path), Overrides::default()).unwrap();
     let access_keys = AccessKeys::new(KEY, None).unwrap();
-    let handlers = Webhooks::new(&initial_config, access_keys.clone(), Arc::default()).unwrap();
+    let ca_file = Some("/nowhere/ca.pem".into());
+    let handlers = Webhooks::trusting(
+        ca_file,
+        &initial_config,
+        access_keys.clone(),
+        Arc::default(),
+    )
+    .unwrap();
     let current = ActiveConfig::new(Arc::new(initial_config));
     let file = ConfigReloader::new(
         Some(path.clone()),
@@ -124,8 +131,8 @@ async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the
         ),
         ("session_retention_seconds = 0", "session_retention_seconds"),
         (
-            "[[hubs.chat.event_handlers]]\nurl_template = \"https://a.example/\"\ntls_ca = \"/nowhere/ca.pem\"",
-            "hubs.\"chat\".event_handlers[0]: tls_ca: no certificate can be read from /nowhere/ca.pem",
+            "[[hubs.chat.event_handlers]]\nurl_template = \"https://a.example/\"",
+            "hubs.\"chat\".event_handlers[0]: no certificate can be read from /nowhere/ca.pem",
         ),
     ] {
         write(invalid);

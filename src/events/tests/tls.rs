@@ -90,19 +90,16 @@ impl TlsApplication {
         }
     }
 
-    fn handlers(&self, extra_config: &str) -> Webhooks {
-        webhooks(&format!(
+    /// Returns webhooks that send user events to this server, and trust only the authority of `trusted`.
+    fn handlers(&self, trusted: &Self) -> Webhooks {
+        let config = config(&format!(
             "[[hubs.chat.event_handlers]]\nurl_template = \"https://localhost:{}/{{event}}\"\n\
-             user_event_pattern = \"*\"\nretry_after_seconds = []\n{extra_config}",
+             user_event_pattern = \"*\"\ntimeout_seconds = 10",
             self.port
-        ))
-    }
-
-    fn ca_config(&self) -> String {
-        format!(
-            "tls_ca = \"{}\"",
-            self.directory.path().join("ca.pem").display()
-        )
+        ));
+        let ca_file = trusted.directory.path().join("ca.pem");
+        let access_keys = AccessKeys::new(KEY, None).unwrap();
+        Webhooks::trusting(Some(ca_file), &config, access_keys, Arc::default()).unwrap()
     }
 
     /// Returns the HTTP version of each event received.
@@ -124,7 +121,7 @@ async fn http_2_is_used_if_offered_and_http_1_1_otherwise() {
         (&[], Version::HTTP_11),
     ] {
         let application = TlsApplication::start(offered).await;
-        let handlers = application.handlers(&application.ca_config());
+        let handlers = application.handlers(&application);
         for _ in 0..2 {
             let outcome = handlers.user_event(&hub(), user_event("c", "hi")).await;
             assert_eq!(outcome, Ok(HandlerResponse::default()), "{offered:?}");
@@ -140,7 +137,7 @@ async fn http_2_is_used_if_offered_and_http_1_1_otherwise() {
 async fn a_handler_with_an_untrusted_certificate_gets_no_request() {
     let application = TlsApplication::start(&[]).await;
     let other = TlsApplication::start(&[]).await;
-    let handlers = application.handlers(&other.ca_config());
+    let handlers = application.handlers(&other);
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,
         Err(EventError::Failed)

@@ -86,7 +86,7 @@ async fn validation_falls_back_to_get_only_on_404() {
             "{code}"
         );
     }
-    let extra_config = "retry_after_seconds = [0, 0]";
+    let extra_config = "timeout_seconds = 10";
     let methods = vec![OPTIONS, OPTIONS, OPTIONS];
     assert_eq!(
         send_event(extra_config, |_| status(500)).await,

@@ -12,7 +12,7 @@
 //! | unknown | the last fetch succeeded, and no cooldown is running | triggers a fetch and waits for it |
 //! | unknown | the last fetch succeeded, and a cooldown is running | fails at once: the token is refused |
 //!
-//! A cooldown starts whenever a request triggers a fetch, and lasts `keys_cooldown_seconds`. A key counts
+//! A cooldown starts whenever a request triggers a fetch, and lasts `COOLDOWN`. A key counts
 //! as unknown if it was last fetched more than `KEYS_AGE_MAX` ago. Unavailable
 //! (`TokenError::IssuerUnavailable`) means that the token can't be checked now, and may be valid. A request
 //! for an unknown key also fails in that way if too many requests are already waiting.
@@ -24,9 +24,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::{PublicKeys, TokenError};
-use crate::config::Oidc;
 use crate::telemetry::{Counters, KeyFetchResult};
 
+/// The interval between fetches. A key that the issuer has revoked stays valid until the next fetch.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// The minimum time between fetches that requests trigger, and the maximum delay between retries. An
+/// unauthenticated client can make the gateway call the issuer this often.
+const COOLDOWN: Duration = Duration::from_secs(30);
 /// Maximum age of cached keys while fetches fail. Without it, an attacker who blocks access to the issuer
 /// could keep a stolen key valid indefinitely.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -36,9 +40,6 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The cached public keys of one issuer.
 pub(super) struct KeyCache {
     issuer: String,
-    refresh_interval: Duration,
-    /// The minimum time between fetches that requests trigger, and the maximum delay between retries.
-    cooldown: Duration,
     state: watch::Sender<State>,
     /// Limits the number of requests that wait for a fetch.
     waiter_permits: Semaphore,
@@ -73,16 +74,14 @@ impl State {
 impl KeyCache {
     /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch at a time. The status starts
     /// as `Pending`, so early requests wait for the first fetch.
-    pub(super) fn new(settings: &Oidc, waiters_max: usize) -> Self {
+    pub(super) fn new(issuer: &str, waiters_max: usize) -> Self {
         let state = State {
             keys: None,
             fetch_status: FetchStatus::Pending,
             triggered_at: None,
         };
         Self {
-            issuer: settings.issuer.clone(),
-            refresh_interval: Duration::from_secs(settings.keys_refresh_seconds),
-            cooldown: Duration::from_secs(settings.keys_cooldown_seconds),
+            issuer: issuer.to_owned(),
             state: watch::Sender::new(state),
             waiter_permits: Semaphore::new(waiters_max),
         }
@@ -100,7 +99,7 @@ impl KeyCache {
             let should_fetch = state.fetch_status == FetchStatus::Done
                 && state
                     .triggered_at
-                    .is_none_or(|triggered_at| triggered_at.elapsed() >= self.cooldown);
+                    .is_none_or(|triggered_at| triggered_at.elapsed() >= COOLDOWN);
             if should_fetch {
                 state.fetch_status = FetchStatus::Pending;
                 state.triggered_at = Some(Instant::now());
@@ -143,13 +142,13 @@ impl KeyCache {
                     // Fetch again after the refresh interval, or earlier if a request needs it.
                     let trigger =
                         state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending);
-                    let _ = timeout(self.refresh_interval, trigger).await;
+                    let _ = timeout(REFRESH_INTERVAL, trigger).await;
                 }
                 Err(error) => {
                     self.record_failure(&error, previous_status);
                     counters.issuer_key_fetches.inc(KeyFetchResult::Failure);
                     sleep(retry_delay).await;
-                    retry_delay = (retry_delay * 2).min(self.cooldown);
+                    retry_delay = (retry_delay * 2).min(COOLDOWN);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Tests of the cache with its default intervals, on a paused clock.
+//! Tests of the cache on a paused clock.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ struct Fixture {
 
 impl Fixture {
     fn start(key: Option<&'static str>) -> Arc<Self> {
-        let cache = KeyCache::new(&Oidc::default(), WAITERS_MAX);
+        let cache = KeyCache::new("issuer", WAITERS_MAX);
         let fixture = Arc::new(Self {
             cache,
             key: Mutex::new(key),
@@ -67,6 +67,28 @@ async fn unknown_keys_cause_one_fetch_per_cooldown() {
         sleep(SECOND).await;
     }
     assert_eq!(*fixture.fetches.lock(), [0, 2, 32, 62]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refresh_during_the_cooldown_adds_new_keys_and_drops_withdrawn_ones() {
+    let fixture = Fixture::start(Some("a"));
+    fixture.find("a").await.unwrap();
+    assert_eq!(fixture.find("x").await, Err(TokenError::NotSignedByIssuer));
+    *fixture.key.lock() = Some("b");
+    sleep(REFRESH_INTERVAL - SECOND).await;
+    assert_eq!(fixture.find_without_waiting("a"), Ok(()));
+    // Start a cooldown without the fetch that would postpone the refresh.
+    let now = Instant::now();
+    fixture
+        .cache
+        .state
+        .send_modify(|state| state.triggered_at = Some(now));
+    sleep(4 * SECOND).await;
+    assert_eq!(fixture.find_without_waiting("b"), Ok(()));
+    assert_eq!(
+        fixture.find_without_waiting("a"),
+        Err(TokenError::NotSignedByIssuer)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,7 +140,6 @@ impl NatsStore {
         boot: BootId,
         timeouts: Timeouts,
     ) -> Result<Self> {
-        validation::check_replicas(&settings)?;
         // Both futures are large. Unboxed, they can overflow the stack in a debug build.
         let connection = Arc::new(Box::pin(Connection::open(settings, timeouts)).await?);
         failover::spawn(

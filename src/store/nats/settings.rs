@@ -29,8 +29,6 @@ pub struct NatsSettings {
     pub tls_cert_and_key: Option<(PathBuf, PathBuf)>,
     /// The number of replicas of each stream.
     pub replicas: u8,
-    /// Allows `replicas` to be 1.
-    pub allow_single_replica: bool,
     /// The prefix of all subjects and, in upper case, of all stream names.
     pub prefix: String,
     /// The sets of gateways that divide the hubs among them, or empty if the hubs are not divided.

@@ -13,16 +13,6 @@ use crate::store::error::Result;
 /// sync every write.
 pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
 
-/// Checks that a single replica is used only if the settings explicitly allow it.
-pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
-    if settings.replicas == 1 && !settings.allow_single_replica {
-        return Err(misconfigured(
-            "with nats_replicas = 1 the loss of one server loses messages: use 3, or set allow_single_replica = true",
-        ));
-    }
-    Ok(())
-}
-
 /// Checks the servers at startup. Some settings are visible only at a server's HTTP monitoring URL.
 ///
 /// Fails if a server is misconfigured, or if monitoring URLs are configured and none responds. Otherwise logs
@@ -89,7 +79,7 @@ pub fn check_max_payload(connection: &Connection) -> Result<()> {
     if max_payload < required_bytes {
         return Err(misconfigured(format!(
             "the NATS server, account or user has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, \
-             or lower websocket_message_bytes_max and http_body_bytes_max to {}",
+             or lower message_bytes_max to {}",
             max_payload.saturating_sub(RECORD_OVERHEAD_BYTES)
         )));
     }
@@ -117,7 +107,7 @@ pub fn check_server(
     if max_payload < required_bytes {
         return Err(misconfigured(format!(
             "NATS server {name} has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, or lower \
-             websocket_message_bytes_max and http_body_bytes_max"
+             message_bytes_max"
         )));
     }
     Ok(())

@@ -190,7 +190,7 @@ async fn a_bulk_change_that_is_wrong_in_one_part_changes_nothing() {
 
 #[tokio::test]
 async fn more_groups_than_a_session_may_be_in_are_a_conflict() {
-    let gateway = Gateway::with(|config| config.groups_per_session_max = 2).await;
+    let gateway = Gateway::with(|config| config.limits.groups_per_session_max = 2).await;
     let clients = [gateway.json("ann").await, gateway.json("bob").await];
     let id = id_of(&clients[0]);
     assert_eq!(

@@ -156,7 +156,7 @@ async fn a_refusal_stays_also_when_there_is_no_reason_for_it_any_more() {
 
 #[tokio::test]
 async fn malformed_headers_and_times_outside_the_window_are_rejected() {
-    let window = |config: &mut oncewire::config::Config| config.idempotency_window_seconds = 3600;
+    let window = |config: &mut oncewire::config::Config| config.message_id_window_seconds = 3600;
     let gateway = Gateway::with(window).await;
     let mut client = gateway.reliable("u").await;
     let send = || {
@@ -265,7 +265,11 @@ async fn another_request_under_a_used_id_is_rejected() {
 
 #[tokio::test]
 async fn a_retry_of_a_request_evicted_early_is_refused_and_not_executed_again() {
-    let gateway = Gateway::with(|config| config.idempotency_requests_max = 2).await;
+    let window = oncewire::config::RequestIdWindow {
+        seconds: 300,
+        ids_max: 2,
+    };
+    let gateway = Gateway::with(|config| config.limits.request_id_window = Some(window)).await;
     let mut client = gateway.reliable("u").await;
     let send = |id: &str, first_sent: &str| {
         let ask = rest_request(&gateway, "POST", ":send")

@@ -238,7 +238,7 @@ async fn other_content_types_are_unsupported() {
 
 #[tokio::test]
 async fn a_body_at_the_limit_is_accepted_and_one_byte_more_is_too_large() {
-    let gateway = Gateway::with(|config| config.http_body_bytes_max = 1000).await;
+    let gateway = Gateway::with(|config| config.message_bytes_max = 1000).await;
     let mut raw = gateway.raw(&Token::bare()).await;
     let ask = |bytes: usize| {
         rest_request(&gateway, "POST", ":send")

@@ -77,7 +77,7 @@ async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
 
 #[tokio::test]
 async fn a_token_for_more_groups_than_a_session_can_join_is_refused() {
-    let gateway = Gateway::with(|config| config.groups_per_session_max = 2).await;
+    let gateway = Gateway::with(|config| config.limits.groups_per_session_max = 2).await;
     for (query, status) in [
         ("group=a&group=b", 200),
         ("group=a&group=b&group=a", 200),

@@ -63,7 +63,7 @@ async fn concurrent_transactions_of_100_messages_do_not_interleave() {
 
 #[tokio::test]
 async fn bad_input_is_refused_and_nothing_is_published() {
-    let gateway = Gateway::with(|config| config.http_body_bytes_max = 10_000).await;
+    let gateway = Gateway::with(|config| config.message_bytes_max = 10_000).await;
     let mut client = gateway.reliable("u").await;
     let good = json!({"data": 1});
     let nested = |depth| (0..depth).fold(json!(1), |inner, _| json!([inner]));

@@ -39,7 +39,7 @@ export class AdminGateway {
     const nats = new Daemon(t, NATS_SERVER, ["-c", config]);
     const [, address] = await nats.says(/client connections on (\S+)/);
     await nats.says(/Server is ready/);
-    const shared = `nats_urls = ["nats://${address}"]\nnats_replicas = 1\nallow_single_replica = true\nallow_unchecked_sync = true\ndrain_seconds = 0\n${toml}`;
+    const shared = `nats_urls = ["nats://${address}"]\nnats_replicas = 1\nallow_unchecked_sync = true\ndrain_seconds = 0\n${toml}`;
     const gateways = [];
     for (const name of names) gateways.push(await this.start(t, { toml: `node_name = "${name}"\n${shared}`, args: ["--store", "nats"] }));
     return gateways;

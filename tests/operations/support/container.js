@@ -97,6 +97,6 @@ export class GatewayContainer extends Container {
 export async function singleNats(t, settings = "") {
   const files = { "/nats.conf": `listen: 0.0.0.0:4222\nmax_payload: 8MB\njetstream { store_dir: "/data" }\n${settings}` };
   const nats = await Container.create(t, { command: [NATS_SERVER, "-c", "/nats.conf"], files, volumes: ["/data"] });
-  const toml = `store = "nats"\nnats_urls = ["nats://${nats.address}:4222"]\nnats_replicas = 1\nallow_single_replica = true\nallow_unchecked_sync = true\n`;
+  const toml = `store = "nats"\nnats_urls = ["nats://${nats.address}:4222"]\nnats_replicas = 1\nallow_unchecked_sync = true\n`;
   return { nats, toml };
 }

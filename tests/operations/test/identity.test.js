@@ -26,7 +26,7 @@ const DISCOVERY = "/.well-known/openid-configuration";
 
 /** Starts a gateway with these `[[oidc]]` sections, which all get their keys from `issuer`. */
 async function gatewayWithKeysOf(t, issuer, sections, options) {
-  const keys = `jwks_url = "${issuer.url}/jwks"\ntls_ca = "${issuer.authority.file}"\n`;
+  const keys = `jwks_url = "${issuer.url}/jwks"\n`;
   const gateway = await Gateway.start(t, { toml: sections.map((section) => `${section}\n${keys}`).join(""), ...options });
   await until("the keys", () => gateway.lines.filter((line) => line.includes("the keys of an issuer were fetched")).length === sections.length);
   return gateway;
@@ -97,7 +97,7 @@ test("a claim can be named whatever its keys contain", async (t) => {
   ];
   const issuer = await Issuer.start();
   const sections = cases.map(([name], index) => `[[oidc]]\nissuer = "case-${index}"\nrights_claim = "${name}"`);
-  const clients = `[[oidc]]\nissuer = "clients"\nfor = ["clients"]\nrequired_claims = { "x.y.verified" = "true" }\nroles_prefix = "ow/"
+  const clients = `[[oidc]]\nissuer = "clients"\nfor = ["clients"]\nrequired_claims = { "x.y.verified" = "true" }\npermission_prefix = "ow/"
     ${["user", "hubs", "roles", "groups"].map((key) => `${key}_claim = "x.y.${key}"`).join("\n")}`;
   const gateway = await gatewayWithKeysOf(t, issuer, [...sections, clients]);
   for (const [index, [name, claims, status]] of cases.entries()) {
@@ -153,14 +153,13 @@ test("each algorithm is accepted with its own keys only, beside keys that can't 
   }
 });
 
-test("discovery_url finds the keys of an issuer that can't be reached, if the document names that issuer", async (t) => {
-  const [issuer, iss] = [await Issuer.start(), "https://login.invalid"];
-  await issuer.setFaults({ "/internal": { body: JSON.stringify({ issuer: iss, jwks_uri: `${issuer.url}/jwks` }) } });
-  const section = (name, document) => issuer.toml(`discovery_url = "${issuer.url}${document}"`).replace(issuer.url, name);
-  const gateway = await Gateway.start(t, { toml: section(iss, "/internal") + section("https://other.invalid", DISCOVERY) });
+test("jwks_url finds the keys of an issuer that can't be reached, and a discovery document must name its issuer", async (t) => {
+  const [issuer, other, iss] = [await Issuer.start(), await Issuer.start(), "https://login.invalid"];
+  await other.setFaults({ [DISCOVERY]: { body: JSON.stringify({ issuer: iss, jwks_uri: `${issuer.url}/jwks` }) } });
+  const gateway = await Gateway.start(t, { toml: `[[oidc]]\nissuer = "${iss}"\njwks_url = "${issuer.url}/jwks"${other.toml()}` });
   await keysFetched(gateway, { url: iss });
-  await logged(gateway, "https://other.invalid", "must match exactly");
-  const statuses = [iss, issuer.url, "https://other.invalid"].map((iss) => restStatus(gateway, issuer.token("owner", "", { iss })));
+  await logged(gateway, other.url, "must match exactly");
+  const statuses = [iss, issuer.url, other.url].map((iss) => restStatus(gateway, issuer.token("owner", "", { iss })));
   assert.deepEqual(await Promise.all(statuses), [202, 401, 503]);
 });
 
@@ -222,7 +221,7 @@ test("keys, events and traces go through Squid, except to loopback and to the ho
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
   const { port } = server.address();
   const settings = (login, app) => `
-    ${issuer.toml(`discovery_url = "${issuer.url.replace("127.0.0.1", login)}${DISCOVERY}"`)}
+    ${issuer.toml(`jwks_url = "${issuer.url.replace("127.0.0.1", login)}/jwks"`)}
     [[oidc]]
     issuer = "plain"
     jwks_url = "http://${login}:${port}/jwks"

@@ -39,8 +39,7 @@ async function startApplication(t) {
     url_template = "http://127.0.0.1:${server.address().port}/"
     user_event_pattern = "*"
     system_events = ["connect"]
-    abuse_protection = false
-    retry_after_seconds = []`;
+    abuse_protection = false`;
   return application;
 }
 
@@ -172,7 +171,6 @@ test("a cluster rotates its key from a Kubernetes Secret, one gateway after the 
       node_name = "${name}"
       nats_urls = ["nats://${address}"]
       nats_replicas = 1
-      allow_single_replica = true
       allow_unchecked_sync = true
       hub_log_bytes_max = 67108864
       drain_seconds = 0

@@ -108,7 +108,7 @@ test("an API server accepts all objects as restricted, and the pods get ready", 
   const input = JSON.stringify({
     nats: { urls: [`nats://${nats.address}:4222`], allowUncheckedSync: true },
     drain: { seconds: 100 },
-    config: "nats_replicas = 1\nallow_single_replica = true",
+    config: "nats_replicas = 1",
     imagePullSecrets: [{ name: "registry" }],
   });
   const cluster = await apply((await run("helm", ["template", CHART, ...REQUIRED, "--values", "-"], { input })).stdout);

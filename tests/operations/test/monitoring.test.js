@@ -57,7 +57,7 @@ async function startNats(t) {
   const daemon = startDoomed(t, [NATS_SERVER, "-c", `${folder}/nats.conf`]);
   await daemon.says(/Server is ready/);
   const node = (name) => `store = "nats"\nnode_name = "${name}"\nnats_urls = ["nats://${address}"]\nnats_replicas = 1
-    allow_single_replica = true\nallow_unchecked_sync = true\nhub_log_bytes_max = 268435456`;
+    allow_unchecked_sync = true\nhub_log_bytes_max = 268435456`;
   return { daemon, node };
 }
 
@@ -67,7 +67,7 @@ async function startHandler(t, status) {
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
   defer(t, () => server.close().closeAllConnections());
   return `[[hubs.chat.event_handlers]]\nurl_template = "http://127.0.0.1:${server.address().port}/"
-    user_event_pattern = "*"\nabuse_protection = false\nretry_after_seconds = []`;
+    user_event_pattern = "*"\nabuse_protection = false\ntimeout_seconds = 5`;
 }
 
 /** Starts Prometheus, and returns a function that runs a query. */
@@ -124,7 +124,7 @@ const TROUBLES = {
   },
 
   async limits(t) {
-    const gateway = await startGateway(t, 'store = "memory"\nconnections_max = 60\nmessage_memory_bytes_max = 4000000');
+    const gateway = await startGateway(t, 'store = "memory"\nsessions_max = 60\nmessage_memory_bytes_max = 4000000');
     const hoarder = await gateway.connect(["g"]);
     for (let more = 0; more < 59; more++) await gateway.connect();
     // Each message is held twice: in its original form and as JSON.
@@ -208,7 +208,7 @@ const TROUBLES = {
   },
 
   async noIssuer(t) {
-    const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:31088"\nkeys_cooldown_seconds = 1`;
+    const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:31088"`;
     return [await startGateway(t, `store = "memory"\n${oidc}`), { IssuerUnreachable() {} }];
   },
 

@@ -291,7 +291,7 @@ test("the chart's gateways form the sets of the sample values", needs("helm"), a
   for (const [set, hub, other] of [["ow", "game", "games"], ["games", "chat", "ow"]]) {
     const { stdout } = await template(set, JSON.stringify({
       nats: { urls: [`nats://${nats.address}:4222`], monitorUrls: [], allowUncheckedSync: true },
-      config: "nats_replicas = 1\nallow_single_replica = true",
+      config: "nats_replicas = 1",
     }));
     const toml = stdout.split("oncewire.toml: |\n")[1].replace(/^ *(public_urls|\w+_key) = .*/gm, "");
     const gateway = await GatewayContainer.configured(t, toml, { hostname: `${set}-0` });

@@ -27,12 +27,11 @@ const HEAD_BYTES: u64 = 64 * KIB;
 /// The memory of an open hub, according to the gateway's reference documentation.
 const HUB_BYTES: u64 = 450 * KIB;
 const INVENTED_HUBS: usize = 250;
-const DEFAULT_HANDSHAKES_PENDING_MAX: u64 = 4096;
+const DEFAULT_HTTP_CONNECTIONS_MAX: u64 = 2048;
 
 /// The limits for floods that don't use the default settings, named after their configuration keys.
-const HANDSHAKES_PENDING_MAX: u64 = 256;
 const HTTP_CONNECTIONS_MAX: u64 = 128;
-const HTTP_BODY_BYTES_MAX: u64 = MIB;
+const MESSAGE_BYTES_MAX: u64 = MIB;
 
 /// A kind of flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
@@ -121,12 +120,11 @@ impl Kind {
             );
         }
         format!(
-            "message_memory_bytes_max = {}\nhandshakes_pending_max = {HANDSHAKES_PENDING_MAX}\n\
-             http_connections_max = {HTTP_CONNECTIONS_MAX}\nhttp_body_bytes_max = {HTTP_BODY_BYTES_MAX}\n\
-             metrics = {}\ndemo = {}\n",
+            "message_memory_bytes_max = {}\n\
+             http_connections_max = {HTTP_CONNECTIONS_MAX}\nmessage_bytes_max = {MESSAGE_BYTES_MAX}\n\
+             metrics = {}\n",
             self.message_memory_bytes(),
             self == Self::Metrics,
-            self == Self::UnreadResponses,
         )
     }
 
@@ -138,16 +136,16 @@ impl Kind {
             bytes: self.message_memory_bytes(),
         };
         let handshakes = Limit {
-            name: "handshakes_pending_max x 64 KiB",
-            bytes: HANDSHAKES_PENDING_MAX * HEAD_BYTES,
+            name: "2 x http_connections_max x 64 KiB",
+            bytes: 2 * HTTP_CONNECTIONS_MAX * HEAD_BYTES,
         };
         let http = Limit {
             name: "http_connections_max x 64 KiB",
             bytes: HTTP_CONNECTIONS_MAX * HEAD_BYTES,
         };
         let bodies = Limit {
-            name: "http_connections_max x http_body_bytes_max",
-            bytes: HTTP_CONNECTIONS_MAX * HTTP_BODY_BYTES_MAX,
+            name: "http_connections_max x message_bytes_max",
+            bytes: HTTP_CONNECTIONS_MAX * MESSAGE_BYTES_MAX,
         };
         match self {
             Self::PartialMessages | Self::Unread | Self::Metadata | Self::Joins => vec![memory],
@@ -158,7 +156,7 @@ impl Kind {
             Self::Filter => vec![memory, http],
             Self::RefusedResumes => {
                 vec![Limit {
-                    bytes: DEFAULT_HANDSHAKES_PENDING_MAX * HEAD_BYTES,
+                    bytes: 2 * DEFAULT_HTTP_CONNECTIONS_MAX * HEAD_BYTES,
                     ..handshakes
                 }]
             }

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::*;
 use crate::auth::{AccessKeys, ReconnectionTokens};
-use crate::config::{Config, HubOverrides};
+use crate::config::{Config, HubOverrides, Limits};
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
     ConnectError, ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers,
@@ -347,7 +347,10 @@ async fn other_checks_come_before_the_handler() {
 #[tokio::test]
 async fn waiting_for_a_handler_does_not_count_against_the_handshake_limit() {
     let mut server = TestServer::start(Config {
-        handshakes_pending_max: 1,
+        limits: Limits {
+            handshakes_max: Some(1),
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
@@ -363,7 +366,10 @@ async fn waiting_for_a_handler_does_not_count_against_the_handshake_limit() {
 #[tokio::test]
 async fn waiting_for_a_handler_counts_against_the_socket_limit() {
     let mut server = TestServer::start(Config {
-        connections_max: Some(1),
+        limits: Limits {
+            sockets_max: Some(1),
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
@@ -386,7 +392,7 @@ async fn the_handshake_timeout_excludes_the_wait_for_the_handler() {
     let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
     let (_, reply) = server.events.next_call().await;
     tokio::time::sleep(Duration::from_secs(
-        10 * Config::default().handshake_timeout_seconds,
+        10 * Config::default().request_timeout_seconds,
     ))
     .await;
     reply.send(Ok(accepted())).unwrap();
@@ -516,7 +522,10 @@ async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left(
 #[tokio::test(start_paused = true)]
 async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
     let (edge, mut events) = edge(Config {
-        connections_max: Some(1),
+        limits: Limits {
+            sockets_max: Some(1),
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let shared = shared(edge);
@@ -540,7 +549,10 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
 #[tokio::test]
 async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_open() {
     let (edge, mut events) = edge(Config {
-        groups_per_session_max: 1,
+        limits: Limits {
+            groups_per_session_max: 1,
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let shared = shared(edge);
@@ -566,7 +578,10 @@ async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_ope
 #[tokio::test]
 async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
     let (edge, mut events) = edge(Config {
-        groups_per_session_max: 1,
+        limits: Limits {
+            groups_per_session_max: 1,
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let shared = shared(edge);
@@ -597,7 +612,10 @@ async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
 #[tokio::test]
 async fn a_refused_client_creates_no_hub() {
     let (edge, mut events) = edge(Config {
-        groups_per_session_max: 1,
+        limits: Limits {
+            groups_per_session_max: 1,
+            ..Limits::default()
+        },
         ..Config::default()
     });
     let engine = edge.engine.clone();

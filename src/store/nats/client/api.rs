@@ -145,9 +145,9 @@ impl From<ApiError> for StoreError {
                 needs_change("enable JetStream for the NATS account")
             }
             ErrorCode::STREAM_SUBJECT_OVERLAP => needs_change("choose another nats_prefix"),
-            ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => needs_change(
-                "run three NATS servers as a cluster, or set nats_replicas = 1 and allow_single_replica = true",
-            ),
+            ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => {
+                needs_change("run three NATS servers as a cluster, or set nats_replicas = 1")
+            }
             ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
             | ErrorCode::STREAM_SEALED
             | ErrorCode::STREAM_TOO_MANY_REQUESTS

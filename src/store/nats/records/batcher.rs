@@ -370,7 +370,7 @@ impl Batcher {
             .is_some_and(|append| !append.is_unsent() && is_too_large(append))
         {
             let advice = "the max_payload of NATS was lowered during a write: raise it again, or lower \
-                          websocket_message_bytes_max and http_body_bytes_max";
+                          message_bytes_max";
             return Err(definite(StoreErrorCause::Fatal(advice.to_owned())));
         }
         queue.fail(error, is_too_large);

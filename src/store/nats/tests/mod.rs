@@ -37,7 +37,6 @@ fn settings(nats: &Nats) -> NatsSettings {
         tls_ca: None,
         tls_cert_and_key: None,
         replicas: nats.urls().len() as u8,
-        allow_single_replica: true,
         prefix: "ow".to_owned(),
         gateway_sets: Vec::new(),
         monitor_urls: Vec::new(),

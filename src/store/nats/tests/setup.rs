@@ -30,14 +30,6 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     };
     expect_misconfigured(
         NatsSettings {
-            allow_single_replica: false,
-            ..good()
-        },
-        "set allow_single_replica",
-    )
-    .await;
-    expect_misconfigured(
-        NatsSettings {
             replicas: 3,
             ..good()
         },

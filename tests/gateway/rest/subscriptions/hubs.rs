@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
-use oncewire::config::{Config, Durability};
+use oncewire::config::{Config, Durability, Limits, RequestIdWindow};
 use oncewire::engine::{Action, Engine, EngineOptions, HubHandle, HubRetention};
 use oncewire::store::{
     EmbeddedStore, Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, Tail,
@@ -144,7 +144,13 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let start = async |boot| {
         let config = Config {
-            idempotency_window_seconds: 0,
+            limits: Limits {
+                request_id_window: Some(RequestIdWindow {
+                    seconds: 0,
+                    ids_max: 100_000,
+                }),
+                ..Limits::default()
+            },
             ..Config::default()
         };
         let hub_retention = HubRetention {

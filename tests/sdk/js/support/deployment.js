@@ -110,5 +110,5 @@ async function startNats(t) {
   });
   await until("the start of NATS", () => log.includes("Server is ready"));
   const [, address] = /client connections on (\S+)/.exec(log);
-  return `nats_urls = ["nats://${address}"]\nnats_replicas = 1\nallow_single_replica = true\nallow_unchecked_sync = true\ndrain_seconds = 0`;
+  return `nats_urls = ["nats://${address}"]\nnats_replicas = 1\nallow_unchecked_sync = true\ndrain_seconds = 0`;
 }

@@ -35,6 +35,8 @@ export const publicPart = (key) => ({ ...createPublicKey({ key, format: "jwk" })
 async function startServer() {
   const authority = certificate("authority", { isAuthority: true });
   const { file, keyFile } = certificate("issuer", { by: authority, usage: "serverAuth", host: "login.test" });
+  // The gateways that start from now on inherit this.
+  process.env.SSL_CERT_FILE = authority.file;
   const lines = [];
   const script = repositoryFile("tests/sdk/js/support/issuer_process.js");
   const { child } = startCommand(process.execPath, [script, file, keyFile], { onLine: (_, line) => lines.push(line) });
@@ -58,7 +60,7 @@ export class Issuer {
 
   /** The section of a gateway's configuration that trusts it. */
   toml(more = "") {
-    return `\n[[oidc]]\nissuer = "${this.url}"\ntls_ca = "${this.authority.file}"\n${more}\n`;
+    return `\n[[oidc]]\nissuer = "${this.url}"\n${more}\n`;
   }
 
   async setKeys(keys) {

@@ -21,12 +21,12 @@ const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))("jsonwebtoke
 
 const application = await Application.start("chat", "open");
 const toml = `
-  ${application.toml("chat", "retry_after_seconds = []")}
+  ${application.toml("chat", "timeout_seconds = 20")}
   ${application.toml("open")}
   [[hubs."dead".event_handlers]]
   url_template = "http://127.0.0.1:1/eventhandler"
   system_events = ["connect"]
-  retry_after_seconds = []
+  timeout_seconds = 20
   [hubs."open"]
   anonymous = true
 `;
@@ -164,12 +164,13 @@ test("a refusal has the handler's status but not its body, and no further events
     assert.equal(answer.status, status);
     assert.doesNotMatch(answer.body, /secret/);
   }
-  assert.equal(application.of("chat", "connect").length, 6);
+  const attempts = 5 + 4; // Only the 503 is retried.
+  assert.equal(application.of("chat", "connect").length, attempts);
   const client = await connectGranted(t, undefined, { protocol: WebPubSubJsonProtocol() });
   await application.seen("chat", 1, "connected");
   client.stop();
   await application.seen("chat", 1, "disconnected");
-  assert.equal(application.of("chat").length, 6 + 3, "nothing of those that were refused");
+  assert.equal(application.of("chat").length, attempts + 3, "nothing of those that were refused");
 });
 
 test("an invalid handler response refuses the client with 500", async () => {

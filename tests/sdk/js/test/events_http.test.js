@@ -13,7 +13,8 @@ import { Gateway } from "../support/gateway.js";
 import { JsonClient, refusal } from "../support/json_client.js";
 import { until } from "../support/waiting.js";
 
-const AT_ONCE = "retry_after_seconds = [0, 0, 0]";
+/** The delays of retries shrink with the timeout. */
+const QUICK_RETRIES = "timeout_seconds = 10";
 
 const application = await Application.start("first", "tried", "moved");
 const other = await Application.start("moved");
@@ -21,8 +22,8 @@ const toml = (moved) => `
   [[hubs."first".event_handlers]]
   url_template = "${application.url}/{event}"
   system_events = ["connect"]
-  ${application.toml("tried", AT_ONCE)}
-  ${moved.toml("moved", AT_ONCE)}
+  ${application.toml("tried", QUICK_RETRIES)}
+  ${moved.toml("moved", QUICK_RETRIES)}
 `;
 const gateway = await Gateway.start({ after }, { toml: toml(application) });
 after(() => application.stop());
@@ -124,7 +125,7 @@ test("an unreachable handler fails only its own events, until it is back", async
     [[hubs."gone".event_handlers]]
     url_template = "${gone.url}"
     user_event_pattern = "*"
-    ${AT_ONCE}`);
+    ${QUICK_RETRIES}`);
   const client = await connect(t, "gone");
   await until("its configuration", () => client.event("e", "x").then(() => true, () => false));
   await gone.stop();

@@ -20,9 +20,8 @@ const FIRST_ID_OF_ACKS = 10n ** 15n;
 
 const application = await Application.start("chat", "few", "busy", "closing", "noisy!");
 const toml = `
-  ${application.toml("chat", "retry_after_seconds = []")}
-  ${application.toml("closing", "retry_after_seconds = []")}
-  ${application.toml("busy", "requests_max = 2")}
+  ${application.toml("chat")}
+  ${application.toml("closing")}
   ${application.toml("noisy")}
   [[hubs."few".event_handlers]]
   url_template = "${application.url}/{hub}/{event}?code=s3"
@@ -145,7 +144,7 @@ test("a waiting duplicate is handled if the original event fails (8)", async (t)
   const gate = new Gate();
   application.answer("chat", "user", async () => {
     await gate.pass();
-    return application.of("chat", "user").length === 1 ? refuse(500) : reply();
+    return application.of("chat", "user").length === 1 ? refuse(400) : reply();
   });
   const client = await connectJson(t);
   client.send(event(7), event(7));
@@ -229,8 +228,10 @@ test("20,000 deliveries to a client with a slow handler overflow nothing (9)", a
 test("at a handler's concurrency limit, further events fail at once with the reason", async (t) => {
   const gate = new Gate();
   application.answer("busy", "user", () => gate.pass().then(() => reply()));
-  const token = { hub: "busy" };
-  const clients = [await connect(t, { token }), await connect(t, { token }), await connect(t, { token })];
+  // A handler gets twice as many events at once as there may be HTTP connections.
+  const small = await Gateway.start(t, { toml: `http_connections_max = 1\n${application.toml("busy")}` });
+  const connectBusy = () => Client.connect(t, small, { ...NO_RETRIES, token: { hub: "busy" } });
+  const clients = [await connectBusy(), await connectBusy(), await connectBusy()];
   await application.seen("busy", 3, "connected");
   const running = clients.slice(0, 2).map((client) => client.event("e", "x", { ackId: 1 }));
   await application.seen("busy", 2, "user");
@@ -279,7 +280,7 @@ test("connection state is kept if absent, cleared if empty, and kept on failure 
   };
   assert.equal((await noted(reply(undefined, undefined, { state: { n: 1 } }))).wire["ce-connectionstate"], undefined);
   assert.deepEqual((await noted(reply())).context.states, { n: 1 });
-  assert.deepEqual((await noted(refuse(500, "", { headers: { "ce-connectionState": "bG9zdA==" } }))).context.states, { n: 1 });
+  assert.deepEqual((await noted(refuse(400, "", { headers: { "ce-connectionState": "bG9zdA==" } }))).context.states, { n: 1 });
   const opaque = "not base64, and not JSON: {\"a\" = 1}";
   assert.deepEqual((await noted(reply("x", "text", { headers: { "ce-connectionState": opaque } }))).context.states, { n: 1 });
   assert.equal((await noted(reply(undefined, undefined, { headers: { "ce-connectionState": "" } }))).wire["ce-connectionstate"], opaque);
@@ -295,7 +296,7 @@ test("each connection has cookies of its own (13)", async (t) => {
   const bob = await connect(t, { token: { userId: "bob" } });
   application.answer("chat", "user", reply(undefined, undefined, { headers: { "set-cookie": ["more=1", "elsewhere=1; Path=/other"] } }));
   await ann.event("e", "1");
-  application.answer("chat", "user", refuse(500, "", { headers: { "set-cookie": "failed=1" } }));
+  application.answer("chat", "user", refuse(400, "", { headers: { "set-cookie": "failed=1" } }));
   await assert.rejects(ann.event("e", "2"));
   application.answer("chat", "user", reply());
   await ann.event("e", "3");
@@ -339,7 +340,7 @@ test("a response that can't be forwarded or exceeds 16 MiB fails the event (16)"
 });
 
 test("a client that requests no acks is not notified of failures, and stays connected", async (t) => {
-  application.answer("chat", "user", refuse(500));
+  application.answer("chat", "user", refuse(400));
   const client = await connectJson(t, [RELIABLE_SUBPROTOCOL]);
   client.send(event());
   await application.seen("chat", 1, "user");
@@ -350,7 +351,7 @@ test("a client that requests no acks is not notified of failures, and stays conn
 });
 
 test("a hub can be configured to close clients whose events fail", async (t) => {
-  application.answer("closing", "user", refuse(500));
+  application.answer("closing", "user", refuse(400));
   const client = await connectJson(t, [JSON_SUBPROTOCOL], "closing");
   client.send(event(1));
   assert.equal(await client.closed(), 1011);

@@ -2,6 +2,8 @@
  * The keys of an OpenID Connect provider: rotation, withdrawal, and providers that fail.
  */
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import https from "node:https";
 import { test } from "node:test";
 
 import { call, clientStatus, keysFetched, logged, restStatus } from "../support/bearer.js";
@@ -41,31 +43,38 @@ test("the issuer signs with a new key without notice: no request fails, and all 
   assert.equal(await issuer.fetches(), before + 1);
 });
 
+// src/identity/key_cache/tests.rs tests the periodic refresh, which is too long to wait for here.
 test("a key published in advance works although unknown key ids used up the cooldown; withdrawn keys stop working", async (t) => {
-  const [old, next] = [newKey(), newKey("EdDSA")];
-  const issuer = await Issuer.start([old]);
-  const gateway = await Gateway.start(t, { toml: issuer.toml(`${BOTH}\nkeys_refresh_seconds = 1\nkeys_cooldown_seconds = 3600`) });
+  const [withdrawn, old, next] = [newKey(), newKey(), newKey("EdDSA")];
+  const issuer = await Issuer.start([withdrawn, old, next]);
+  const gateway = await Gateway.start(t, { toml: issuer.toml(BOTH) });
   await keysFetched(gateway, issuer);
-  assert.equal(await restStatus(gateway, issuer.sign({}, { kid: "unknown" })), 401);
   const stolen = await issuer.token();
+  assert.equal(await restStatus(gateway, stolen), 202);
+  await issuer.setKeys([old, next]);
+  assert.equal(await restStatus(gateway, issuer.sign({}, { kid: "unknown" })), 401);
   await underLoad(t, gateway, issuer, async (more) => {
-    await issuer.setKeys([old, next]);
-    await logged(gateway, "were fetched", "keys=2");
+    await more();
     await issuer.setKeys([next, old]);
     await more();
   });
-  assert.equal(await restStatus(gateway, stolen), 202);
-  await issuer.setKeys([next]);
-  await until("the old key is refused", async () => (await restStatus(gateway, stolen)) === 401);
-  assert.deepEqual([await clientStatus(gateway, stolen), await restStatus(gateway, issuer.token())], [401, 202]);
+  assert.deepEqual([await restStatus(gateway, stolen), await clientStatus(gateway, stolen)], [401, 401]);
+  assert.equal(await restStatus(gateway, issuer.token()), 202);
+});
+
+test("an issuer that withdraws all its keys causes a warning, and its tokens are refused", async (t) => {
+  const issuer = await Issuer.start();
+  const gateway = await Gateway.start(t, { toml: issuer.toml() });
+  await keysFetched(gateway, issuer);
   await issuer.setFaults({ "/jwks": { body: '{"keys":[]}' } });
+  assert.equal(await restStatus(gateway, issuer.sign({}, { kid: "unknown" })), 401);
   await logged(gateway, "WARN", "has no signing key");
   assert.equal(await restStatus(gateway, issuer.token()), 401);
 });
 
 test("a flood of unknown key ids causes one fetch and no warning, and others are served", async (t) => {
   const issuer = await Issuer.start();
-  const gateway = await Gateway.start(t, { toml: issuer.toml("keys_cooldown_seconds = 3600") });
+  const gateway = await Gateway.start(t, { toml: issuer.toml() });
   await keysFetched(gateway, issuer);
   const [good, fetches, lines] = [await issuer.token(), await issuer.fetches(), gateway.lines.length];
   await inParallel([...Array(500).keys()], 50, async (number) => {
@@ -114,9 +123,11 @@ test("a gateway starts despite broken issuers, logs the problem with each, and r
     await issuer.setFaults(faults(issuer.url));
     broken.set(said, issuer);
   }
-  const untrusted = Object.assign(await Issuer.start(), { authority: certificate("other", { isAuthority: true }) });
+  const impostor = https.createServer(certificate("impostor", { by: certificate("other", { isAuthority: true }), usage: "serverAuth" }));
+  await once(impostor.listen(0, "127.0.0.1").unref(), "listening");
+  const untrusted = Object.assign(await Issuer.start(), { url: `https://127.0.0.1:${impostor.address().port}/untrusted` });
   broken.set("invalid peer certificate", untrusted);
-  const sections = [good, ...broken.values()].map((issuer) => issuer.toml("keys_cooldown_seconds = 1"));
+  const sections = [good, ...broken.values()].map((issuer) => issuer.toml());
   const gateway = await Gateway.start(t, { toml: `metrics = true\n${sections.join("")}`, env: { ONCEWIRE_LOG: "info,oncewire::identity=debug" } });
   await keysFetched(gateway, good);
   assert.equal(await restStatus(gateway, good.token()), 202);

@@ -97,7 +97,7 @@ describe("presence", { concurrency: 3 }, () => {
   for (const [where, gatewayCount] of Object.entries(DEPLOYMENTS)) {
     test(`watchers and the handler follow random joins, leaves, cuts, expiries and kills, ${where}`, async (t) => {
       const application = await startApplication(t);
-      const settings = "session_retention_after_close_seconds = 1\nhubs.chat.presence = [{ groups = 'room.**' }]";
+      const settings = "hubs.chat.presence = [{ groups = 'room.**' }]";
       const deployment = await Deployment.start(t, gatewayCount, { toml: `${settings}\n${application.toml}` });
       const [route, rest] = [await deployment.route(), deployment.gateways.at(-1)];
       let state = Number(process.env.ONCEWIRE_SEED ?? 1);
@@ -203,7 +203,6 @@ describe("presence", { concurrency: 3 }, () => {
     const toml = `metrics = true
       session_retention_seconds = 3600
       [hubs.chat]
-      session_retention_after_close_seconds = 1
       presence = [{ groups = "g", suffix = "/who", members_max = 1 }]`;
     const gateway = await Gateway.start(t, { toml });
     const watcher = await ProtobufClient.connect(t, gateway, { token: { groups: ["g/who"] } });

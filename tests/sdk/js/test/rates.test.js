@@ -17,7 +17,7 @@ async function counter(gateway, name) {
 }
 
 test("a client that exceeds its rate keeps its session, and all messages arrive once and in order", async (t) => {
-  const gateway = await Gateway.start(t, { toml: "metrics = true\n[rates]\nsession_messages_per_second = 50\nburst_seconds = 1" });
+  const gateway = await Gateway.start(t, { toml: "metrics = true\nmessages_per_second = 20" });
   const client = await Client.connect(t, gateway, { token: { groups: ["g"] } });
   const sent = [];
   await until("a request that had to wait", async () => {
@@ -31,17 +31,18 @@ test("a client that exceeds its rate keeps its session, and all messages arrive 
 });
 
 test("resends after an outage end no session, even if they exceed the request queue", async (t) => {
-  const toml = "pending_requests_max = 64\n[rates]\nsession_messages_per_second = 100\nburst_seconds = 1";
+  // The burst covers 1,250 requests, 512 may wait, and the outage saves up 750.
+  const toml = "messages_per_second = 250";
   const proxy = await ProxyProcess.start(t).open(await Gateway.start(t, { toml }));
   const client = await Client.connect(t, proxy, { token: { groups: ["g"] }, ...NO_RETRIES });
   await proxy.refuse();
   await proxy.strike("cut_rst");
-  await sleep(2_500);
+  await sleep(3_000);
   await proxy.refuse(0);
   await client.sendUntilDone("g", "back", 1_000);
-  const texts = Array.from({ length: 200 }, (_, n) => `${n}`);
+  const texts = Array.from({ length: 2_000 }, (_, n) => `${n}`);
   await Promise.all(texts.map((text) => client.send("g", text)));
-  assert.deepEqual(await client.received("g", 201), ["back", ...texts]);
+  assert.deepEqual(await client.received("g", 2_001), ["back", ...texts]);
   assert.equal(client.connections.length, 1);
 });
 
@@ -67,7 +68,7 @@ test("a reloaded user rate applies to open and new sessions, until it is removed
   };
   const ann = await Client.connect(t, gateway, { token: { userId: "ann" }, ...NO_RETRIES });
   const bob = await Client.connect(t, gateway, { token: { userId: "bob", groups: ["g"] } });
-  await reload("[hubs.chat.rates]\nuser_bytes_per_second = 1");
+  await reload("[hubs.chat]\nbytes_per_second = 1");
 
   // This takes more than a day of the rate, so the outcome does not depend on the speed of the machine.
   const large = "x".repeat(100_000);

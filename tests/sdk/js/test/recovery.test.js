@@ -108,7 +108,7 @@ test("a client whose server side died silently finds out by its keepalive, and r
 });
 
 test("a client that misses the reply to its close without a code keeps the full retention", async (t) => {
-  const { gateway, proxy } = await setUp(t, { toml: "session_retention_after_close_seconds = 1" });
+  const { gateway, proxy } = await setUp(t, { toml: "session_retention_seconds = 3600" });
   const service = serviceOf(gateway);
   const client = await Client.connect(t, proxy, IN_G);
   await proxy.stall(DOWN);

@@ -72,7 +72,7 @@ test("a full run at TRACE logs no key, token or payload", async (t) => {
 test("with event handlers, the log has none of their URLs, tokens, requests or responses", async (t) => {
   const application = await Application.start("chat");
   const secret = (what) => `${what}-that-must-stay-private`;
-  const table = application.toml("chat", 'bearer_token = "{env:HOOK_TOKEN}"\nretry_after_seconds = [0]');
+  const table = application.toml("chat", 'bearer_token = "{env:HOOK_TOKEN}"\ntimeout_seconds = 10');
   const gateway = await Gateway.start(t, {
     env: { ONCEWIRE_LOG: "trace", HOOK_CODE: secret("code"), HOOK_TOKEN: secret("token") },
     toml: table.replace(application.url, `${application.url}?code={env:HOOK_CODE}`),

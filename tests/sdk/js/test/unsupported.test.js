@@ -65,7 +65,7 @@ test("Socket.IO clients are refused on each transport and path", async (t) => {
 
 test("MQTT clients are refused on Azure's path, and by their subprotocol on any other", async (t) => {
   // The demo page takes the path `/`.
-  const gateway = await Gateway.start(t, { toml: "demo = true\nmetrics = true" });
+  const gateway = await Gateway.start(t, { toml: "metrics = true", args: ["--demo"] });
   const root = `ws://${gateway.address}`;
   const [azure, client] = [await urlFor(gateway, "mqtt"), await urlFor(gateway, "default")];
   for (const url of [azure, client, root, `${root}/mqtt`]) {

@@ -65,7 +65,7 @@ def prepare_subscriptions(hub_url):
 
 def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
     history = "".join(f'[[hubs.{hub}.history]]\ngroups = "a"\n' for hub in ["readGroupHistory", "addConnectionToGroup"])
-    gateway = start_gateway(toml=f'idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1\n{history}')
+    gateway = start_gateway(toml=f'idempotency = "strict"\nmessage_bytes_max = 200_000\n{history}')
     # One less than the most rules that a permission can have.
     roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
     too_old = {"Repeatability-Request-ID": "r", "Repeatability-First-Sent": "Sat, 01 Jan 2000 00:00:00 GMT"}
@@ -80,6 +80,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         {"headers": too_old},
         {"headers": {"content-type": "image/png"}},
         {"group": "long" * 30},
+        {"padding": {"padding": "x" * 200_000}},
     ]
     for (method, path), operation in described(gateway).items():
         hub = operation["operationId"]
@@ -89,6 +90,10 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         socket = websocket.create_connection(url, subprotocols=["json.webpubsub.azure.v1"])
         usual = json.loads(socket.recv()) | {"hub": hub, "group": "a", "permission": "sendToGroup", "auth": Signed()}
         delivery = prepare_subscriptions(f"{gateway.endpoint}/api/hubs/{hub}") if "{subscription}" in path else None
+        if hub in ["addConnectionToGroup", "addConnectionsToGroups", "addUserToGroup"]:
+            # With "a", one less than the most groups that a connection can have.
+            groups = {"groups": list(map(str, range(19_998)))}
+            requests.post(f"{gateway.endpoint}/api/hubs/{hub}/:addToGroups", json=groups, auth=Signed()).raise_for_status()
         statuses = set()
         for attempt in (usual | changed for changed in attempts):
             group = attempt["group"]
@@ -101,7 +106,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
                 method,
                 gateway.endpoint + path.format(name=group, subscription=group, **attempt),
                 params={"targetName": group, "connectionId": attempt["connectionId"], **attempt.get("query", {})},
-                json=body if "requestBody" in operation else None,
+                json=body | attempt.get("padding", {}) if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
             )
