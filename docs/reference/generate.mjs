@@ -1,6 +1,5 @@
 /**
- * Writes configuration.md and the sample of `oncewire config sample` from `oncewire config schema`,
- * and cli.md from `oncewire --help`:
+ * Writes configuration.md from `oncewire config schema`, and cli.md from `oncewire --help`:
  *
  *     cargo build && node docs/reference/generate.mjs
  *
@@ -20,10 +19,8 @@ const schema = JSON.parse(execFileSync(binary("oncewire"), ["config", "schema"],
 for (const [name, parts] of Object.entries({
   "docs/reference/configuration.md": [NOTICE, ...configuration()],
   "docs/reference/cli.md": [NOTICE, ...commandLine()],
-  "src/bin/oncewire/sample.toml": sample(),
 })) {
   const [file, text] = [repositoryFile(name), `${parts.join("\n\n")}\n`];
-  // Touching the sample would make cargo build again.
   if (existsSync(file) && readFileSync(file, "utf8") === text) continue;
   assert.ok(!process.argv.includes("--check"), `${name} is out of date. Run: ${COMMAND}`);
   writeFileSync(file, text);
@@ -35,60 +32,40 @@ function configuration() {
     "These are all keys of the TOML file that `--config` names. [Flags and environment variables](cli.md) win over the file.\n" +
       "Write sizes and times as plain numbers. A change needs a restart unless the key says otherwise.\n" +
       "See also [Configuration and secrets](../operations/configuration.md). `oncewire config schema` prints a JSON Schema for editors.",
-    ...tables().flatMap(({ header, keys, overrides }) => [
-      `## ${header ? `\`${header}\`` : "General keys"}`,
-      ...keys.flatMap((key) => [`### \`${key.name}\``, ...describe(key).map(markdown)]),
-      ...(overrides.length > 0
-        ? ["### General keys that a hub can override", overrides.map(({ name }) => `- [\`${name}\`](#${name})`).join("\n")]
-        : []),
-    ]),
-  ];
-}
-
-function sample() {
-  const about = (key) => comment(describe(key).join("\n"));
-  const isValue = (key) => !tableOf(key);
-  return [
-    comment(
-      "The configuration of Oncewire. To set a key, remove the # before it and before its section. Each value here is the " +
-        "default, or an example if the key has no fixed default. A change needs a restart unless the key says otherwise.\n" +
-        "Check the file with: oncewire config check FILE",
-    ),
-    ...tables().flatMap(({ header, parent, keys, overrides }) => [
-      ...(parent ? [`${about(parent)}\n#${header}`] : []),
-      ...keys.filter(isValue).map((key) => `${about(key)}\n${setting(key)}`),
-      ...(overrides.length > 0
-        ? [[comment("A hub can also override these general keys."), ...overrides.filter(isValue).map(setting)].join("\n")]
-        : []),
-    ]),
+    ...schema["x-tasks"].flatMap(({ title, keys }) => section(title, keysOf(schema, keys))),
   ];
 }
 
 /**
- * Returns a TOML table, followed by the tables inside it. `keys` are its own keys, and `overrides` are the general keys
- * that it can override. Each key is its schema plus `name` and `isRequired`.
+ * Returns a heading with its keys, followed by the sections of the TOML tables that those keys hold. `prefix` starts the
+ * paths of those tables. `overrides` are the general keys that can be set here too.
  */
-function tables(table = schema, prefix = "", header, parent) {
-  const isHub = table === schema.properties.hubs.additionalProperties;
-  const overrides = isHub ? keysOf(schema).filter((key) => key["x-hub-override"]) : [];
-  const keys = keysOf(table).filter(({ name }) => !overrides.some((general) => general.name === name));
-  const inner = keys.filter(tableOf).flatMap((key) => {
-    const path = prefix + key.name + (key.additionalProperties ? '."name"' : "");
-    return tables(tableOf(key), `${path}.`, key.items ? `[[${path}]]` : `[${path}]`, key);
-  });
-  return [{ header, parent, keys, overrides }, ...inner];
+function section(title, keys, prefix = "", overrides = []) {
+  const links = overrides.map(({ name }) => `- [\`${name}\`](#${name})`);
+  return [
+    `## ${title}`,
+    ...keys.flatMap((key) => [`### \`${key.name}\``, ...describe(key).map(markdown)]),
+    ...(links.length > 0 ? ["### General keys that a hub can override", links.join("\n")] : []),
+    ...keys.filter(tableOf).flatMap((key) => tableSection(key, prefix)),
+  ];
 }
 
-/** Returns a table's keys in the order of `x-order`, but with the nested tables last, as TOML requires. */
-function keysOf(table) {
-  const names = new Set([...table["x-order"], ...Object.keys(table.properties)]);
-  const keys = [...names].map((name) => ({ ...table.properties[name], name, isRequired: table.required?.includes(name) }));
-  return [...keys.filter((key) => !tableOf(key)), ...keys.filter(tableOf)];
+function tableSection(key, prefix) {
+  const keys = keysOf(tableOf(key));
+  if (key.items) return section(`\`[[${prefix}${key.name}]]\``, keys);
+  const path = `${key.name}."name"`;
+  const isOverride = ({ name }) => schema.properties[name]?.["x-hub-override"];
+  return section(`\`[${path}]\``, keys.filter((key) => !isOverride(key)), `${path}.`, keys.filter(isOverride));
 }
 
-/** Returns the table's schema if the key is a table, a list of tables or a map of tables. */
+/** Returns these keys of a table. Each is its schema plus `name` and `isRequired`. */
+function keysOf(table, names = table["x-order"]) {
+  return names.map((name) => ({ ...table.properties[name], name, isRequired: table.required?.includes(name) }));
+}
+
+/** Returns the table's schema if the key is a list of tables or a map of tables. */
 function tableOf(key) {
-  return [key, key.items, key.additionalProperties].find((candidate) => candidate?.properties);
+  return [key.items, key.additionalProperties].find((candidate) => candidate?.properties);
 }
 
 /** Returns the paragraphs that document a key: its description, its values, and the facts from its schema. */
@@ -126,18 +103,6 @@ function inParentheses(text) {
 function toml(value) {
   if (value.constructor === Object) return `{ ${Object.entries(value).map(([key, item]) => `${key} = ${toml(item)}`).join(", ")} }`;
   return Array.isArray(value) ? `[${value.map(toml).join(", ")}]` : JSON.stringify(value);
-}
-
-/** Returns a commented-out line that sets a key to its default, or else to its example. */
-function setting(key) {
-  const value = key.default ?? key.examples?.[0];
-  assert.notEqual(value, undefined, `${key.name} has no default, so its declaration needs an example`);
-  return `#${key.name} = ${toml(value)}`;
-}
-
-/** Turns Markdown into a wrapped TOML comment. */
-function comment(text) {
-  return text.replaceAll("`", "").match(/\S.{0,97}(?=\s|$)/gm).map((line) => `# ${line}`).join("\n");
 }
 
 /** Links the names of general keys, and emphasizes costs and dangers. Single words are not linked: they may be values. */

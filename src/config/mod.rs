@@ -17,6 +17,7 @@ mod keys;
 mod limits;
 mod listeners;
 mod load;
+mod sample;
 mod schema;
 mod secrets;
 mod validate;

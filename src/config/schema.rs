@@ -16,7 +16,8 @@ impl Config {
     /// - `x-reloadable`: a change of this key needs no restart.
     /// - `x-hub-override`: this gateway-wide key can also be set in a hub's section.
     /// - `x-secret`: the value is a secret, or says where to read one, as in `{file:PATH}`.
-    /// - `x-order`: the order in which to document a table's keys. Keys that it omits come last.
+    /// - `x-order`: the order in which to document a table's keys.
+    /// - `x-tasks`: the headings of the reference, each with its `title` and its top-level `keys`.
     pub fn schema() -> &'static Value {
         static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
             let settings =

@@ -139,7 +139,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
 
 #[test]
 fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
-    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
+    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample", "--all"]));
     let (_, shown, _) = run_to_completion(&mut oncewire(&["config", "show"]));
     assert!(shown.lines().count() > 50, "{shown}");
     for key in shown
@@ -156,8 +156,11 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
         .lines()
         .filter_map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')));
     let all_set = keys.collect::<Vec<_>>().join("\n");
+    let (_, short_sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
+    assert!(short_sample.lines().count() <= 60, "{short_sample}");
     // Some keys conflict with each other, which `token` doesn't check.
     for (text, command) in [
+        (&short_sample, ["config", "check"]),
         (&sample, ["config", "check"]),
         (&all_set, ["token", "--hub=chat"]),
     ] {

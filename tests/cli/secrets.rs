@@ -36,7 +36,7 @@ fn assert_hidden(output: &str, input: &str) {
 
 /// Returns every key of the sample file, with the lines that must precede it.
 fn every_setting() -> Vec<(String, String)> {
-    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
+    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample", "--all"]));
     let lines = sample.lines().filter_map(|line| line.strip_prefix('#'));
     let mut section = "";
     let mut settings = Vec::new();

@@ -21,7 +21,8 @@ const RETRY_DELAYS_MS: [u64; 3] = [1000, 3000, 5000];
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("x-order" = [
-    "url_template", "user_event_pattern", "system_events", "group_presence_events", "group_presence_groups"
+    "url_template", "user_event_pattern", "system_events", "group_presence_events", "group_presence_groups",
+    "abuse_protection", "timeout_seconds", "bearer_token"
 ]))]
 pub struct EventHandler {
     /// The handler's absolute `http` or `https` URL. Its path and query may contain placeholders: `{hub}` for

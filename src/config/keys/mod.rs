@@ -24,8 +24,8 @@
 //! value, pass it on in `engine::hub_config`, or in [`Config::rules`] if the key is a hub rule.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
-//! enum's values, which the generated reference adds. After a change, run
-//! `cargo build && node docs/reference/generate.mjs`.
+//! enum's values, which the generated reference adds. A top-level key also needs a place in `tasks`. After a
+//! change, run `cargo build && node docs/reference/generate.mjs`.
 
 mod choices;
 mod event_handlers;
@@ -36,6 +36,7 @@ mod memory;
 mod oidc;
 mod presence;
 mod rules;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -60,6 +61,7 @@ pub use memory::machine_memory_bytes;
 pub use oidc::{KeySource, Oidc, TokenUse};
 pub use presence::Presence;
 pub use rules::{DEMO_GUARD_HUBS, DEMO_HUB, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
+pub(super) use tasks::TASKS;
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -67,9 +69,11 @@ const WEEK_SECONDS: u64 = 7 * 24 * 3600;
 
 config_tables! {
     /// The configuration of an Oncewire gateway.
+    #[schemars(extend("x-tasks" = TASKS))]
     pub struct Config {
         /// Address and port for plain HTTP. The address may be a name such as `localhost`, and port 0 picks a
-        /// free port. If unset, it is `127.0.0.1:7080` without TLS, and plain HTTP is off with TLS.
+        /// free port. If unset, it is `127.0.0.1:7080` without TLS, or `0.0.0.0:7080` in the container image,
+        /// and plain HTTP is off with TLS.
         ///
         /// Danger: on an address that others can reach, tokens travel unencrypted unless a proxy terminates
         /// TLS.
@@ -589,13 +593,15 @@ config_tables! {
 impl Config {
     /// Returns the top-level settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
-        let no_overrides = HubOverrides::default();
-        HubSettings::resolve(
-            self,
-            self.hubs
-                .get(&name.to_ascii_lowercase())
-                .unwrap_or(&no_overrides),
-        )
+        match self.hub_section(name) {
+            Some(overrides) => HubSettings::resolve(self, overrides),
+            None => HubSettings::resolve(self, &HubOverrides::default()),
+        }
+    }
+
+    /// Returns a hub's `[hubs."name"]` section, if it has one. `name` is case-insensitive.
+    fn hub_section(&self, name: &str) -> Option<&HubOverrides> {
+        self.hubs.get(&name.to_ascii_lowercase())
     }
 
     /// Returns true if `address` is in [`Config::trusted_proxies`].

@@ -18,9 +18,6 @@ use super::serve::{self, ServeArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
-/// The sample configuration. `docs/reference/generate.mjs` generates it from the configuration's JSON Schema.
-const SAMPLE: &str = include_str!("../sample.toml");
-
 /// The subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
@@ -29,8 +26,12 @@ pub enum ConfigCommand {
     Check(ConfigArgs),
     /// Print every setting with its value and its source. Secrets are masked.
     Show(ConfigArgs),
-    /// Print a configuration file that explains every key.
-    Sample,
+    /// Print a configuration file with the ten keys that most deployments set.
+    Sample {
+        /// Print and explain every key
+        #[arg(long)]
+        all: bool,
+    },
     /// Print the JSON Schema of the configuration file, for editors.
     Schema,
 }
@@ -63,7 +64,8 @@ pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
     match command {
         ConfigCommand::Check(args) => block_on(check(args)),
         ConfigCommand::Show(args) => show(args),
-        ConfigCommand::Sample => print(SAMPLE.trim_end()),
+        ConfigCommand::Sample { all: false } => print(Config::sample().trim_end()),
+        ConfigCommand::Sample { all: true } => print(Config::full_sample().trim_end()),
         ConfigCommand::Schema => print(&format!("{:#}", Config::schema())),
     }
 }
