@@ -22,9 +22,10 @@ impl Config {
     /// Returns this gateway's node name, or `None` outside a cluster or if the name is invalid.
     /// [`Config::load`] refuses invalid names.
     pub fn node(&self) -> Option<NodeName> {
-        self.resolve_node_name()
-            .ok()
-            .filter(|_| self.store == Store::Nats)
+        if self.store != Store::Nats {
+            return None;
+        }
+        self.resolve_node_name().ok()
     }
 
     /// Returns [`Config::drain_seconds`] or its default.

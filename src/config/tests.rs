@@ -593,6 +593,16 @@ fn type_errors_are_reported_in_plain_words() {
         ),
         ("hubs_max = -1", "hubs_max: the number is out of range"),
         (
+            "hubs_max = 99999999999999999999",
+            "the number is out of range",
+        ),
+        ("hubs_max = nan", "hubs_max: must be a whole number"),
+        (
+            "data_dir = 1979-05-27",
+            "data_dir: must be a string in quotes",
+        ),
+        ("store = 1", "store: must be a string in quotes"),
+        (
             "public_urls = \"http://hidden\"",
             "public_urls: must be a list: public_urls = [\"…\"]",
         ),

@@ -50,14 +50,12 @@ impl FlatConfig {
                     } else {
                         name
                     };
-                    self.add(
-                        if key.is_empty() {
-                            name
-                        } else {
-                            format!("{key}.{name}")
-                        },
-                        value,
-                    );
+                    let path = if key.is_empty() {
+                        name
+                    } else {
+                        format!("{key}.{name}")
+                    };
+                    self.add(path, value);
                 }
             }
             (_, Value::Array(sections)) if sections.iter().any(is_section) => {
@@ -73,12 +71,13 @@ impl FlatConfig {
 
     /// Returns the keys that the configuration file `text` sets, or an empty set if it is not valid TOML.
     pub fn keys_in(text: &str) -> BTreeSet<String> {
-        let tree = toml::from_str::<toml::Table>(text)
-            .ok()
-            .and_then(|table| serde_json::to_value(table).ok());
-        tree.into_iter()
-            .flat_map(|tree| Self::from_json(tree).0.into_keys())
-            .collect()
+        let Ok(table) = toml::from_str::<toml::Table>(text) else {
+            return BTreeSet::new();
+        };
+        let Ok(tree) = serde_json::to_value(table) else {
+            return BTreeSet::new();
+        };
+        Self::from_json(tree).0.into_keys().collect()
     }
 
     /// Iterates over the keys in alphabetical order, each with its value in TOML syntax, or `None` if it is
@@ -132,38 +131,38 @@ impl FlatConfig {
         &self,
         is_needed: impl Fn(&str) -> bool,
     ) -> Result<(), ConfigError> {
-        let shows_credentials = |item: &Value| match as_masked(item) {
-            // Ignore the `?***` that stands for a URL's masked query, or it would count as credentials.
-            Some(secret) => has_credentials(
-                secret
-                    .display_text
-                    .trim_end_matches(MASK)
-                    .trim_end_matches('?'),
-            ),
-            None => item.as_str().is_some_and(has_credentials),
-        };
-        match self
-            .items()
-            .find(|(key, item)| is_needed(key) && shows_credentials(item))
-        {
-            Some((key, _)) => Err(ConfigError::MisplacedSecret {
-                key: redacted(key).to_owned(),
-            }),
-            None => Ok(()),
+        for (key, item) in self.items() {
+            let shows_credentials = match as_masked(item) {
+                Some(secret) => {
+                    // Ignore the `?***` that stands for a URL's masked query, or it would count as
+                    // credentials.
+                    let text = secret.display_text.trim_end_matches(MASK);
+                    has_credentials(text.trim_end_matches('?'))
+                }
+                None => item.as_str().is_some_and(has_credentials),
+            };
+            if shows_credentials && is_needed(key) {
+                let key = redacted(key).to_owned();
+                return Err(ConfigError::MisplacedSecret { key });
+            }
         }
+        Ok(())
     }
 
     /// Returns the keys whose values differ between `self` and `other`. A difference inside an array of
     /// tables is reported under the key of the array: `oidc` for `oidc[0].issuer`.
     pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
-        let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
-        let keys = self.0.keys().chain(other.0.keys()).filter(differs);
-        let keys = keys.map(|key| {
-            key.rsplit_once('[')
-                .map_or(key.as_str(), |(list, _)| list)
-                .to_owned()
-        });
-        keys.collect::<BTreeSet<_>>().into_iter().collect()
+        let mut keys = BTreeSet::new();
+        for key in self.0.keys().chain(other.0.keys()) {
+            if self.non_null_value(key) == other.non_null_value(key) {
+                continue;
+            }
+            match key.rsplit_once('[') {
+                Some((list, _)) => keys.insert(list.to_owned()),
+                None => keys.insert(key.clone()),
+            };
+        }
+        keys.into_iter().collect()
     }
 
     fn non_null_value(&self, key: &str) -> Option<&Value> {
@@ -189,10 +188,10 @@ impl FlatConfig {
 
 /// Parses `value` as the serialized form of a secret. Returns `None` for any other value.
 fn as_masked(value: &Value) -> Option<Masked> {
-    value
-        .is_object()
-        .then(|| Masked::deserialize(value).ok())
-        .flatten()
+    if !value.is_object() {
+        return None;
+    }
+    Masked::deserialize(value).ok()
 }
 
 /// Formats `value` in TOML syntax, with secrets masked.
@@ -201,14 +200,8 @@ fn display_value(value: &Value) -> String {
         (Some(secret), _) => Value::String(secret.display_text).to_string(),
         (None, Value::String(text)) => Value::String(without_credentials(text)).to_string(),
         (None, Value::Array(items)) => {
-            format!(
-                "[{}]",
-                items
-                    .iter()
-                    .map(display_value)
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            )
+            let items: Vec<_> = items.iter().map(display_value).collect();
+            format!("[{}]", items.join(", "))
         }
         (None, other) => other.to_string(),
     }

@@ -43,16 +43,15 @@ pub enum GatewaySetError {
 impl GatewaySet {
     /// Returns the set that creates `hub`, or `None` if there are no sets.
     pub fn for_new_hub<'a>(sets: &'a [Self], hub: &HubName) -> Option<&'a Self> {
-        let specificity = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(start) => hub
-                .as_str()
-                .get(..start.len())?
+        let specificity = |pattern: &String| {
+            let name = hub.as_str();
+            let Some(start) = pattern.strip_suffix('*') else {
+                return name.eq_ignore_ascii_case(pattern).then_some(usize::MAX);
+            };
+            let name_start = name.get(..start.len())?;
+            name_start
                 .eq_ignore_ascii_case(start)
-                .then_some(start.len()),
-            None => hub
-                .as_str()
-                .eq_ignore_ascii_case(pattern)
-                .then_some(usize::MAX),
+                .then_some(start.len())
         };
         sets.iter()
             .max_by_key(|set| set.hubs.iter().filter_map(specificity).max())

@@ -52,26 +52,17 @@ impl Config {
     /// Returns the history rules that the configuration file gives a hub. These are the ones in its
     /// `[hubs."name"]` section if that section sets `history`, and otherwise the top-level ones.
     pub(super) fn history_rules(&self, hub: &str) -> Vec<HistoryRule> {
-        let own = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
-            .and_then(|hub| hub.history.as_ref());
-        let to_rule = |History {
-                           groups,
-                           messages_max,
-                           seconds,
-                           rewind_on_join,
-                       }| HistoryRule {
-            groups,
-            messages_max,
-            seconds,
-            rewind_on_join: rewind_on_join.unwrap_or_default(),
-        };
-        own.unwrap_or(&self.history)
-            .iter()
-            .cloned()
-            .map(to_rule)
-            .collect()
+        let own = self.hub_section(hub).and_then(|hub| hub.history.as_ref());
+        let mut rules = Vec::new();
+        for section in own.unwrap_or(&self.history) {
+            rules.push(HistoryRule {
+                groups: section.groups.clone(),
+                messages_max: section.messages_max,
+                seconds: section.seconds,
+                rewind_on_join: section.rewind_on_join.clone().unwrap_or_default(),
+            });
+        }
+        rules
     }
 
     /// Returns a hub's log retention, or `None` if it is off.
@@ -87,8 +78,7 @@ impl Config {
     /// result is at most `hub_log_bytes_max` divided by `LOG_RETENTION_DIVISOR`.
     pub fn retained_bytes_max(&self, hub: &str) -> u64 {
         let own = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
+            .hub_section(hub)
             .and_then(|hub| hub.log_retention_bytes_max);
         let default = if self.hub(hub).durability == Durability::Memory {
             32 * MIB
@@ -152,9 +142,10 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
     const ADVICE: &str = "must be a group name or a pattern such as room.**, with at most five asterisks. A \
                           backslash may only come before *, ? or a backslash";
     let pattern = String::deserialize(input)?;
-    GroupPattern::parse(&pattern)
-        .map(|_| pattern)
-        .ok_or_else(|| D::Error::custom(ADVICE))
+    if GroupPattern::parse(&pattern).is_none() {
+        return Err(D::Error::custom(ADVICE));
+    }
+    Ok(pattern)
 }
 
 /// Deserializes `rewind_on_join`. Unlike a client's rewind, it can't be a position (`EPOCH.REVISION`), which

@@ -42,39 +42,38 @@ pub struct Presence {
 impl Config {
     /// Returns the presence rules that the configuration file gives a hub.
     pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
-        let sections = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
-            .into_iter()
-            .flat_map(|hub| &hub.presence);
-        let to_rule = |Presence {
-                           groups,
-                           suffix,
-                           members_max,
-                       }| PresenceRule {
-            groups,
-            suffix,
-            members_max,
+        let Some(hub) = self.hub_section(hub) else {
+            return Vec::new();
         };
-        sections.cloned().map(to_rule).collect()
+        let mut rules = Vec::new();
+        for section in &hub.presence {
+            rules.push(PresenceRule {
+                groups: section.groups.clone(),
+                suffix: section.suffix.clone(),
+                members_max: section.members_max,
+            });
+        }
+        rules
     }
 
     /// Returns one rule for each event handler of `hub` that asks for presence events. The rule tells the hub
     /// which events (`joined`, `left`) to store for sending, and for which groups.
     pub(super) fn presence_event_rules(&self, hub: &str) -> Vec<PresenceEventRule> {
-        let handlers = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
-            .into_iter()
-            .flat_map(|hub| &hub.event_handlers);
-        let rules = handlers.map(|handler| PresenceEventRule {
-            groups: handler.group_presence_groups.clone(),
-            joined: handler
-                .group_presence_events
-                .contains(&PresenceEvent::Joined),
-            left: handler.group_presence_events.contains(&PresenceEvent::Left),
-        });
-        rules.filter(|rule| rule.joined || rule.left).collect()
+        let Some(hub) = self.hub_section(hub) else {
+            return Vec::new();
+        };
+        let mut rules = Vec::new();
+        for handler in &hub.event_handlers {
+            let events = &handler.group_presence_events;
+            if !events.is_empty() {
+                rules.push(PresenceEventRule {
+                    groups: handler.group_presence_groups.clone(),
+                    joined: events.contains(&PresenceEvent::Joined),
+                    left: events.contains(&PresenceEvent::Left),
+                });
+            }
+        }
+        rules
     }
 }
 

@@ -2,7 +2,7 @@
 //! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceEventRule, PresenceRule, Rules};
+use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -26,8 +26,7 @@ impl Config {
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
         let hub_override = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
+            .hub_section(hub)
             .and_then(|hub| hub.message_id_metadata.as_ref());
         let metadata_key = hub_override
             .or(self.message_id_metadata.as_ref())
@@ -118,14 +117,15 @@ impl Config {
     /// hub whose rules differ from them.
     pub(in crate::config) fn distinct_rules(&self) -> Vec<(&str, Rules)> {
         let general = self.rules("");
-        let hubs = self
-            .hubs
-            .keys()
-            .map(String::as_str)
-            .chain(self.hubs_with_demo_rules());
-        let hubs = hubs.map(|hub| (hub, self.rules(hub)));
-        let hubs: Vec<_> = hubs.filter(|(_, rules)| *rules != general).collect();
-        [vec![("", general)], hubs].concat()
+        let mut distinct = vec![("", general.clone())];
+        let named_hubs = self.hubs.keys().map(String::as_str);
+        for hub in named_hubs.chain(self.hubs_with_demo_rules()) {
+            let rules = self.rules(hub);
+            if rules != general {
+                distinct.push((hub, rules));
+            }
+        }
+        distinct
     }
 
     /// Returns a hash that is equal for configurations that give every hub the same rules.
@@ -134,11 +134,9 @@ impl Config {
         for (hub, rules) in self.distinct_rules() {
             digest.update(format!("{hub}={}\n", rules.to_hash()));
         }
-        digest
-            .finalize()
-            .iter()
-            .take(8)
-            .fold(0, |hash, byte| hash << 8 | u64::from(*byte))
+        let mut hash = [0; 8];
+        hash.copy_from_slice(&digest.finalize()[..8]);
+        u64::from_be_bytes(hash)
     }
 }
 
@@ -146,18 +144,20 @@ impl Config {
 pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
     let old = keys_in_effect(old);
     let new = keys_in_effect(new);
-    let find = |keys: &[(String, String)], name: &str| {
-        keys.iter()
-            .find(|(key, _)| key == name)
-            .map(|(_, value)| value.clone())
-    };
-    let added = new.iter().filter(|(key, _)| find(&old, key).is_none());
-    let changes = old.iter().chain(added).filter_map(|(key, _)| {
-        let [old, new] =
-            [&old, &new].map(|keys| find(keys, key).unwrap_or_else(|| "(off)".to_owned()));
-        (old != new).then(|| format!("{key}: {old} -> {new}"))
-    });
-    Vec::from_iter(changes).join(", ")
+    let mut changes = Vec::new();
+    for (key, old_value) in &old {
+        match new.iter().find(|(new_key, _)| new_key == key) {
+            Some((_, new_value)) if new_value == old_value => {}
+            Some((_, new_value)) => changes.push(format!("{key}: {old_value} -> {new_value}")),
+            None => changes.push(format!("{key}: {old_value} -> (off)")),
+        }
+    }
+    for (key, new_value) in &new {
+        if !old.iter().any(|(old_key, _)| old_key == key) {
+            changes.push(format!("{key}: (off) -> {new_value}"));
+        }
+    }
+    changes.join(", ")
 }
 
 /// Converts `rules` back to configuration keys with their values. Keys are left out if what they configure is
@@ -207,18 +207,16 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
         add(&format!("presence[{index}].members_max"), &rule.members_max);
     }
     if !presence_events.is_empty() {
-        let describe = |rule: &PresenceEventRule| {
-            let events = [rule.joined.then_some("joined"), rule.left.then_some("left")];
-            format!(
-                "{} in {}",
-                Vec::from_iter(events.into_iter().flatten()).join(" and "),
-                rule.groups
-            )
-        };
-        add(
-            "group_presence_events",
-            &Vec::from_iter(presence_events.iter().map(describe)).join("; "),
-        );
+        let mut descriptions = Vec::new();
+        for rule in presence_events {
+            let events = match (rule.joined, rule.left) {
+                (true, true) => "joined and left",
+                (true, false) => "joined",
+                (false, _) => "left",
+            };
+            descriptions.push(format!("{events} in {}", rule.groups));
+        }
+        add("group_presence_events", &descriptions.join("; "));
     }
     keys
 }

@@ -85,13 +85,11 @@ impl Config {
         file: &Path,
         defaults: Defaults,
     ) -> Result<Option<std::path::PathBuf>, ConfigError> {
-        let config = load_unchecked(
-            Some(file),
-            Overrides {
-                defaults,
-                ..Overrides::default()
-            },
-        )?;
+        let overrides = Overrides {
+            defaults,
+            ..Overrides::default()
+        };
+        let config = load_unchecked(Some(file), overrides)?;
         Ok((config.store == super::Store::Disk).then_some(config.data_dir))
     }
 
@@ -104,14 +102,11 @@ impl Config {
         file: Option<&Path>,
         defaults: Defaults,
     ) -> Result<Option<SocketAddr>, ConfigError> {
-        Ok(load_unchecked(
-            file,
-            Overrides {
-                defaults,
-                ..Overrides::default()
-            },
-        )?
-        .admin_listen)
+        let overrides = Overrides {
+            defaults,
+            ..Overrides::default()
+        };
+        Ok(load_unchecked(file, overrides)?.admin_listen)
     }
 
     /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be

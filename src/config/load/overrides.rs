@@ -135,7 +135,9 @@ impl Overrides {
             &mut self.cluster.nats_password,
             &mut self.cluster.reconnection_secret,
         ];
-        secrets.into_iter().flatten().for_each(Secret::reload);
+        for secret in secrets.into_iter().flatten() {
+            secret.reload();
+        }
         self
     }
 

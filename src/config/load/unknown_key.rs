@@ -59,7 +59,9 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
         return Some(format!("it is called {snake_key} here"));
     }
     let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
-    if let Some(hub_key) = hub_keys.get(&snake_key).filter(|_| is_known("hubs")) {
+    if is_known("hubs")
+        && let Some(hub_key) = hub_keys.get(&snake_key)
+    {
         return Some(if hub_key["items"]["type"] == "object" {
             format!("they belong to a hub: [[hubs.\"name\".{snake_key}]]")
         } else {
@@ -75,13 +77,14 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     if let Some((_, hint)) = AZURE_KEY_ADVICE.iter().find(matches_azure_key) {
         return Some((*hint).to_owned());
     }
-    let starts_with_name = |key: &&&str| {
-        key.strip_prefix(&*snake_key)
-            .is_some_and(|suffix| suffix.starts_with('_'))
-    };
-    let suggestion = most_similar(&snake_key, &known_names)
-        .or_else(|| known_names.iter().find(starts_with_name).copied());
-    suggestion.map(|suggestion| format!("did you mean {suggestion}?"))
+    let suggestion = most_similar(&snake_key, &known_names).or_else(|| {
+        let start = format!("{snake_key}_");
+        known_names
+            .iter()
+            .copied()
+            .find(|key| key.starts_with(&start))
+    })?;
+    Some(format!("did you mean {suggestion}?"))
 }
 
 /// The environment variable that tells this project's tests where the `nats-server` program is. Gateways

@@ -91,21 +91,22 @@ impl Secret {
 /// a reference, or is the absolute path of an existing file. Without this check,
 /// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
 fn looks_like_reference(config_value: &str) -> bool {
-    let is_path = config_value.starts_with('/') && Path::new(config_value).is_file();
-    if is_path
-        || ["file:", "env:", "credential:", "${"]
-            .iter()
-            .any(|start| config_value.starts_with(start))
-    {
+    const STARTS: [&str; 4] = ["file:", "env:", "credential:", "${"];
+    if config_value.starts_with('/') && Path::new(config_value).is_file() {
         return true;
     }
-    let inner = config_value
-        .trim_start_matches(['"', '\'', ' '])
-        .strip_prefix('{');
-    let kind = inner
+    if STARTS.iter().any(|start| config_value.starts_with(start)) {
+        return true;
+    }
+    let unquoted = config_value.trim_start_matches(['"', '\'', ' ']);
+    let Some((kind, _)) = unquoted
+        .strip_prefix('{')
         .and_then(|inner| inner.split_once(':'))
-        .map(|(kind, _)| kind.trim());
-    kind.is_some_and(|kind| kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    else {
+        return false;
+    };
+    let kind = kind.trim();
+    kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic())
 }
 
 /// The serialized form of a value that contains a secret.
@@ -141,30 +142,21 @@ impl fmt::Debug for Secret {
 
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let display_text = self
-            .source
-            .as_ref()
-            .map_or(MASK, |(_, spelling)| spelling)
-            .to_owned();
-        let files = self
-            .source
-            .iter()
-            .filter_map(|(reference, _)| reference.file())
-            .collect();
-        let problem = self.problem().map(ToString::to_string);
-        Masked {
-            problem,
-            ..Masked::new(display_text, self.expose(), files)
+        let mut masked = Masked::new(MASK.to_owned(), self.expose(), Vec::new());
+        if let Some((reference, spelling)) = &self.source {
+            masked.display_text.clone_from(spelling);
+            masked.files.extend(reference.file());
         }
-        .serialize(serializer)
+        masked.problem = self.problem().map(ToString::to_string);
+        masked.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Check the type here, because serde's own type error would quote the value.
-        match toml::Value::deserialize(deserializer)? {
-            toml::Value::String(config_value) => Ok(Self::resolve(&config_value)),
+        match serde_json::Value::deserialize(deserializer)? {
+            serde_json::Value::String(config_value) => Ok(Self::resolve(&config_value)),
             _ => Err(D::Error::custom("expected a string in quotes")),
         }
     }

@@ -83,10 +83,10 @@ fn is_address(value: &str) -> bool {
     let is_address_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
     let (authority, path) = value.split_once('/').unwrap_or((value, ""));
-    let host = authority
-        .split_once(':')
-        .filter(|(_, port)| port.parse::<u32>().is_ok());
-    let host = host.map_or(authority, |(host, _)| host);
+    let host = match authority.split_once(':') {
+        Some((host, port)) if port.parse::<u32>().is_ok() => host,
+        _ => authority,
+    };
     let is_host = host.contains('.') || host == "localhost";
     value.parse::<SocketAddr>().is_ok()
         || value.len() <= ADDRESS_BYTES_MAX

@@ -84,11 +84,10 @@ impl SecretReference {
             Self::Variable(name) => {
                 read_env_var(name).ok_or_else(|| BadSecret::NoVariable(name.clone()))
             }
-            Self::Credential(name) => read_secret_file(
-                &self
-                    .file()
-                    .ok_or_else(|| BadSecret::NoCredentialsDirectory(name.clone()))?,
-            ),
+            Self::Credential(name) => match self.file() {
+                Some(path) => read_secret_file(&path),
+                None => Err(BadSecret::NoCredentialsDirectory(name.clone())),
+            },
         }
     }
 }

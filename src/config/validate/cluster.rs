@@ -5,7 +5,7 @@ use url::Url;
 
 use crate::config::keys::hub_key;
 use crate::config::values::address::has_login;
-use crate::config::{Config, GatewaySet, GatewaySetError, Secret, Store};
+use crate::config::{Config, GatewaySet, GatewaySetError, Store};
 
 const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
 /// The maximum length of `nats_prefix`.
@@ -86,60 +86,67 @@ impl Config {
     /// `reconnection_secret`, and that `nats_urls` and `gateway_sets` are empty.
     pub(in crate::config) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
         use ClusterConfigError as Error;
-        let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };
-        let is_long_enough =
-            |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
-        require(
-            self.reconnection_secret.as_ref().is_none_or(is_long_enough),
-            Error::ShortSecret,
-        )?;
-        if self.store != Store::Nats {
-            require(self.gateway_sets.is_empty(), Error::SetsWithoutNats)?;
-            return require(self.nats_urls.is_empty(), Error::StoreNotNats);
+        if let Some(secret) = &self.reconnection_secret
+            && secret.expose().len() < RECONNECTION_SECRET_BYTES_MIN
+        {
+            return Err(Error::ShortSecret);
         }
-        require(!self.nats_urls.is_empty(), Error::NoServers)?;
-        require(
-            are_server_urls(&self.nats_urls, &["nats", "tls"]),
-            Error::BadServerUrl,
-        )?;
-        require(
-            are_server_urls(&self.nats_monitor_urls, &["http"]),
-            Error::BadMonitorUrl,
-        )?;
+        if self.store == Store::Nats {
+            return self.check_nats();
+        }
+        if !self.gateway_sets.is_empty() {
+            return Err(Error::SetsWithoutNats);
+        }
+        if !self.nats_urls.is_empty() {
+            return Err(Error::StoreNotNats);
+        }
+        Ok(())
+    }
+
+    fn check_nats(&self) -> Result<(), ClusterConfigError> {
+        use ClusterConfigError as Error;
+        if self.nats_urls.is_empty() {
+            return Err(Error::NoServers);
+        }
+        if !are_server_urls(&self.nats_urls, &["nats", "tls"]) {
+            return Err(Error::BadServerUrl);
+        }
+        if !are_server_urls(&self.nats_monitor_urls, &["http"]) {
+            return Err(Error::BadMonitorUrl);
+        }
         let login = (&self.nats_credentials, &self.nats_user, &self.nats_password);
-        require(
-            matches!(login, (_, None, None) | (None, Some(_), Some(_))),
-            Error::BadLogin,
-        )?;
-        require(
-            self.nats_tls_cert.is_some() == self.nats_tls_key.is_some(),
-            Error::IncompleteCertificate,
-        )?;
-        require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
-        require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
-        require(
-            self.gateway_sets
-                .iter()
-                .all(|set| is_valid_prefix(&set.nats_prefix)),
-            Error::BadPrefix,
-        )?;
+        if !matches!(login, (_, None, None) | (None, Some(_), Some(_))) {
+            return Err(Error::BadLogin);
+        }
+        if self.nats_tls_cert.is_some() != self.nats_tls_key.is_some() {
+            return Err(Error::IncompleteCertificate);
+        }
+        if !matches!(self.nats_replicas, 1 | 3 | 5) {
+            return Err(Error::BadReplicas);
+        }
+        if !is_valid_prefix(&self.nats_prefix) {
+            return Err(Error::BadPrefix);
+        }
+        for set in &self.gateway_sets {
+            if !is_valid_prefix(&set.nats_prefix) {
+                return Err(Error::BadPrefix);
+            }
+        }
         GatewaySet::check(&self.gateway_sets, &self.nats_prefix)?;
         self.resolve_node_name()?;
-        require(
-            self.durability.is_none(),
-            Error::DurabilityNotSupported("durability".to_owned()),
-        )?;
+        if self.durability.is_some() {
+            return Err(Error::DurabilityNotSupported("durability".to_owned()));
+        }
         for (name, hub) in &self.hubs {
-            require(
-                hub.durability.is_none(),
-                Error::DurabilityNotSupported(hub_key(name, "durability")),
-            )?;
+            if hub.durability.is_some() {
+                return Err(Error::DurabilityNotSupported(hub_key(name, "durability")));
+            }
         }
         let monitors_every_server = self.nats_monitor_urls.len() >= self.nats_urls.len();
-        require(
-            monitors_every_server || self.allow_unchecked_sync,
-            Error::UncheckedSync,
-        )
+        if !monitors_every_server && !self.allow_unchecked_sync {
+            return Err(Error::UncheckedSync);
+        }
+        Ok(())
     }
 }
 

@@ -81,58 +81,67 @@ fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static s
     let overlaps = |other: &Oidc| {
         other.issuer == *issuer && other.r#for.iter().any(|used| uses.contains(used))
     };
-    let is_refused = |url: &Option<Url>| url.as_ref().is_some_and(|url| !section.may_fetch(url));
-    let url_problem =
-        "must be an https URL without a user (http needs loopback or allow_insecure_http)";
-    Some(if issuer.is_empty() || section.key_source().is_none() {
-        (
+    if issuer.is_empty() || section.key_source().is_none() {
+        return Some((
             "issuer",
             "must be an https URL without a user, query or fragment (http needs loopback or allow_insecure_http)",
-        )
-    } else if is_refused(&section.jwks_url) {
-        ("jwks_url", url_problem)
-    } else if earlier_sections.iter().any(overlaps) {
-        (
+        ));
+    }
+    if let Some(url) = &section.jwks_url
+        && !section.may_fetch(url)
+    {
+        return Some((
+            "jwks_url",
+            "must be an https URL without a user (http needs loopback or allow_insecure_http)",
+        ));
+    }
+    if earlier_sections.iter().any(overlaps) {
+        return Some((
             "issuer",
             "is in an earlier section too: use at most one section for rest and one for clients",
-        )
-    } else if (audiences.is_empty() && client_ids.is_empty())
-        || audiences.iter().any(String::is_empty)
-    {
-        (
+        ));
+    }
+    if (audiences.is_empty() && client_ids.is_empty()) || audiences.iter().any(String::is_empty) {
+        return Some((
             "audiences",
             "needs at least one audience, and none may be empty (for tokens without aud, set client_ids)",
-        )
-    } else if client_ids.iter().any(|id| id.is_empty() || id == "*") {
-        ("client_ids", "needs complete client ids")
-    } else if client_ids.iter().any(|id| section.has_audience(id)) {
-        (
+        ));
+    }
+    if client_ids.iter().any(|id| id.is_empty() || id == "*") {
+        return Some(("client_ids", "needs complete client ids"));
+    }
+    if client_ids.iter().any(|id| section.has_audience(id)) {
+        return Some((
             "client_ids",
             "has an id that is in audiences too, which would accept that client's ID tokens",
-        )
-    } else if !client_ids.is_empty() && required_claims.is_empty() {
-        (
+        ));
+    }
+    if !client_ids.is_empty() && required_claims.is_empty() {
+        return Some((
             "client_ids",
             "needs required_claims that only access tokens have, such as { token_use = \"access\" }",
-        )
-    } else if required_claims
+        ));
+    }
+    if required_claims
         .iter()
         .any(|(name, value)| name.is_empty() || value.is_empty())
     {
-        ("required_claims", "may have no empty name or value")
-    } else if required_claims.keys().any(|name| has_credentials(name)) {
-        ("required_claims", "has a name that looks like a secret")
-    } else if uses.is_empty() {
-        ("for", "needs \"rest\", \"clients\" or both")
-    } else if hubs.is_empty()
+        return Some(("required_claims", "may have no empty name or value"));
+    }
+    if required_claims.keys().any(|name| has_credentials(name)) {
+        return Some(("required_claims", "has a name that looks like a secret"));
+    }
+    if uses.is_empty() {
+        return Some(("for", "needs \"rest\", \"clients\" or both"));
+    }
+    if hubs.is_empty()
         || hubs
             .iter()
             .any(|hub| hub != "*" && HubName::new(hub).is_err())
     {
-        ("hubs", "needs complete hub names, or \"*\" for all")
-    } else {
-        return None;
-    })
+        return Some(("hubs", "needs complete hub names, or \"*\" for all"));
+    }
+    None
 }
 
 #[cfg(test)]

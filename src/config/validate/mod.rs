@@ -5,14 +5,13 @@ mod cluster;
 mod identity;
 
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 
 use oncewire_protocol::wire::{HubName, Metadata};
 use serde_json::Value;
 
 use super::keys::hub_key;
 use super::values::address::is_base_url;
-use super::{ClientAddressFrom, Config, ConfigError};
+use super::{ClientAddressFrom, Config, ConfigError, Listener};
 pub use admin_key::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::ClusterConfigError;
 pub use identity::IdentityConfigError;
@@ -92,18 +91,18 @@ impl Config {
 
     /// Checks that no two enabled listeners need the same port.
     fn check_listeners(&self) -> Result<(), ConfigError> {
-        let enabled = self
-            .listeners()
-            .into_iter()
-            .filter_map(|(name, address)| Some((name, address?)));
-        let enabled: Vec<_> = enabled.collect();
-        for (index, &second) in enabled.iter().enumerate() {
-            if let Some(&first) = enabled[..index]
-                .iter()
-                .find(|first| are_in_conflict(first.1, second.1))
-            {
-                return Err(ConfigError::PortConflict(Box::new([first, second])));
+        let mut earlier: Vec<(Listener, SocketAddr)> = Vec::new();
+        for (listener, address) in self.listeners() {
+            let Some(address) = address else {
+                continue;
+            };
+            for &(other, other_address) in &earlier {
+                if are_in_conflict(other_address, address) {
+                    let both = [(other, other_address), (listener, address)];
+                    return Err(ConfigError::PortConflict(Box::new(both)));
+                }
             }
+            earlier.push((listener, address));
         }
         Ok(())
     }
@@ -115,53 +114,44 @@ fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), 
     let limit = |keyword: &str| schema[keyword].as_u64();
     match value {
         Value::Number(number) => {
-            let range = limit("minimum").unwrap_or(0)..=limit("maximum").unwrap_or(u64::MAX);
-            number
-                .as_u64()
-                .map_or(Ok(()), |number| check_range(key, number, range))
-        }
-        Value::Array(items) => {
-            if let Some(maximum) = limit("maxItems").filter(|maximum| items.len() as u64 > *maximum)
+            let minimum = limit("minimum").unwrap_or(0);
+            let maximum = limit("maximum").unwrap_or(u64::MAX);
+            if let Some(value) = number.as_u64()
+                && !(minimum..=maximum).contains(&value)
             {
-                return Err(ConfigError::TooManyEntries {
-                    key: key.to_owned(),
+                let key = key.to_owned();
+                return Err(ConfigError::OutOfRange {
+                    key,
+                    value,
+                    minimum,
                     maximum,
                 });
             }
-            items.iter().enumerate().try_for_each(|(index, item)| {
-                let key = if item.is_object() {
-                    &format!("{key}[{index}]")
-                } else {
-                    key
-                };
-                check_against_schema(key, item, &schema["items"])
-            })
+        }
+        Value::Array(items) => {
+            if let Some(maximum) = limit("maxItems")
+                && items.len() as u64 > maximum
+            {
+                let key = key.to_owned();
+                return Err(ConfigError::TooManyEntries { key, maximum });
+            }
+            for (index, item) in items.iter().enumerate() {
+                check_against_schema(&format!("{key}[{index}]"), item, &schema["items"])?;
+            }
         }
         Value::Object(table) if schema["type"] == "object" => {
-            table.iter().try_for_each(|(name, entry)| {
+            for (name, entry) in table {
                 let (path, entry_schema) = match schema["properties"].get(name) {
                     Some(entry_schema) => (format!("{key}.{name}"), entry_schema),
                     // The name is not in the schema but chosen by the user, such as a hub's name, so quote it.
                     None => (format!("{key}.{name:?}"), &schema["additionalProperties"]),
                 };
-                check_against_schema(path.trim_start_matches('.'), entry, entry_schema)
-            })
+                check_against_schema(path.trim_start_matches('.'), entry, entry_schema)?;
+            }
         }
-        _ => Ok(()),
+        _ => {}
     }
-}
-
-fn check_range(key: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ConfigError> {
-    if range.contains(&value) {
-        return Ok(());
-    }
-    let (minimum, maximum) = range.into_inner();
-    Err(ConfigError::OutOfRange {
-        key: key.to_owned(),
-        value,
-        minimum,
-        maximum,
-    })
+    Ok(())
 }
 
 /// Returns true if the two addresses cannot be bound at the same time.

@@ -216,21 +216,18 @@ impl fmt::Display for UrlTemplate {
         let (host, path) =
             remaining.split_at(remaining.find(['/', '\\']).unwrap_or(remaining.len()));
         write!(f, "{scheme}://{host}")?;
-        path.split(['/', '\\']).skip(1).try_for_each(|segment| {
+        for segment in path.split(['/', '\\']).skip(1) {
             let name = segment
                 .strip_prefix('{')
                 .and_then(|remaining| remaining.strip_suffix('}'));
             let is_placeholder = name.is_some_and(|name| !name.contains('}'));
-            write!(
-                f,
-                "/{}",
-                if is_placeholder || segment.is_empty() {
-                    segment
-                } else {
-                    MASK
-                }
-            )
-        })
+            if is_placeholder || segment.is_empty() {
+                write!(f, "/{segment}")?;
+            } else {
+                write!(f, "/{MASK}")?;
+            }
+        }
+        Ok(())
     }
 }
 
