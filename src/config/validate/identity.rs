@@ -1,7 +1,6 @@
 //! Validation of the settings for identity providers and client certificates.
 
 use oncewire_protocol::wire::HubName;
-use url::Url;
 
 use crate::config::secrets::has_credentials;
 use crate::config::{ClientCertificates, Config, Oidc};
