@@ -73,8 +73,8 @@ async fn observed_frames_show_no_reconnection_token(hub: &mut Hub) {
         .on_frame(move |_, frame| {
             let _ = frames.send(String::from_utf8_lossy(frame).into_owned());
         });
-    let _client = soon(builder.connect()).await.unwrap();
-    let greeting = soon(observed.recv()).await.unwrap();
+    let _client = with_timeout(builder.connect()).await.unwrap();
+    let greeting = with_timeout(observed.recv()).await.unwrap();
     assert!(
         greeting.contains(r#""reconnectionToken":"***""#),
         "{greeting}"

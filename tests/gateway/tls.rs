@@ -1,5 +1,7 @@
 //! HTTPS: TLS negotiation, and that the gateway behaves the same as over plain HTTP.
 
+use std::time::Duration;
+
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

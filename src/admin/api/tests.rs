@@ -212,7 +212,7 @@ async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
 
 #[tokio::test]
 async fn the_admin_key_does_not_allow_a_backup() {
-    let fixture = Fixture::new(0, 1).await;
+    let fixture = Fixture::new(0).await;
     let response = fixture.request(Method::POST, "backups?to=/nowhere").await;
     assert_eq!(response["code"], "not_found");
 }
