@@ -93,14 +93,15 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
 
 /// The same for the protocol crate.
 const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
+    ("cbor", &[]),
     ("client", &["wire"]),
     ("cluster", &["log"]),
     ("driver", &["hub", "log", "session", "wire"]),
     ("filter", &[]),
-    ("hub", &["filter", "log", "session", "wire"]),
-    ("log", &["filter", "wire"]),
+    ("hub", &["cbor", "filter", "log", "session", "wire"]),
+    ("log", &["cbor", "filter", "wire"]),
     ("session", &["filter", "log", "wire"]),
-    ("wire", &[]),
+    ("wire", &["cbor"]),
 ];
 
 /// The files that may have an `impl Hub`. Other code gets an `ApplyContext` or a `LiveContext` instead.
@@ -118,6 +119,7 @@ const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "indexmap",
     "itoa",
     "memchr",
+    "minicbor",
     "parking_lot",
     "prost",
     "serde",

@@ -46,28 +46,32 @@ fn main() {
         [&b"\0text"[..], b"\x01\xff", b"\x02\xff"].map(<[u8]>::to_vec),
     );
 
-    let versions = fs::read_dir(tests.join("fixtures/records")).unwrap();
-    let fixtures = versions.flat_map(|version| fs::read_dir(version.unwrap().path()).unwrap());
-    let mut paths: Vec<PathBuf> = fixtures.map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    let records: Vec<Vec<u8>> = paths
-        .iter()
-        .map(|path| bytes(&fs::read_to_string(path).unwrap()))
-        .collect();
+    let fixtures = |name: &str| -> Vec<Vec<u8>> {
+        let lines = fs::read_to_string(tests.join("fixtures").join(name)).unwrap();
+        let value = |line: &str| bytes(line.split_once(' ').unwrap().1);
+        lines.lines().map(value).collect()
+    };
+    let records = fixtures("records.txt");
     let entry = |record: &Vec<u8>| [&(record.len() as u16).to_be_bytes()[..], record].concat();
     write(
         &dir.join("log"),
         [[vec![3], records.iter().flat_map(entry).collect()].concat()],
     );
-    let of_each_kind = |record: &Vec<u8>| {
-        (0..3)
-            .map(|kind| [&[kind, 0], &record[..]].concat())
-            .collect::<Vec<_>>()
-    };
-    write(
-        &dir.join("checkpoint"),
-        records.iter().flat_map(of_each_kind),
-    );
+    // In the order in which the target numbers the kinds.
+    let kinds = [
+        "hub-parts.txt",
+        "chunks.txt",
+        "request-pages.txt",
+        "history-pages.txt",
+        "messages.txt",
+    ];
+    for (kind, file) in (0..).zip(kinds) {
+        let parts = fixtures(file).into_iter();
+        write(
+            &dir.join("checkpoint"),
+            parts.map(|part| [vec![kind], part].concat()),
+        );
+    }
     write(&dir.join("record"), records);
     write(&dir.join("hub"), [Vec::new(), vec![u8::MAX; 6]]);
     write(

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use oncewire_protocol::filter::{Filter, Subject};
-use oncewire_protocol::log::{ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Record};
+use oncewire_protocol::log::{
+    ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Record, RequestKind, decode_history_page,
+    decode_requests, encode_history_page, encode_requests,
+};
 
 /// Checks that a decoded record round-trips.
 pub fn record(data: &[u8]) {
@@ -60,23 +63,35 @@ impl Subject for Connection {
     }
 }
 
-/// Checks that a decoded checkpoint round-trips. The first byte selects its kind, and the second the covered
-/// offset.
+/// Checks that a decoded checkpoint round-trips. The first byte selects its kind.
 pub fn checkpoint(data: &[u8]) {
-    let [kind, applied, stored @ ..] = data else {
+    let [kind, stored @ ..] = data else {
         return;
     };
     let stored = Bytes::copy_from_slice(stored);
-    let applied = Offset(u64::from(*applied));
-    match kind % 3 {
+    match kind % 5 {
         0 => {
-            if let Ok(hub) = HubCheckpoint::decode(stored, applied) {
-                assert_eq!(HubCheckpoint::decode(hub.encode(applied), applied), Ok(hub));
+            if let Ok(hub) = HubCheckpoint::decode(stored) {
+                assert_eq!(HubCheckpoint::decode(hub.encode()), Ok(hub));
             }
         }
         1 => {
             if let Ok(chunk) = ChunkCheckpoint::decode(stored) {
                 assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
+            }
+        }
+        2 => {
+            if let Ok(page) = decode_requests(RequestKind::Repeatable, stored) {
+                assert_eq!(
+                    decode_requests(RequestKind::Repeatable, encode_requests(&page)),
+                    Ok(page)
+                );
+            }
+        }
+        3 => {
+            if let Ok(page) = decode_history_page(stored) {
+                let stored = encode_history_page(page.iter().map(Option::as_ref));
+                assert_eq!(decode_history_page(stored), Ok(page));
             }
         }
         _ => {

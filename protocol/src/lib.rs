@@ -199,6 +199,7 @@
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
 //! items runs in short batches, and other requests are served between the batches.
 
+mod cbor;
 pub mod client;
 pub mod cluster;
 pub mod driver;

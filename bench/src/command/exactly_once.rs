@@ -378,10 +378,9 @@ fn read_checkpoint(data: &Path) -> Result<(usize, f64)> {
         let mut chunk = ChunkCheckpoint::decode(bytes.clone())?;
         sessions += chunk.sessions.len();
         chunk.ended_counts = None;
-        chunk
-            .sessions
-            .iter_mut()
-            .for_each(|session| session.counts = None);
+        for session in &mut chunk.sessions {
+            session.counts = Default::default();
+        }
         audit_bytes += bytes.len() - chunk.encode().len();
     }
     Ok((id_bytes, audit_bytes as f64 / sessions as f64))

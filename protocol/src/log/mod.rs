@@ -1,13 +1,32 @@
 //! Records, checkpoints and their stable encoding.
 //!
 //! A hub's log is a sequence of [`Record`]s, each at an [`Offset`]. A checkpoint is a snapshot of the state
-//! that results from folding the log. `protocol/proto/log.proto` defines the stored form of both. Storage and
-//! the fold itself are outside this module.
+//! that results from folding the log. Storage and the fold itself are outside this module.
+//!
+//! # Stored encoding
+//!
+//! A record or a checkpoint part is one byte with the format version, followed by CBOR (RFC 8949).
+//! `minicbor` derives the encoding from the numbers on a type's fields and variants:
+//!
+//! | Type | CBOR |
+//! |---|---|
+//! | struct | an array with field `n` at index `n`. `None` is null, and is left out at the end |
+//! | enum without data | the variant's number |
+//! | enum with data | an array with the variant's number, and then its fields |
+//!
+//! To change a stored type:
+//!
+//! * Never reuse a number, and never change a field's type.
+//! * Make a new field an `Option`, so that stored values can still be read.
+//! * Readers ignore unknown fields. So a field that changes the meaning of a value needs a new
+//!   format version.
+//! * Readers must fail on an unknown variant. So an `Option` field that contains an enum, at any
+//!   depth, needs `decode_with = "cbor::strict"`.
 
 mod checkpoint;
 mod counter_set;
-#[rustfmt::skip]
-mod generated;
+#[cfg(test)]
+mod fixtures;
 mod hub_time;
 mod ownership;
 mod position;
@@ -17,48 +36,60 @@ mod rewind;
 
 pub use checkpoint::{
     AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
-    ChunkCheckpoint, DeadReason, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint,
-    Mark, MessageCheckpoint, MessageRef, NodeCheckpoint, OpenMessage, OpenState,
-    PermissionRulesCheckpoint, REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest,
-    RequestKind, RequestPage, RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint,
-    SessionCheckpoint, SubscriptionCheckpoint, Worker, chunk_of, decode_history_page,
-    decode_requests, encode_history_page, encode_requests,
+    ChunkCheckpoint, DeadReason, DeliveryCounts, Downtime, HistoryCheckpoint, HistoryItem,
+    HistoryMessage, HubCheckpoint, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
+    OffsetRange, OpenMessage, OpenState, PermissionRulesCheckpoint, PublishCounts,
+    REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
+    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint,
+    SequenceIdsCheckpoint, SessionCheckpoint, SubscriptionCheckpoint, SubscriptionCounts, Worker,
+    chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
-pub use generated::{
-    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus,
-    PresenceEventRule, PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules,
-    RulesCheckpoint,
-};
-pub use generated::{Downtime, LogSpan, OffsetRange, RetainedLogCheckpoint, SubscriptionCounts};
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body, BodyInfo,
-    DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject,
-    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, NodeGone,
-    NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream,
-    OpenStreamsById, Opened, Permission, PresenceKind, PresenceMessage, PresenceNotification,
-    ProducerName, Published, QueuedMessage, RECORD_VERSION, Record, RecordError, Refusal, Release,
-    RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Selection, Sent,
-    SessionIdentity, Settlement, SettlementError, Stream, StreamChange, Streamed,
-    SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart, TokenExpiry,
-    Transaction, TransactionItem, WorkerChange,
+    Confirmation, DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId,
+    EventSubject, Fingerprint, HandlerReply, HandlerState, Heartbeat, HistoryRule, IdempotencyKey,
+    Invoked, Key, LogRetention, MessageIdRules, NodeGone, NodeName, NodeNameError, NodeStarted,
+    NodeStatus, NotificationKey, NotificationsSent, OpenStream, OpenStreamsById, Opened,
+    Permission, PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification,
+    PresenceRule, Producer, ProducerEpoch, ProducerName, Published, QueuedMessage, RECORD_VERSION,
+    Record, RecordError, Refusal, Release, Report, RequestDigest, RequestParts, ReserveClass,
+    RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity, Settlement, SettlementError,
+    Stream, StreamChange, Streamed, SubscriptionChange, SubscriptionError, SubscriptionSettings,
+    SubscriptionStart, TokenExpiry, Transaction, TransactionItem, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 
 use std::cell::LazyCell;
 use std::fmt;
 
+use minicbor::{Decode, Encode};
+
+use crate::cbor;
+
 /// The number that locates a record in its log. Offsets strictly increase along the log, but may have gaps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
+#[cbor(transparent)]
 pub struct Offset(pub u64);
+
+impl cbor::deltas::Row<1> for Offset {
+    fn to_row(&self) -> [u64; 1] {
+        [self.0]
+    }
+
+    fn from_row([offset]: [u64; 1]) -> Option<Self> {
+        Some(Self(offset))
+    }
+}
 
 /// Milliseconds since 1970-01-01 UTC, by a wall clock or by a hub's clock (see [`HubTime`]). Always supplied
 /// by the caller: this crate reads no clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
+#[cbor(transparent)]
 pub struct Time(pub u64);
 
 /// The current time, either known or read on first use. Reading a clock is a noticeable part of the cost of a
@@ -116,8 +147,9 @@ impl fmt::Debug for LogEpoch {
 }
 
 /// The random id of a boot: one run of a gateway process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BootId(pub u128);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
+pub struct BootId(#[cbor(with = "cbor::wide")] pub u128);
 
 impl fmt::Debug for BootId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

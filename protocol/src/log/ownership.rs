@@ -1,5 +1,7 @@
 //! Session ownership: which gateway has a session's socket, and which may append its requests.
 
+use minicbor::{Decode, Encode};
+
 use super::{BootId, Offset};
 
 /// The ownership of a session, according to the log.
@@ -18,17 +20,21 @@ use super::{BootId, Offset};
 /// ```
 ///
 /// In a log that is not shared, holder and owner are always the same boot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Ownership {
     /// The holder, or `None` if the holder is *gone*: the log has recorded the end of its boot. Such a
     /// session is an *orphan*.
+    #[n(0)]
     pub holder: Option<BootId>,
     /// The offset of the latest *attachment*: the `Opened`, `Booted` or `Attached` record that last set the
     /// holder.
+    #[n(1)]
     pub attach_offset: Offset,
     /// The owner, or `None` if the owner is gone and the session has no holder.
+    #[n(2)]
     pub owner: Option<BootId>,
     /// The offset at which `owner` was last set.
+    #[n(3)]
     pub owner_since: Offset,
 }
 

@@ -305,7 +305,7 @@ impl Session {
             boot_count: self.events.boot_count,
             opened_offset: self.opened_offset,
             ownership: self.ownership,
-            counts: Some(counts),
+            counts,
             producer: self.producer,
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
@@ -346,7 +346,7 @@ impl Session {
                 .iter()
                 .filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
-        let counts = stored.counts.unwrap_or_default();
+        let counts = stored.counts;
         let owed = counts.owed;
         outbox.restore_counts(&counts);
         outbox.charge_to(budget);

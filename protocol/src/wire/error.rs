@@ -1,6 +1,7 @@
 //! Errors sent to clients, and errors from decoding a frame.
 
 use super::{Close, Encoding, MetadataError, NameError};
+use crate::cbor::stored_as_text;
 
 /// The `name` of an error sent to a client. Clients treat `Duplicate` as success, and must not parse the
 /// error's message.
@@ -50,6 +51,8 @@ pub enum ErrorName {
     /// The publisher ended the stream with an error of its own.
     UserError,
 }
+
+stored_as_text!(ErrorName, ErrorName::from_wire);
 
 impl ErrorName {
     /// Returns the name as it appears on the wire.

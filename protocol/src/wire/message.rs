@@ -1,9 +1,12 @@
 //! The protocol's messages, independent of their encoding.
 
+use minicbor::{Decode, Encode};
+
 use super::{
     AckError, ConnectionId, Delivery, EventName, GroupName, Metadata, Payload, PayloadKind, Settle,
     StreamAction, StreamId, StreamPart, UserId,
 };
+use crate::cbor;
 
 /// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
 /// within a session only to retry a request.
@@ -316,11 +319,13 @@ impl PositionFields {
 }
 
 /// The result of a join's rewind: the delivery of the group's earlier messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RewindOutcome {
     /// The number of earlier messages that were delivered.
+    #[n(0)]
     pub rewound: u32,
     /// False if some of the messages that the rewind asked for may be missing.
+    #[n(1)]
     pub is_complete: bool,
 }
 
@@ -359,43 +364,56 @@ impl std::fmt::Debug for ReconnectionToken {
 }
 
 /// The origin of a message, as its receivers see it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum Sender {
     /// Published to a group.
+    #[n(0)]
     Group {
         /// The group.
+        #[n(0)]
         group: GroupName,
         /// The publisher's user. `None` if the publisher has no user or is the application.
+        #[n(1)]
         user_id: Option<UserId>,
     },
     /// Sent by the application to all connections, a user or one connection.
+    #[n(1)]
     Server,
 }
 
 /// A published message, the same for each of its receivers.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Message {
     /// The message's origin.
+    #[n(0)]
     pub sender: Sender,
     /// The message's content.
+    #[n(1)]
     pub payload: Payload,
     /// Key-value pairs sent with the payload.
+    #[n(2)]
     pub metadata: Metadata,
     /// The offset of the record that published the message, in the hub's log. Set if the message's group
     /// keeps history, if the message comes from a subscription, or if it is read from the retained log. An
     /// Oncewire extension.
+    #[n(3)]
     pub revision: Option<u64>,
     /// Set if the message belongs to a stream or comes from a subscription. Boxed, because most don't.
+    #[cbor(n(4), decode_with = "cbor::strict")]
     pub detail: Option<Box<MessageDetail>>,
 }
 
 /// The fields that only some kinds of message have.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
 pub enum MessageDetail {
     /// The message is a part of a stream, or the message that ends it.
-    Stream(StreamPart),
+    #[n(0)]
+    Stream(#[n(0)] StreamPart),
     /// The message comes from a subscription, and is for one worker only.
-    Delivery(Delivery),
+    #[n(1)]
+    Delivery(#[n(0)] Delivery),
 }
 
 impl MessageDetail {

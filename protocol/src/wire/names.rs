@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, HUB_NAME_CHARS_MAX};
+use crate::cbor::stored_as_text;
 
 /// The reason why a name is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -100,6 +101,12 @@ shared_name! {
     /// A publisher's id for one of its streams. It is unique among the open streams of one session.
     StreamId
 }
+
+stored_as_text!(GroupName, GroupName::new, "group");
+stored_as_text!(SubscriptionName, SubscriptionName::new, "subscription");
+stored_as_text!(ConnectionId, ConnectionId::new);
+stored_as_text!(UserId, UserId::new);
+stored_as_text!(StreamId, StreamId::new);
 
 impl GroupName {
     /// Validates a group name.

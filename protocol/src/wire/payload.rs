@@ -5,33 +5,42 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use super::allocation_bytes;
 use super::limits::{
     METADATA_ADDED_BYTES_MAX, METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX,
 };
+use crate::cbor;
 
 /// The data type of a payload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[cbor(index_only)]
 pub enum PayloadKind {
     /// UTF-8 text.
+    #[n(0)]
     Text,
     /// JSON text, kept verbatim from the publisher.
+    #[n(1)]
     Json,
     /// Arbitrary bytes.
+    #[n(2)]
     Binary,
     /// A serialised `google.protobuf.Any`. The bytes may be invalid, because those from a JSON client are not
     /// checked.
+    #[n(3)]
     Any,
 }
 
 /// The content of a message and its data type. `Debug` shows the size, never the content.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Payload {
     /// The data type of `bytes`.
+    #[n(0)]
     pub kind: PayloadKind,
     /// The content: valid UTF-8 for `Text`, and valid JSON for `Json`. Only the application may send JSON
     /// `null`.
+    #[cbor(n(1), with = "cbor::bytes")]
     pub bytes: Bytes,
 }
 
@@ -209,6 +218,29 @@ impl Metadata {
                 + allocation_bytes(size_of_val::<[u16]>(&block.ends))
         };
         self.0.as_ref().map_or(0, block_bytes)
+    }
+}
+
+impl<C> Encode<C> for Metadata {
+    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> cbor::EncodeResult<W> {
+        e.map(self.len() as u64)?;
+        for (key, value) in self.iter() {
+            e.str(key)?.str(value)?;
+        }
+        Ok(())
+    }
+}
+
+impl<'b, C> Decode<'b, C> for Metadata {
+    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        let mut builder = MetadataBuilder::delivered();
+        for entry in d.map_iter()? {
+            let (key, value) = entry?;
+            builder
+                .insert(key, value)
+                .map_err(|_| cbor::invalid("metadata"))?;
+        }
+        Ok(builder.build())
     }
 }
 

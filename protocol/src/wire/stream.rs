@@ -1,6 +1,8 @@
 //! The types of streams. A stream is a series of numbered parts that one session publishes to one group,
 //! followed by one terminal message.
 
+use minicbor::{Decode, Encode};
+
 use super::limits::STREAM_IDLE_MS_DEFAULT;
 use super::{AckError, ErrorName, GroupName, Metadata, Payload, StreamId};
 
@@ -32,19 +34,24 @@ pub enum StreamAction {
 }
 
 /// The settings that a stream is started with.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct StreamOptions {
     /// The group to publish to.
+    #[n(0)]
     pub group: GroupName,
     /// If true, the publishing session does not receive the stream.
+    #[n(1)]
     pub no_echo: bool,
     /// The time-to-live of each part in seconds, or 0 for no limit. The terminal message never expires.
+    #[n(2)]
     pub ttl_seconds: u16,
     /// Key-value pairs sent with each message of the stream.
+    #[n(3)]
     pub metadata: Metadata,
     /// The time without a part or keepalive after which the gateway ends the stream, in milliseconds.
     /// Decoding accepts any value. A start with a value outside `STREAM_IDLE_MS_RANGE` is refused later, when
     /// the session validates the request.
+    #[n(4)]
     pub idle_timeout_ms: u32,
 }
 
@@ -65,15 +72,19 @@ impl StreamOptions {
 
 /// Identifies the stream that a message belongs to, and the message's number in it. Used for the terminal
 /// message too.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct StreamPart {
     /// The publisher's id for the stream.
+    #[n(0)]
     pub stream_id: StreamId,
     /// The number of the message within its stream, from 1.
+    #[n(1)]
     pub number: u64,
     /// True for the terminal message.
+    #[n(2)]
     pub is_end: bool,
     /// Set on the terminal message of a stream that did not end normally.
+    #[n(3)]
     pub error: Option<StreamError>,
 }
 
@@ -85,13 +96,16 @@ impl StreamPart {
 }
 
 /// The reason why a stream did not end normally.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct StreamError {
     /// The machine-readable name.
+    #[n(0)]
     pub name: ErrorName,
     /// A human-readable description.
+    #[n(1)]
     pub message: String,
     /// An application-defined error code, which a publisher may give when it ends its stream with an error.
+    #[n(2)]
     pub user_error_code: Option<String>,
 }
 

@@ -1,5 +1,7 @@
 //! The WebSocket subprotocols and their negotiation.
 
+use minicbor::{Decode, Encode};
+
 /// The format of the messages on a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Encoding {
@@ -12,17 +14,23 @@ pub enum Encoding {
 }
 
 /// The subprotocol negotiated when a session is opened. It never changes afterwards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[cbor(index_only)]
 pub enum Subprotocol {
     /// `json.webpubsub.azure.v1`
+    #[n(0)]
     Json,
     /// `json.reliable.webpubsub.azure.v1`
+    #[n(1)]
     JsonReliable,
     /// `protobuf.webpubsub.azure.v1`
+    #[n(2)]
     Protobuf,
     /// `protobuf.reliable.webpubsub.azure.v1`
+    #[n(3)]
     ProtobufReliable,
     /// No subprotocol, or none that the gateway knows.
+    #[n(4)]
     Raw,
 }
 

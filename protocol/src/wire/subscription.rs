@@ -7,19 +7,25 @@
 //! decode ends the session. They are parsed later, when the request is validated, where an invalid one only
 //! causes that request to be refused.
 
+use minicbor::{Decode, Encode};
+
 /// The lease that comes with a message from a subscription.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Delivery {
     /// The id with which the worker settles this delivery: `EPOCH.REVISION.PART.LEASE`. The first three
     /// components are the upper 64 bits of the log's epoch, the offset of the message's record, and the
     /// message's index in that record. They are the same for all attempts of one message, so they can serve
     /// as an idempotency key. The last component distinguishes the attempts.
+    #[n(0)]
     pub id: String,
     /// The subscription's name.
+    #[n(1)]
     pub subscription: String,
     /// The number of times that the message has been delivered, including this time.
+    #[n(2)]
     pub attempt: u32,
     /// The time for which the lease lasts unless it is renewed, in seconds.
+    #[n(3)]
     pub wait_seconds: u32,
 }
 
@@ -38,16 +44,21 @@ pub struct Settle {
 }
 
 /// The outcome that a worker reports for a delivery. It decides what happens to the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[cbor(index_only)]
 pub enum Outcome {
     /// The message was processed, and is not delivered again.
+    #[n(0)]
     Complete,
     /// The attempt failed. The message is delivered again after a delay, unless this was its last attempt.
+    #[n(1)]
     Abandon,
     /// The message can't be processed. It goes to the subscription's dead-letter group, or is dropped if
     /// there is none.
+    #[n(2)]
     DeadLetter,
     /// The worker needs more time. The lease starts again.
+    #[n(3)]
     Renew,
 }
 

@@ -111,7 +111,6 @@ impl ClusterTask<'_> {
                 };
                 let heartbeat = Heartbeat {
                     node: name.clone(),
-                    record_version: oncewire_protocol::log::RECORD_VERSION,
                     number,
                     status,
                 };

@@ -147,7 +147,6 @@ mod tests {
             Time(now),
             &Heartbeat {
                 node,
-                record_version: 1,
                 number: 1,
                 status,
             },
@@ -188,7 +187,6 @@ mod tests {
                 Time(now),
                 &Heartbeat {
                     node,
-                    record_version: 1,
                     number: 1,
                     status,
                 },

@@ -18,7 +18,7 @@ use super::settings::{NatsSettings, hub_token, key_stream_of, set_subject};
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
-pub const NATS_LAYOUT_VERSION: u64 = 1;
+pub const NATS_LAYOUT_VERSION: u64 = 2;
 /// The age at which NATS deletes a heartbeat.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.

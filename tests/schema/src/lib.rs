@@ -1,4 +1,4 @@
-//! Checks that the generated protobuf code in the protocol crate matches the schemas in `protocol/proto`.
+//! Checks that the generated protobuf code in the protocol crate matches the schema in `protocol/proto`.
 //!
 //! The code is committed, so that building the gateway needs no generator. To update it, run
 //! `REGENERATE=1 cargo test -p oncewire-schema`. This is a separate crate because the generator is slow to
@@ -11,21 +11,9 @@ mod tests {
 
     #[test]
     fn generated_wire_messages_are_current() {
-        check_generated(
-            "webpubsub.proto",
-            "azure.webpubsub",
-            "src/wire/protobuf/generated.rs",
-        );
-    }
-
-    #[test]
-    fn generated_log_messages_are_current() {
-        check_generated("log.proto", "oncewire.log", "src/log/generated.rs");
-    }
-
-    fn check_generated(schema: &str, package: &str, committed: &str) {
+        let package = "azure.webpubsub";
         let protocol = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol");
-        let descriptors = protox::compile([schema], [protocol.join("proto")]).unwrap();
+        let descriptors = protox::compile(["webpubsub.proto"], [protocol.join("proto")]).unwrap();
         let out = std::env::temp_dir().join(format!("{package}-{}", std::process::id()));
         fs::create_dir_all(&out).unwrap();
         let mut config = prost_build::Config::new();
@@ -37,7 +25,7 @@ mod tests {
             .unwrap();
         let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
         fs::remove_dir_all(out).unwrap();
-        let committed = protocol.join(committed);
+        let committed = protocol.join("src/wire/protobuf/generated.rs");
         if std::env::var_os("REGENERATE").is_some() {
             fs::write(&committed, &generated).unwrap();
         }

@@ -75,7 +75,7 @@ impl HubState {
         history_pages: &StoredHistoryPages,
         boot: BootId,
     ) -> Option<Self> {
-        let rules = HubRules::restore(stored.rules.clone().unwrap_or_default());
+        let rules = HubRules::restore(stored.rules.clone());
         let id_page = |number| {
             pages
                 .get(&RequestPage {
@@ -119,7 +119,7 @@ impl HubState {
             proposers,
             requests,
             nodes: self.nodes.to_checkpoint(),
-            rules: Some(self.rules.to_checkpoint()),
+            rules: self.rules.to_checkpoint(),
             suspended_groups: self.suspended_groups.iter().cloned().collect(),
             retained_log: self.retained_log.as_deref().map(RetainedLog::to_checkpoint),
             producers: self.producers.to_checkpoint(),

@@ -78,7 +78,7 @@ impl CheckpointLoader {
     ) -> Result<(), CheckpointError> {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
             CheckpointKey::Hub => {
-                let hub = HubCheckpoint::decode(bytes, covered_offset)?;
+                let hub = HubCheckpoint::decode(bytes)?;
                 let ranges = [
                     hub.requests.plain,
                     hub.requests.repeatable,

@@ -307,7 +307,7 @@ impl Round {
         stored
             .listed_history_pages
             .extend(&self.listed_history_pages);
-        let change = self.save(CheckpointKey::Hub, self.hub_part.encode(self.offset));
+        let change = self.save(CheckpointKey::Hub, self.hub_part.encode());
         RoundStep::Write(Write::HubPart, vec![change])
     }
 

@@ -38,7 +38,7 @@ impl HubRules {
             last_retry_guard_seconds: stored.last_retry_guard_seconds,
             ..Self::default()
         };
-        restored.replace(stored.rules.unwrap_or_default());
+        restored.replace(stored.rules);
         restored
     }
 
@@ -64,7 +64,7 @@ impl HubRules {
 
     pub fn to_checkpoint(&self) -> RulesCheckpoint {
         RulesCheckpoint {
-            rules: Some(self.rules.clone()),
+            rules: self.rules.clone(),
             configured_offset: self.configured_offset.map(|offset| offset.0),
             last_retry_guard_seconds: self.last_retry_guard_seconds,
         }
@@ -354,6 +354,6 @@ impl Rules {
     /// Returns a hash of the rules. Different releases compute the same hash, provided that they know all the
     /// settings in use.
     pub fn to_hash(&self) -> u64 {
-        xxh3_64(&prost::Message::encode_to_vec(self))
+        xxh3_64(&crate::cbor::to_vec(self))
     }
 }

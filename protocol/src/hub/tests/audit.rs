@@ -261,14 +261,8 @@ fn a_large_audit_takes_several_batches_and_counts_a_session_that_ends_in_between
 
 #[test]
 fn the_counts_take_at_most_20_bytes_per_session_in_a_checkpoint() {
-    let mut world = World::with_rules(Rules::default());
-    world.open("alice");
-    let (_, mut chunks) = world.hub.comparable_state().unwrap();
-    let mut bytes_with = |counts| {
-        chunks[0].sessions[0].counts = counts;
-        ChunkCheckpoint::encode(&chunks[0]).len()
-    };
-    assert!(bytes_with(Some(balanced([250_000_000, 100, 0, 0]))) - bytes_with(None) <= 20);
+    let counts = balanced([250_000_000, 100, 0, 0]);
+    assert!(crate::cbor::to_vec(&counts).len() <= 20);
 }
 
 #[test]
@@ -283,10 +277,10 @@ fn damaged_counts_do_not_overflow() {
         .unwrap()
         .1;
     let mut chunk = ChunkCheckpoint::decode(bytes.clone()).unwrap();
-    chunk.sessions[0].counts = Some(DeliveryCounts {
+    chunk.sessions[0].counts = DeliveryCounts {
         acknowledged: u64::MAX,
         ..DeliveryCounts::default()
-    });
+    };
     assert!(ChunkCheckpoint::decode(chunk.encode()).is_err());
 
     let (key, time) = world.hub.proposer.next_key(world.now, None);

@@ -335,10 +335,7 @@ impl World {
             }
             session.unacknowledged.drain(..acknowledged);
             messages.drain(..acknowledged);
-            session
-                .counts
-                .iter_mut()
-                .for_each(|counts| counts.acknowledged += acknowledged as u64);
+            session.counts.acknowledged += acknowledged as u64;
             assert_eq!(restored_messages, messages);
         }
         assert_eq!(restored, expected);

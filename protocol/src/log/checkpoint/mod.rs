@@ -15,51 +15,51 @@
 //! messages themselves stay in the log. A message that a session still needs is copied to a `message/` key
 //! before its record is trimmed.
 //!
-//! Each part is one byte with the format version, followed by a protobuf message of
-//! `protocol/proto/log.proto`. Decoding fails on an unknown version, an unknown enum value or inconsistent
-//! data, because a partly restored session would assign its sequence ids to different messages than before
-//! (R1).
+//! Each part is one byte with the format version, followed by CBOR. Decoding fails on an unknown
+//! version, an unknown enum value or inconsistent data, because a partly restored session would assign
+//! its sequence ids to different messages than before (R1).
 
+mod audit;
 mod chunk;
 mod history;
 mod hub;
 mod message;
 mod receipts;
 mod requests;
+mod retained_log;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
 
+pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
     ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,
 };
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
 };
-pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint};
+pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, RulesCheckpoint};
 pub use message::MessageCheckpoint;
 pub use receipts::{Receipt, ReceiptsCheckpoint};
 pub use requests::{
     REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange,
     RequestsCheckpoint, decode_requests, encode_requests,
 };
-pub use subscriptions::{DeadReason, OpenMessage, OpenState, SubscriptionCheckpoint, Worker};
+pub use retained_log::{Downtime, LogSpan, OffsetRange, RetainedLogCheckpoint};
+pub use subscriptions::{
+    DeadReason, OpenMessage, OpenState, SubscriptionCheckpoint, SubscriptionCounts, Worker,
+};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use minicbor::{Decode, Encode, decode};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Offset, RecordError};
+use super::Offset;
+use crate::cbor;
 use crate::wire::ConnectionId;
 
-/// The highest checkpoint version that this build can read. The versions are:
-///
-/// * 1: the base format.
-/// * 2: adds the list of the gateways that share the log.
-/// * 3 and later: each adds the state of the feature level with the same number.
-///
-/// Each part is written with the lowest version that can represent it. The exception is the hub part: from
-/// feature level 3 on, its version is the hub's feature level.
-pub const CHECKPOINT_VERSION: u8 = 5;
+/// The version of the checkpoint parts that this build reads and writes.
+pub const CHECKPOINT_VERSION: u8 = 1;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
@@ -71,12 +71,14 @@ pub fn chunk_of(connection_id: &ConnectionId) -> u16 {
 
 /// Identifies a message by its record and its index within that record, the `<offset>` and `<part>` of a
 /// `message/` key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
 pub struct MessageRef {
     /// The record's offset.
+    #[n(0)]
     pub offset: Offset,
     /// The index within the record, starting at 0; unrelated to checkpoint parts. A publish to several groups
     /// has one message per group, and a transaction one per item.
+    #[n(1)]
     pub part: u32,
 }
 
@@ -218,14 +220,12 @@ pub enum CheckpointError {
     #[error("the checkpoint is empty")]
     Empty,
     /// The format version is unknown to this build.
-    #[error(
-        "checkpoint version {0} is unknown; this build reads versions 1 to {CHECKPOINT_VERSION}"
-    )]
+    #[error("checkpoint version {0} is unknown; this build reads version {CHECKPOINT_VERSION}")]
     UnknownVersion(u8),
-    /// The bytes are not a valid protobuf message of the expected type.
+    /// The bytes are malformed, lack a field, or contain a value that is invalid or unknown.
     #[error("the checkpoint is damaged: {0}")]
     Damaged(String),
-    /// The named field is missing, has an unknown value, or is inconsistent with another field.
+    /// The named field is out of range, or inconsistent with another field.
     #[error("the checkpoint has no valid {0}")]
     Invalid(&'static str),
     /// The checkpoint covers records that the log does not have. It belongs to another log, or the log has
@@ -240,28 +240,24 @@ pub enum CheckpointError {
     StaleChunk,
 }
 
-impl From<RecordError> for CheckpointError {
-    fn from(error: RecordError) -> Self {
-        match error {
-            RecordError::Invalid(field) => Self::Invalid(field),
-            other => Self::Damaged(other.to_string()),
-        }
+impl From<decode::Error> for CheckpointError {
+    fn from(error: decode::Error) -> Self {
+        Self::Damaged(error.to_string())
     }
 }
 
-fn encode_part(version: u8, message: &impl prost::Message) -> Bytes {
-    let mut out = BytesMut::with_capacity(1 + message.encoded_len());
-    out.put_u8(version);
-    message.encode_raw(&mut out);
-    out.freeze()
+fn encode_part(part: &impl Encode<()>) -> Bytes {
+    let mut out = vec![CHECKPOINT_VERSION];
+    cbor::append(part, &mut out);
+    // A store may keep the part in memory.
+    out.shrink_to_fit();
+    out.into()
 }
 
-fn decode_part<M: prost::Message + Default>(bytes: Bytes) -> Result<M, CheckpointError> {
-    match bytes.first() {
-        None => Err(CheckpointError::Empty),
-        Some(1..=CHECKPOINT_VERSION) => {
-            M::decode(bytes.slice(1..)).map_err(|error| CheckpointError::Damaged(error.to_string()))
-        }
-        Some(&version) => Err(CheckpointError::UnknownVersion(version)),
+fn decode_part<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, CheckpointError> {
+    let (&version, encoded) = bytes.split_first().ok_or(CheckpointError::Empty)?;
+    if version != CHECKPOINT_VERSION {
+        return Err(CheckpointError::UnknownVersion(version));
     }
+    Ok(cbor::decode_all(encoded)?)
 }

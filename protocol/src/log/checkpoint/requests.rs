@@ -1,28 +1,34 @@
 //! The checkpoint parts that hold pages of remembered application requests, which are used to detect retries.
 //! A *page* is a run of consecutive requests that is stored as one part.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
+use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, decode_part, encode_part};
-use crate::log::records::fields::{StoredEnum, delta_decode, delta_encode};
-use crate::log::{Offset, Refusal, RequestDigest, Time, generated as stored};
+use crate::cbor;
+use crate::log::{Offset, Refusal, RequestDigest, Time};
 
 /// A remembered request: one that was executed, or a repeatable one that was refused. Message ids are
 /// remembered in the same form.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RememberedRequest {
     /// The hashes that identify the request.
+    #[n(0)]
     pub digest: RequestDigest,
     /// The fold's time when the request's record was applied, minus the sum of the hub's downtimes until
     /// then. Downtime thus does not count towards the request's age.
+    #[n(1)]
     pub time: Time,
     /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
     /// *plain* request, one that is not repeatable. See
     /// [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
+    #[n(2)]
     pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
+    #[cbor(n(3), decode_with = "cbor::strict")]
     pub refusal: Option<Refusal>,
-    /// The offset of the request's record, or 0 if it was applied below feature level 3.
+    /// The offset of the request's record.
+    #[n(4)]
     pub offset: Offset,
 }
 
@@ -32,11 +38,13 @@ pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
 
 /// The range of remembered requests of one kind. The requests of each kind are numbered consecutively, in log
 /// order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequestRange {
     /// The number of the oldest request.
+    #[n(0)]
     pub first: u64,
     /// The number that the next request will get.
+    #[n(1)]
     pub next: u64,
 }
 
@@ -85,56 +93,32 @@ pub struct RequestPage {
 
 /// The ranges of the application requests and message ids that a hub remembers. The requests themselves are
 /// stored in pages.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequestsCheckpoint {
     /// The range of plain requests.
+    #[n(0)]
     pub plain: RequestRange,
     /// The range of repeatable requests.
+    #[n(1)]
     pub repeatable: RequestRange,
     /// The range of message ids.
+    #[n(2)]
     pub message_ids: RequestRange,
     /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any repeatable request that
     /// the hub has forgotten. If a request that the hub does not remember was first sent no later than this,
     /// the hub can't tell whether it has been executed already.
+    #[n(3)]
     pub evicted_first_sent_at: Option<u64>,
     /// The sum of the hub's downtimes, in milliseconds. Downtime does not count towards the age of remembered
     /// requests and message ids. So each is stored with the fold's time minus the value that this sum had
     /// then.
+    #[n(4)]
     pub downtime_ms: u64,
 }
 
-/// The encoded size of a `RequestDigest`, in bytes.
-const REQUEST_DIGEST_BYTES: usize = 32;
-
 /// Encodes a page of requests.
 pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
-    let mut digests = Vec::with_capacity(requests.len() * REQUEST_DIGEST_BYTES);
-    for RememberedRequest { digest, .. } in requests {
-        digests.put_u128(digest.id);
-        digests.put_u128(digest.fingerprint);
-    }
-    let has_refusals = requests.iter().any(|request| request.refusal.is_some());
-    let has_offsets = requests.iter().any(|request| request.offset.0 > 0);
-    let refusals = requests
-        .iter()
-        .map(|request| request.refusal.map_or(0, Refusal::to_stored));
-    encode_part(
-        1,
-        &stored::RequestsPart {
-            digests: digests.into(),
-            times: delta_encode(requests.iter().map(|request| request.time.0)),
-            first_sent_at: delta_encode(
-                requests.iter().filter_map(|request| request.first_sent_at),
-            ),
-            refusals: refusals.filter(|_| has_refusals).collect(),
-            offsets: delta_encode(
-                requests
-                    .iter()
-                    .map(|request| request.offset.0)
-                    .filter(|_| has_offsets),
-            ),
-        },
-    )
+    encode_part(&requests)
 }
 
 /// Decodes a page of requests.
@@ -145,51 +129,13 @@ pub fn decode_requests(
     kind: RequestKind,
     bytes: Bytes,
 ) -> Result<Vec<RememberedRequest>, CheckpointError> {
-    let stored::RequestsPart {
-        mut digests,
-        times,
-        first_sent_at,
-        refusals,
-        offsets,
-    } = decode_part(bytes)?;
-    let first_sent_len = if kind == RequestKind::Repeatable {
-        times.len()
-    } else {
-        0
-    };
-    if digests.len() != times.len() * REQUEST_DIGEST_BYTES
-        || times.len() as u64 > REQUESTS_PER_PAGE
-        || first_sent_at.len() != first_sent_len
-        || [refusals.len(), offsets.len()]
-            .iter()
-            .any(|len| ![0, times.len()].contains(len))
-    {
+    let requests: Vec<RememberedRequest> = decode_part(&bytes)?;
+    let is_repeatable = kind == RequestKind::Repeatable;
+    let is_of_kind = |request: &RememberedRequest| request.first_sent_at.is_some() == is_repeatable;
+    if requests.len() as u64 > REQUESTS_PER_PAGE || !requests.iter().all(is_of_kind) {
         return Err(CheckpointError::Invalid("list of requests"));
     }
-    let first_sent_times = delta_decode(&first_sent_at)
-        .map(Some)
-        .chain(std::iter::repeat(None));
-    let refusals = refusals.into_iter().chain(std::iter::repeat(0));
-    let mut offsets = delta_decode(&offsets).map(Offset);
-    let requests = delta_decode(&times)
-        .zip(first_sent_times)
-        .zip(refusals)
-        .map(|((time, first_sent_at), refusal)| {
-            let digest = RequestDigest {
-                id: digests.get_u128(),
-                fingerprint: digests.get_u128(),
-            };
-            let refusal = Refusal::from_stored_optional(refusal)?;
-            let offset = offsets.next().unwrap_or_default();
-            Ok(RememberedRequest {
-                digest,
-                time: Time(time),
-                first_sent_at,
-                refusal,
-                offset,
-            })
-        });
-    requests.collect()
+    Ok(requests)
 }
 
 #[cfg(test)]
@@ -246,109 +192,33 @@ mod tests {
     }
 
     #[test]
-    fn page_encoding_is_stable() {
-        let request = |id, time, first_sent_at, refusal| RememberedRequest {
-            digest: RequestDigest { id, fingerprint: 2 },
-            time: Time(time),
-            first_sent_at,
-            refusal,
-            offset: Default::default(),
-        };
-        let digest = |id: u128| [id.to_be_bytes(), 2u128.to_be_bytes()].concat();
-        let plain = [
-            &[1, 0x0a, 64][..],
-            &digest(1),
-            &digest(1 << 120),
-            &[0x12, 3, 0xac, 0x02, 1],
-        ];
-        let page = [
-            request(1, 300, None, None),
-            request(1 << 120, 301, None, None),
-        ];
-        assert_eq!(encode_requests(&page), plain.concat());
-        let difference = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        let repeatable = [
-            &[1, 0x0a, 64][..],
-            &digest(1),
-            &digest(3),
-            &[0x12, 3, 0xac, 0x02, 1],
-            &[0x1a, 12, 0x84, 0x07],
-            &difference,
-            &[0x22, 2, 0, 3],
-        ];
-        let page = [
-            request(1, 300, Some(900), None),
-            request(3, 301, Some(899), Some(Refusal::TooManyPermissionEntries)),
-        ];
-        assert_eq!(encode_requests(&page), repeatable.concat());
-    }
-
-    #[test]
     fn an_inconsistent_page_is_rejected() {
-        let digests = || Bytes::from(vec![0; REQUEST_DIGEST_BYTES]);
-        let valid = stored::RequestsPart {
-            digests: digests(),
-            times: vec![1],
-            first_sent_at: vec![1],
-            refusals: vec![],
-            offsets: Default::default(),
+        let plain = RememberedRequest {
+            digest: RequestDigest {
+                id: 1,
+                fingerprint: 2,
+            },
+            time: Time(1),
+            first_sent_at: None,
+            refusal: None,
+            offset: Offset(1),
         };
-        let read = |page: &stored::RequestsPart| {
-            decode_requests(RequestKind::Repeatable, encode_part(1, page))
+        let repeatable = RememberedRequest {
+            first_sent_at: Some(1),
+            ..plain
         };
-        assert!(read(&valid).is_ok());
-        assert!(decode_requests(RequestKind::Plain, encode_part(1, &valid)).is_err());
-        for (broken, field) in [
-            (
-                stored::RequestsPart {
-                    digests: Bytes::new(),
-                    ..valid.clone()
-                },
-                "list of requests",
-            ),
-            (
-                stored::RequestsPart {
-                    digests: digests().slice(1..),
-                    ..valid.clone()
-                },
-                "list of requests",
-            ),
-            (
-                stored::RequestsPart {
-                    first_sent_at: vec![],
-                    ..valid.clone()
-                },
-                "list of requests",
-            ),
-            (
-                stored::RequestsPart {
-                    refusals: vec![0, 0],
-                    ..valid.clone()
-                },
-                "list of requests",
-            ),
-            (
-                stored::RequestsPart {
-                    refusals: vec![9],
-                    ..valid.clone()
-                },
-                "refusal",
-            ),
+        let full = [plain; REQUESTS_PER_PAGE as usize];
+        assert!(decode_requests(RequestKind::Plain, encode_requests(&full)).is_ok());
+        for (kind, page) in [
+            (RequestKind::Plain, &[repeatable][..]),
+            (RequestKind::MessageId, &[repeatable]),
+            (RequestKind::Repeatable, &[repeatable, plain]),
+            (RequestKind::Plain, &[plain; REQUESTS_PER_PAGE as usize + 1]),
         ] {
-            assert_eq!(read(&broken), Err(CheckpointError::Invalid(field)));
+            assert_eq!(
+                decode_requests(kind, encode_requests(page)),
+                Err(CheckpointError::Invalid("list of requests"))
+            );
         }
-        let count = REQUESTS_PER_PAGE as usize + 1;
-        let digests = vec![0; count * REQUEST_DIGEST_BYTES].into();
-        let long = stored::RequestsPart {
-            digests,
-            times: vec![0; count],
-            first_sent_at: vec![0; count],
-            refusals: vec![],
-            offsets: Default::default(),
-        };
-        assert_eq!(
-            read(&long),
-            Err(CheckpointError::Invalid("list of requests"))
-        );
     }
 }

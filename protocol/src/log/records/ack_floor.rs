@@ -1,9 +1,10 @@
 //! The record that stores how far clients have acknowledged their messages (R14).
 
-use super::fields::{delta_decode, delta_encode};
+use minicbor::{Decoder, decode};
+
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Body, RecordError};
-use crate::log::{Offset, generated as stored};
+use crate::cbor;
+use crate::log::Offset;
 use crate::wire::{SequenceId, allocation_bytes};
 
 /// A session's ack floor: every message up to this sequence id was acknowledged, or expired before it was
@@ -28,37 +29,27 @@ pub(super) fn ack_floors_size(ack_floors: &[AckFloor]) -> Size {
     }
 }
 
-impl stored::Acked {
-    pub(super) fn new(ack_floors: &[AckFloor]) -> Self {
-        let has_expired = ack_floors.iter().any(|ack_floor| ack_floor.expired > 0);
-        Self {
-            sessions: delta_encode(ack_floors.iter().map(|ack_floor| ack_floor.session.0)),
-            sequence_ids: ack_floors
-                .iter()
-                .map(|ack_floor| ack_floor.sequence_id)
-                .collect(),
-            expired: ack_floors
-                .iter()
-                .map(|ack_floor| ack_floor.expired)
-                .filter(|_| has_expired)
-                .collect(),
-        }
+impl cbor::deltas::Row<3> for AckFloor {
+    fn to_row(&self) -> [u64; 3] {
+        [self.session.0, self.sequence_id, self.expired]
     }
 
-    pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        if self.sessions.is_empty() || self.sessions.len() != self.sequence_ids.len() {
-            return Err(RecordError::Invalid("list of ack floors"));
-        }
-        let pairs = delta_decode(&self.sessions)
-            .map(Offset)
-            .zip(self.sequence_ids);
-        let expired = self.expired.into_iter().chain(std::iter::repeat(0));
-        let ack_floor = |((session, sequence_id), expired)| AckFloor {
-            session,
+    fn from_row([session, sequence_id, expired]: [u64; 3]) -> Option<Self> {
+        Some(Self {
+            session: Offset(session),
             sequence_id,
             expired,
-        };
-        let ack_floors = pairs.zip(expired).map(ack_floor).collect();
-        Ok(Body::Acked { ack_floors })
+        })
     }
+}
+
+pub(super) fn decode_list<C>(
+    d: &mut Decoder<'_>,
+    ctx: &mut C,
+) -> Result<Vec<AckFloor>, decode::Error> {
+    let ack_floors = cbor::deltas::decode(d, ctx)?;
+    if ack_floors.is_empty() {
+        return Err(cbor::invalid("list of ack floors"));
+    }
+    Ok(ack_floors)
 }

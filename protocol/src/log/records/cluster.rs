@@ -4,11 +4,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::fields::{StoredEnum, delta_decode, delta_encode, join_u128, split_u128};
+use minicbor::{Decode, Decoder, Encode, decode};
+
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Body, RecordError};
-use crate::log::{BootId, NodeStatus, Offset, generated as stored};
-use crate::wire::{ConnectionId, Subprotocol, allocation_bytes};
+use crate::cbor;
+use crate::log::{BootId, Offset};
+use crate::wire::{ConnectionId, allocation_bytes};
 
 /// The name of a gateway in a cluster. It stays the same across boots.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,6 +41,8 @@ impl NodeName {
     }
 }
 
+cbor::stored_as_text!(NodeName, NodeName::new, "node");
+
 impl fmt::Display for NodeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -53,162 +56,127 @@ impl fmt::Debug for NodeName {
 }
 
 /// The record with which a gateway's boot joins a shared log.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NodeStarted {
     /// The gateway's name. If the record takes effect, any earlier boot with this name is gone.
+    #[n(0)]
     pub node: NodeName,
     /// The end of the log when the record was proposed. The record is ignored if a boot with this name has
     /// joined the log or been declared gone since that offset. Without this check, a late duplicate of the
     /// record could revive a boot that is gone.
+    #[n(1)]
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
+    #[cbor(n(2), decode_with = "decode_record_version")]
     pub record_version: u8,
     /// The gateway's earlier boot may have held sessions that are not reliable. This record ends them. If
     /// true, the application is notified of each.
+    #[n(3)]
     pub notify_disconnected: bool,
 }
 
 /// The record that declares a boot gone. All later records of that boot are ignored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct NodeGone {
     /// The boot that is gone.
+    #[n(0)]
     pub boot: BootId,
     /// True if the boot announced its own stop.
+    #[n(1)]
     pub is_graceful: bool,
     /// The boot may have held sessions that are not reliable. This record ends them. If true, the application
     /// is notified of each.
+    #[n(2)]
     pub notify_disconnected: bool,
 }
 
 /// A gateway's heartbeat. The sending boot is not a field here, because it is part of every record's key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Heartbeat {
     /// The gateway's name.
+    #[n(0)]
     pub node: NodeName,
-    /// The highest record version that the gateway can read.
-    pub record_version: u8,
     /// The heartbeat's number, starting at 1 in each boot.
+    #[n(1)]
     pub number: u64,
     /// The gateway's current status.
+    #[n(2)]
     pub status: NodeStatus,
+}
+
+/// A gateway's self-reported status, summed over its hubs. No fold depends on it, so adding a field needs no
+/// new record version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NodeStatus {
+    /// The gateway's software version.
+    #[n(0)]
+    pub version: String,
+    /// The status reported by the gateway's health check.
+    #[n(1)]
+    pub health: String,
+    /// The number of hubs that the gateway serves.
+    #[n(2)]
+    pub hubs: u64,
+    /// The number of hubs that the gateway leads.
+    #[n(3)]
+    pub hubs_led: u64,
+    /// The number of client sockets.
+    #[n(4)]
+    pub sockets: u64,
+    /// The number of sessions that the gateway holds.
+    #[n(5)]
+    pub held_sessions: u64,
+    /// The number of held sessions that their previous owner has not released yet.
+    #[n(6)]
+    pub awaiting_release: u64,
+    /// The number of sessions without a holder, in the hubs that the gateway leads.
+    #[n(7)]
+    pub orphans: u64,
+    /// The number of records that the gateway has not read yet.
+    #[n(8)]
+    pub lag_records: u64,
+    /// The gateway's clock minus the store's clock, in milliseconds.
+    #[n(9)]
+    pub clock_skew_ms: i64,
+    /// The gateways whose heartbeats this gateway is missing, and that are not declared gone.
+    #[n(10)]
+    pub silent_peers: Vec<String>,
+    /// The number of messages published through the gateway since it started.
+    #[n(11)]
+    pub messages_in: u64,
+    /// The number of messages sent to clients since the gateway started.
+    #[n(12)]
+    pub messages_out: u64,
+    /// A fingerprint that is equal on gateways that accept each other's reconnection tokens.
+    #[n(13)]
+    pub secret_fingerprint: Option<u64>,
+    /// A hash of the hub rules in the gateway's configuration.
+    #[n(14)]
+    pub rules_hash: Option<u64>,
+    /// Descriptions of some of the hubs whose rules differ from the gateway's configuration.
+    #[n(15)]
+    pub rules_differences: Vec<String>,
 }
 
 /// One session's entry in a `Released` record. It has one of two meanings:
 ///
 /// * The session has moved to another gateway, and its owner passes the ownership to the new holder (R7).
 /// * The session has not moved, and its holder reports that the session has lost its socket.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Release {
     /// The session.
+    #[n(0)]
     pub connection_id: ConnectionId,
     /// If the session has moved, the offset of the `Attached` record with which another gateway became its
     /// holder. If it has not moved, the offset at which the lost socket was attached. See
     /// [`Ownership::release`](crate::log::Ownership::release).
+    #[n(1)]
     pub attach_offset: Offset,
-}
-
-impl From<&NodeStarted> for stored::NodeStarted {
-    fn from(started: &NodeStarted) -> Self {
-        Self {
-            node: started.node.to_string(),
-            observed_end: started.observed_end.0,
-            record_version: started.record_version.into(),
-            notify_disconnected: started.notify_disconnected,
-        }
-    }
-}
-
-impl TryFrom<stored::NodeStarted> for NodeStarted {
-    type Error = RecordError;
-
-    fn try_from(started: stored::NodeStarted) -> Result<Self, RecordError> {
-        Ok(Self {
-            node: decode_node_name(&started.node)?,
-            observed_end: Offset(started.observed_end),
-            record_version: decode_record_version(started.record_version)?,
-            notify_disconnected: started.notify_disconnected,
-        })
-    }
-}
-
-impl From<&NodeGone> for stored::NodeGone {
-    fn from(
-        &NodeGone {
-            boot,
-            is_graceful,
-            notify_disconnected,
-        }: &NodeGone,
-    ) -> Self {
-        let (boot_high, boot_low) = split_u128(boot.0);
-        Self {
-            boot_high,
-            boot_low,
-            is_graceful,
-            notify_disconnected,
-        }
-    }
-}
-
-impl From<stored::NodeGone> for NodeGone {
-    fn from(gone: stored::NodeGone) -> Self {
-        let stored::NodeGone {
-            boot_high,
-            boot_low,
-            is_graceful,
-            notify_disconnected,
-        } = gone;
-        Self {
-            boot: BootId(join_u128(boot_high, boot_low)),
-            is_graceful,
-            notify_disconnected,
-        }
-    }
 }
 
 impl Heartbeat {
     pub(super) fn size(&self) -> Size {
-        Size::of(self.node.as_str()).add_field(prost::Message::encoded_len(&self.status))
-    }
-}
-
-impl From<&Heartbeat> for stored::Heartbeat {
-    fn from(heartbeat: &Heartbeat) -> Self {
-        Self {
-            node: heartbeat.node.to_string(),
-            record_version: heartbeat.record_version.into(),
-            number: heartbeat.number,
-            status: Some(heartbeat.status.clone()),
-        }
-    }
-}
-
-impl TryFrom<stored::Heartbeat> for Heartbeat {
-    type Error = RecordError;
-
-    fn try_from(heartbeat: stored::Heartbeat) -> Result<Self, RecordError> {
-        Ok(Self {
-            node: decode_node_name(&heartbeat.node)?,
-            record_version: decode_record_version(heartbeat.record_version)?,
-            number: heartbeat.number,
-            status: heartbeat.status.unwrap_or_default(),
-        })
-    }
-}
-
-impl stored::Attached {
-    pub(super) fn new(connection_id: &ConnectionId, subprotocol: Subprotocol) -> Self {
-        Self {
-            connection_id: connection_id.to_string(),
-            subprotocol: subprotocol.to_stored(),
-        }
-    }
-
-    pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        let connection_id = ConnectionId::new(&self.connection_id);
-        Ok(Body::Attached {
-            connection_id,
-            subprotocol: Subprotocol::from_stored(self.subprotocol)?,
-        })
+        Size::of(self.node.as_str()).add_field(cbor::to_vec(&self.status).len())
     }
 }
 
@@ -222,43 +190,25 @@ pub(super) fn releases_size(releases: &[Release]) -> Size {
     })
 }
 
-impl stored::Released {
-    pub(super) fn new(releases: &[Release]) -> Self {
-        Self {
-            connection_ids: releases
-                .iter()
-                .map(|release| release.connection_id.to_string())
-                .collect(),
-            attach_offsets: delta_encode(releases.iter().map(|release| release.attach_offset.0)),
-        }
+pub(super) fn decode_releases<C>(
+    d: &mut Decoder<'_>,
+    _: &mut C,
+) -> Result<Vec<Release>, decode::Error> {
+    let releases: Vec<Release> = d.decode()?;
+    if releases.is_empty() {
+        return Err(cbor::invalid("list of releases"));
     }
-
-    pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        if self.connection_ids.is_empty() || self.connection_ids.len() != self.attach_offsets.len()
-        {
-            return Err(RecordError::Invalid("list of releases"));
-        }
-        let connection_ids = self.connection_ids.iter().map(|id| ConnectionId::new(id));
-        let pairs = connection_ids.zip(delta_decode(&self.attach_offsets).map(Offset));
-        let releases = pairs.map(|(connection_id, attach_offset)| Release {
-            connection_id,
-            attach_offset,
-        });
-        Ok(Body::Released {
-            releases: releases.collect(),
-        })
-    }
+    Ok(releases)
 }
 
-pub(in crate::log) fn decode_node_name(name: &str) -> Result<NodeName, RecordError> {
-    NodeName::new(name).map_err(|_| RecordError::Invalid("node"))
-}
-
-pub(in crate::log) fn decode_record_version(version: u32) -> Result<u8, RecordError> {
-    u8::try_from(version)
-        .ok()
-        .filter(|version| *version > 0)
-        .ok_or(RecordError::Invalid("record version"))
+pub(in crate::log) fn decode_record_version<C>(
+    d: &mut Decoder<'_>,
+    _: &mut C,
+) -> Result<u8, decode::Error> {
+    match d.u8()? {
+        0 => Err(cbor::invalid("record version")),
+        version => Ok(version),
+    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@
 //! is a flag that says whether the request has the optional field X. The "others" are pings, sequence acks,
 //! cancellations of invocations, a stream's requests after its start, and `Upstream::GroupState`.
 
+use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
@@ -35,7 +36,8 @@ use crate::wire::{
 ///
 /// The hash is part of the record format, so it never changes within a record version. The only public
 /// constructor takes a request, so an ack id cannot be remembered without its request's fingerprint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
 pub struct Fingerprint(u64);
 
 impl Fingerprint {

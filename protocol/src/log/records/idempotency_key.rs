@@ -10,11 +10,10 @@
 //! Numbers take 8 bytes, little-endian. The client id, and each string of the fingerprint except the body, is
 //! preceded by its length as a number.
 
+use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::RecordError;
-use super::fields::{StoredEnum, join_u128, split_u128, stored_enum};
-use crate::log::generated as stored;
+use crate::cbor;
 
 /// The deduplication key of an application request that has an id.
 ///
@@ -24,33 +23,40 @@ use crate::log::generated as stored;
 /// The key is part of the record format, so its hashes never change within a record version. The key also
 /// carries the limits on how many requests are remembered, and for how long, so that a configuration change
 /// never changes the meaning of an old log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct IdempotencyKey {
     /// The hashes that identify the request.
+    #[n(0)]
     pub digest: RequestDigest,
     /// The time for which requests of this kind (plain or repeatable) are remembered, in seconds.
+    #[n(1)]
     pub window_seconds: u32,
     /// The maximum number of remembered requests of this kind, including this one.
+    #[n(2)]
     pub window_size: u32,
     /// For a repeatable request, the time at which the application first sent it, in Unix seconds by the
     /// application's clock. `None` for a plain request.
     ///
     /// Every retry carries the same value. If the hub does not remember a request, this time tells it whether
     /// the request is certainly new, or so old that it may have been executed and then forgotten.
+    #[n(3)]
     pub first_sent_at: Option<u64>,
     /// Decides what happens to a plain request if the hub remembers a different request with the same id. If
     /// true, it is refused. If false, it is executed as a new request. A repeatable request is always refused
     /// in that case.
+    #[n(4)]
     pub is_strict: bool,
 }
 
 /// The hashes that identify an application request. The type also identifies a message that has a message id;
 /// `of_message` describes what the hashes cover then.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.
+    #[cbor(n(0), with = "cbor::wide")]
     pub id: u128,
     /// The hash of the request's id, method, target, body, and the headers that affect its meaning.
+    #[cbor(n(1), with = "cbor::wide")]
     pub fingerprint: u128,
 }
 
@@ -72,78 +78,27 @@ pub struct RequestParts<'a> {
 }
 
 /// The reason a repeatable request was refused. It is stored so that a retry gets the same refusal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub enum Refusal {
     /// The session does not exist.
+    #[n(0)]
     UnknownConnection,
     /// The user has no session.
+    #[n(1)]
     UnknownUser,
     /// The session has reached its limit of permission entries, each of which allows or denies one group.
+    #[n(2)]
     TooManyPermissionEntries,
     /// A session would exceed its limit on the number of groups, or on the length of their names.
+    #[n(3)]
     TooManyGroups,
 }
-
-stored_enum!(
-    Refusal,
-    "refusal",
-    [
-        UnknownConnection,
-        UnknownUser,
-        TooManyPermissionEntries,
-        TooManyGroups
-    ]
-);
 
 impl IdempotencyKey {
     /// Returns true if the application has asked that every retry get the same response.
     pub fn is_repeatable(&self) -> bool {
         self.first_sent_at.is_some()
-    }
-}
-
-impl From<IdempotencyKey> for stored::IdempotencyKey {
-    fn from(key: IdempotencyKey) -> Self {
-        let (id_high, id_low) = split_u128(key.digest.id);
-        let (fingerprint_high, fingerprint_low) = split_u128(key.digest.fingerprint);
-        let IdempotencyKey {
-            digest: _,
-            window_seconds,
-            window_size,
-            first_sent_at,
-            is_strict,
-        } = key;
-        Self {
-            id_high,
-            id_low,
-            fingerprint_high,
-            fingerprint_low,
-            window_seconds,
-            window_size,
-            first_sent_at,
-            is_strict,
-        }
-    }
-}
-
-impl From<stored::IdempotencyKey> for IdempotencyKey {
-    fn from(key: stored::IdempotencyKey) -> Self {
-        let id = join_u128(key.id_high, key.id_low);
-        let fingerprint = join_u128(key.fingerprint_high, key.fingerprint_low);
-        let stored::IdempotencyKey {
-            window_seconds,
-            window_size,
-            first_sent_at,
-            is_strict,
-            ..
-        } = key;
-        Self {
-            digest: RequestDigest { id, fingerprint },
-            window_seconds,
-            window_size,
-            first_sent_at,
-            is_strict,
-        }
     }
 }
 

@@ -2,17 +2,14 @@
 //!
 //! ```text
 //! byte 0     format version
-//! byte 1..   the message `Record` of protocol/proto/log.proto
+//! byte 1..   the `Record`, as CBOR
 //! ```
 //!
 //! Decoding fails on an unknown version, body or enum value. Such a record must not be skipped, because
 //! sequence ids depend on every record.
 //!
-//! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `stream`, `presence`, `subscription`, `ack_floor`, `webhook` and `cluster`. Records whose
-//! fields need no validation use the types that are generated from `log.proto`. To add a record, add it to
-//! `log.proto`, to its family and to [`Body`]. The compiler then reports every match that must handle it. A
-//! new record also raises [`RECORD_VERSION`].
+//! Each family of records has one file with its types and size estimates. To add a record, add it to
+//! its family and to [`Body`]. The compiler then reports every match that must handle it.
 
 #![deny(
     clippy::wildcard_enum_match_arm,
@@ -21,7 +18,6 @@
 
 mod ack_floor;
 mod cluster;
-pub(super) mod fields;
 mod fingerprint;
 mod idempotency_key;
 mod identity;
@@ -29,7 +25,9 @@ mod key;
 mod message;
 mod presence;
 mod producer;
+mod report;
 mod rewind;
+mod rules;
 mod selection;
 mod session;
 mod size;
@@ -41,8 +39,8 @@ mod transaction;
 mod webhook;
 
 pub use ack_floor::AckFloor;
-pub use cluster::{Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted, Release};
-pub(super) use cluster::{decode_node_name, decode_record_version};
+pub(super) use cluster::decode_record_version;
+pub use cluster::{Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, Release};
 pub use fingerprint::Fingerprint;
 pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;
@@ -51,8 +49,12 @@ pub use message::{Published, Sent};
 pub use presence::{
     NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification,
 };
-pub use producer::ProducerName;
+pub use producer::{Producer, ProducerEpoch, ProducerName};
+pub use report::{Confirmation, Report};
 pub use rewind::{RewindPlan, RewindStart};
+pub use rules::{
+    HistoryRule, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
+};
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission, TokenExpiry};
 pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
@@ -61,40 +63,43 @@ pub use subscription::{
     SettlementError, SubscriptionChange, SubscriptionError, SubscriptionSettings,
     SubscriptionStart, WorkerChange,
 };
-pub(super) use subscription::{decode_delivery_id, decode_message_ref, decode_subscription_name};
 pub use transaction::{Transaction, TransactionItem};
 pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked};
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
+use minicbor::{Decode, Encode};
 
-use super::generated::{self as stored, record::Body as StoredBody};
-use super::{Offset, Producer, ProducerEpoch, Report, Rules, Time};
+use super::{Offset, Time};
+use crate::cbor;
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, allocation_bytes};
-use fields::StoredEnum;
 use size::Size;
 
-/// The version of the records that this build writes.
-pub const RECORD_VERSION: u8 = 5;
+/// The version of the records that this build reads and writes.
+pub const RECORD_VERSION: u8 = 1;
 
 /// One change to shared state. It takes effect when it is read back from the log with its offset.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Record {
     /// The key that identifies duplicates of this record (R8).
+    #[n(0)]
     pub key: Key,
     /// The time at which the gateway that appends the record created it. The time never decreases among the
     /// records of one boot.
+    #[n(1)]
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
+    #[n(2)]
     pub sequence_ack: Option<SequenceId>,
     /// The producer epoch that the publisher presents, if it publishes as a producer.
     ///
     /// * A record that publishes is ignored if this is set and is not the producer's current epoch.
     /// * On an `Opened` record, this is the epoch that all of the session's later publishes will present.
+    #[n(3)]
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
+    #[n(4)]
     pub body: Body,
 }
 
@@ -108,18 +113,8 @@ impl Record {
 
     /// Appends the encoded record to `out`.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
-        let record = stored::Record {
-            time: self.time.0,
-            sequence_ack: self.sequence_ack,
-            ack_key: self.key.ack.map(Into::into),
-            append_key: Some(self.key.append.into()),
-            idempotency_key: self.key.request.map(Into::into),
-            producer: self.producer,
-            body: Some(self.body.to_stored()),
-        };
-        out.reserve(1 + record.encoded_len());
         out.push(RECORD_VERSION);
-        record.encode_raw(out);
+        cbor::append(self, out);
     }
 
     /// Decodes a record. The payload is copied, so a message that stays in memory does not keep the whole
@@ -128,28 +123,11 @@ impl Record {
     /// # Errors
     /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let (&version, message) = bytes.split_first().ok_or(RecordError::Empty)?;
-        if !(1..=RECORD_VERSION).contains(&version) {
+        let (&version, encoded) = bytes.split_first().ok_or(RecordError::Empty)?;
+        if version != RECORD_VERSION {
             return Err(RecordError::UnknownVersion(version));
         }
-        let record = stored::Record::decode(message)
-            .map_err(|error| RecordError::Damaged(error.to_string()))?;
-        let key = Key {
-            append: record
-                .append_key
-                .ok_or(RecordError::Invalid("key"))?
-                .try_into()?,
-            ack: record.ack_key.map(Into::into),
-            request: record.idempotency_key.map(Into::into),
-        };
-        let body = Body::from_stored(record.body.ok_or(RecordError::Invalid("body"))?)?;
-        Ok(Self {
-            key,
-            time: Time(record.time),
-            sequence_ack: record.sequence_ack,
-            producer: record.producer,
-            body,
-        })
+        cbor::decode_all(encoded).map_err(|error| RecordError::Damaged(error.to_string()))
     }
 
     /// Returns the approximate encoded size in bytes, without encoding the record.
@@ -164,15 +142,19 @@ impl Record {
 }
 
 /// The change that a record describes.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
 pub enum Body {
     /// A gateway started on a log that is not shared. Reliable sessions pass to the new boot without a
     /// socket, and all other sessions end.
+    #[n(0)]
     Booted {
         /// If true, the application is notified of each session that ends.
+        #[n(0)]
         notify_disconnected: bool,
         /// If true, reliable sessions end too. Set when the log was restored from a backup, because their
         /// clients may have received messages that the restored log lacks (R12).
+        #[n(1)]
         ends_all_sessions: bool,
         /// The *downtime*: the time from the log's previous record to the start of the process, by the wall
         /// clock, in milliseconds.
@@ -180,125 +162,178 @@ pub enum Body {
         /// A long downtime may only mean that the wall clock has jumped. So the fold leaves it out of the
         /// ages of remembered requests, message ids, leases and subscriptions' messages, which then expire
         /// that much later.
+        #[n(2)]
         downtime_ms: u64,
         /// Set if the log was restored from a backup, which gives it a new epoch: the upper 64 bits of the
         /// old epoch. The delivery ids of messages that were published before this record keep starting with
         /// this value, so that workers still recognise the messages that they have processed.
+        #[n(3)]
         ended_epoch_prefix: Option<u64>,
     },
     /// A session starts.
-    Opened(Opened),
+    #[n(1)]
+    Opened(#[n(0)] Opened),
     /// A session joins groups.
+    #[n(2)]
     Joined {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The groups to join, at least one.
+        #[n(1)]
         groups: Vec<GroupName>,
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
+        #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
     },
     /// A session leaves groups.
+    #[n(3)]
     Left {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The groups to leave, at least one.
+        #[n(1)]
         groups: Vec<GroupName>,
     },
     /// A client publishes a message.
-    Published(Published),
+    #[n(4)]
+    Published(#[n(0)] Published),
     /// A session is granted a permission for a group.
+    #[n(5)]
     Granted {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The granted permission.
+        #[n(1)]
         permission: Permission,
         /// The exact group name, not a pattern.
+        #[n(2)]
         group: GroupName,
     },
     /// A session loses a permission for a group.
+    #[n(6)]
     Revoked {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The revoked permission.
+        #[n(1)]
         permission: Permission,
         /// The exact group name, not a pattern.
+        #[n(2)]
         group: GroupName,
     },
     /// A session ends permanently.
+    #[n(7)]
     Ended {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The reason for the end.
+        #[n(1)]
         reason: EndReason,
         /// The event number from which the id of the session's `disconnected` event is derived (see
         /// `EventId::number`). `None` if the application is not to be notified.
+        #[n(2)]
         disconnected_number: Option<u64>,
         /// If set, the record takes effect only if the session's latest attachment is still at this offset.
         /// In a shared log, the client may resume on another gateway while this record is being appended. If
         /// that resume reaches the log first, the session must not end.
+        #[n(3)]
         attach_offset: Option<Offset>,
     },
     /// The application sends a message.
-    Sent(Sent),
+    #[n(8)]
+    Sent(#[n(0)] Sent),
     /// The application adds sessions to groups.
+    #[n(9)]
     Added {
         /// The sessions.
+        #[n(0)]
         selection: Selection,
         /// The groups to join, at least one.
+        #[n(1)]
         groups: Vec<GroupName>,
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
+        #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
     },
     /// The application removes sessions from groups.
+    #[n(10)]
     Removed {
         /// The sessions.
+        #[n(0)]
         selection: Selection,
         /// The groups to leave. Empty means all groups.
+        #[n(1)]
         groups: Vec<GroupName>,
     },
     /// The application ends sessions permanently.
+    #[n(11)]
     Closed {
         /// The sessions.
+        #[n(0)]
         selection: Selection,
         /// The reason sent to the clients. May be empty.
+        #[n(1)]
         reason: String,
         /// If true, the application is notified of each session that ends.
+        #[n(2)]
         notify_disconnected: bool,
     },
     /// An event handler has handled a user event of a session.
+    #[n(12)]
     Handled {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The handler's reply to the session, if any.
+        #[cbor(n(1), decode_with = "cbor::strict")]
         reply: Option<HandlerReply>,
         /// The session's new connection state. `None` leaves it unchanged.
+        #[n(2)]
         state: Option<HandlerState>,
     },
     /// The ack floors of sessions advance (R14).
+    #[n(13)]
     Acked {
         /// The new ack floors, at least one, sorted by session.
+        #[n(0)]
+        #[cbor(encode_with = "cbor::deltas::encode")]
+        #[cbor(decode_with = "ack_floor::decode_list")]
         ack_floors: Vec<AckFloor>,
     },
     /// The leader delivers presence messages, and removes the presence notifications that it has sent.
-    NotificationsSent(NotificationsSent),
+    #[n(14)]
+    NotificationsSent(#[n(0)] NotificationsSent),
     /// The application has been notified that sessions have ended.
+    #[n(15)]
     Notified {
         /// The sessions, at least one.
+        #[n(0)]
         connection_ids: Vec<ConnectionId>,
     },
     /// A gateway's boot joins the shared log.
-    NodeStarted(NodeStarted),
+    #[n(16)]
+    NodeStarted(#[n(0)] NodeStarted),
     /// A gateway's boot is gone.
-    NodeGone(NodeGone),
+    #[n(17)]
+    NodeGone(#[n(0)] NodeGone),
     /// A gateway's heartbeat. It appears only in the separate log that a cluster keeps for heartbeats, never
     /// in a hub's log.
-    Heartbeat(Box<Heartbeat>),
+    #[n(18)]
+    Heartbeat(#[n(0)] Box<Heartbeat>),
     /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
     /// with this subprotocol.
+    #[n(19)]
     Attached {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The new socket's subprotocol, which must match the session's.
+        #[n(1)]
         subprotocol: Subprotocol,
     },
     /// The proposer releases sessions. A release has one of two meanings:
@@ -307,38 +342,51 @@ pub enum Body {
     ///   The new holder becomes the session's owner (R7).
     /// * The session has not moved. The proposer remains its holder and owner, and only tells the other
     ///   gateways that the session has lost its socket.
+    #[n(20)]
     Released {
         /// The released sessions, at least one.
+        #[cbor(n(0), decode_with = "cluster::decode_releases")]
         releases: Vec<Release>,
     },
     /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
-    Refused(Refusal),
+    #[n(21)]
+    Refused(#[n(0)] Refusal),
     /// The hub's rules are replaced.
+    #[n(22)]
     Configured {
         /// The new rules.
+        #[n(0)]
         rules: Rules,
         /// The offset of the latest `Configured` record that the proposer has seen, if any. If the log has a
         /// later one, this record is ignored, so nobody replaces rules that they have not seen.
+        #[n(1)]
         previous: Option<Offset>,
     },
     /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. The
     /// log start never falls, and never rises past the oldest message that a subscription needs.
-    LogStart(Offset),
+    #[n(23)]
+    LogStart(#[n(0)] Offset),
     /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
-    Producer(Producer),
+    #[n(24)]
+    Producer(#[n(0)] Producer),
     /// A gateway logs facts that only it has seen: the requests whose acks have reached their clients, and
     /// the number of duplicate requests that it has answered without appending a record.
-    Report(Report),
+    #[n(25)]
+    Report(#[n(0)] Report),
     /// The retry guard has recognised a request as a retry under a new ack id. The request is not executed
     /// again.
+    #[n(26)]
     RetrySuppressed {
         /// The session.
+        #[n(0)]
         connection_id: ConnectionId,
         /// The offset of the original request's record.
+        #[n(1)]
         original: Offset,
     },
     /// An event handler has answered an invocation.
-    Invoked(Invoked),
+    #[n(27)]
+    Invoked(#[n(0)] Invoked),
     /// A client or the application does any of the following, all or nothing:
     ///
     /// * It publishes messages.
@@ -346,20 +394,27 @@ pub enum Body {
     /// * It settles leases.
     ///
     /// The leader also uses this record to publish a subscription's dead letters.
-    Transaction(Transaction),
+    #[n(28)]
+    Transaction(#[n(0)] Transaction),
     /// The application deletes a group's history.
-    HistoryDeleted(GroupName),
+    #[n(29)]
+    HistoryDeleted(#[n(0)] GroupName),
     /// A session's stream starts, gets parts, or ends.
-    Streamed(Streamed),
+    #[n(30)]
+    Streamed(#[n(0)] Streamed),
     /// The application creates, changes or deletes a subscription.
-    Subscription(Box<SubscriptionChange>),
+    #[n(31)]
+    Subscription(#[n(0)] Box<SubscriptionChange>),
     /// A worker joins or leaves a subscription.
-    Worker(WorkerChange),
+    #[n(32)]
+    Worker(#[n(0)] WorkerChange),
     /// The leader offers messages to a subscription's workers.
-    Assigned(Box<Assigned>),
+    #[n(33)]
+    Assigned(#[n(0)] Box<Assigned>),
     /// The leader ends a subscription's leases that have run out, removes messages that no worker will get,
     /// and moves the subscription's cursor.
-    Advanced(Box<Advanced>),
+    #[n(34)]
+    Advanced(#[n(0)] Box<Advanced>),
 }
 
 /// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
@@ -630,7 +685,7 @@ impl Body {
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Released { releases } => cluster::releases_size(releases),
             Self::LogStart(_) | Self::Producer(_) => Size::default(),
-            Self::Configured { rules, .. } => Size::default().add_field(rules.encoded_len()),
+            Self::Configured { rules, .. } => Size::default().add_field(cbor::to_vec(rules).len()),
             Self::Report(report) => {
                 Size::default().add_field(size_of_val(report.confirmations.as_slice()))
             }
@@ -650,216 +705,7 @@ impl Body {
             Self::Advanced(advanced) => advanced.add_size(Size::default()),
         }
     }
-
-    fn to_stored(&self) -> StoredBody {
-        match self {
-            &Self::Booted {
-                notify_disconnected,
-                ends_all_sessions,
-                downtime_ms,
-                ended_epoch_prefix,
-            } => StoredBody::Booted(stored::Booted {
-                notify_disconnected,
-                ends_all_sessions,
-                downtime_ms,
-                ended_epoch_prefix,
-            }),
-            Self::Opened(opened) => StoredBody::Opened(opened.into()),
-            Self::Joined {
-                connection_id,
-                groups,
-                rewind,
-            } => StoredBody::Joined(stored::Membership::new(
-                connection_id,
-                groups,
-                rewind.as_deref(),
-            )),
-            Self::Left {
-                connection_id,
-                groups,
-            } => StoredBody::Left(stored::Membership::new(connection_id, groups, None)),
-            Self::Published(published) => StoredBody::Published(published.into()),
-            Self::Granted {
-                connection_id,
-                permission,
-                group,
-            } => StoredBody::Granted(stored::PermissionChange::new(
-                connection_id,
-                *permission,
-                group,
-            )),
-            Self::Revoked {
-                connection_id,
-                permission,
-                group,
-            } => StoredBody::Revoked(stored::PermissionChange::new(
-                connection_id,
-                *permission,
-                group,
-            )),
-            &Self::Ended {
-                ref connection_id,
-                reason,
-                disconnected_number,
-                attach_offset,
-            } => StoredBody::Ended(stored::Ended::new(
-                connection_id,
-                reason,
-                disconnected_number,
-                attach_offset,
-            )),
-            Self::Sent(sent) => StoredBody::Sent(sent.into()),
-            Self::Added {
-                selection,
-                groups,
-                rewind,
-            } => StoredBody::Added(stored::BulkMembership::new(
-                selection,
-                groups,
-                rewind.as_deref(),
-            )),
-            Self::Removed { selection, groups } => {
-                StoredBody::Removed(stored::BulkMembership::new(selection, groups, None))
-            }
-            Self::Closed {
-                selection,
-                reason,
-                notify_disconnected,
-            } => StoredBody::Closed(stored::Closed::new(selection, reason, *notify_disconnected)),
-            Self::Handled {
-                connection_id,
-                reply,
-                state,
-            } => StoredBody::Handled(stored::Handled::new(
-                connection_id,
-                reply.as_ref(),
-                state.as_ref(),
-            )),
-            Self::Acked { ack_floors } => StoredBody::Acked(stored::Acked::new(ack_floors)),
-            Self::Notified { connection_ids } => {
-                StoredBody::Notified(stored::Notified::new(connection_ids))
-            }
-            Self::NotificationsSent(sent) => StoredBody::NotificationsSent(sent.into()),
-            Self::NodeStarted(started) => StoredBody::NodeStarted(started.into()),
-            Self::NodeGone(gone) => StoredBody::NodeGone(gone.into()),
-            Self::Heartbeat(heartbeat) => StoredBody::Heartbeat(heartbeat.as_ref().into()),
-            Self::Attached {
-                connection_id,
-                subprotocol,
-            } => StoredBody::Attached(stored::Attached::new(connection_id, *subprotocol)),
-            Self::Released { releases } => StoredBody::Released(stored::Released::new(releases)),
-            Self::Refused(refusal) => StoredBody::Refused(stored::Refused {
-                refusal: refusal.to_stored(),
-            }),
-            Self::Configured { rules, previous } => {
-                let rules = Some(rules.clone());
-                let previous = previous.map(|offset| offset.0);
-                StoredBody::Configured(stored::Configured { rules, previous })
-            }
-            &Self::LogStart(Offset(offset)) => StoredBody::LogStart(stored::LogStart { offset }),
-            Self::Producer(producer) => StoredBody::ProducerChanged(*producer),
-            Self::Report(report) => StoredBody::Report(report.clone()),
-            Self::RetrySuppressed {
-                connection_id,
-                original,
-            } => {
-                let connection_id = connection_id.to_string();
-                let original = original.0;
-                StoredBody::RetrySuppressed(stored::RetrySuppressed {
-                    connection_id,
-                    original,
-                })
-            }
-            Self::Invoked(invoked) => StoredBody::Invoked(invoked.into()),
-            Self::Transaction(transaction) => StoredBody::Transaction(transaction.into()),
-            Self::HistoryDeleted(group) => StoredBody::HistoryDeleted(stored::HistoryDeleted {
-                group: group.to_string(),
-            }),
-            Self::Streamed(streamed) => StoredBody::Streamed(streamed.into()),
-            Self::Subscription(change) => StoredBody::Subscription(change.as_ref().into()),
-            Self::Worker(change) => StoredBody::Worker(change.into()),
-            Self::Assigned(assigned) => StoredBody::Assigned(assigned.as_ref().into()),
-            Self::Advanced(advanced) => StoredBody::Advanced(advanced.as_ref().into()),
-        }
-    }
-
-    fn from_stored(body: StoredBody) -> Result<Self, RecordError> {
-        match body {
-            StoredBody::Booted(stored::Booted {
-                notify_disconnected,
-                ends_all_sessions,
-                downtime_ms,
-                ended_epoch_prefix,
-            }) => Ok(Self::Booted {
-                notify_disconnected,
-                ends_all_sessions,
-                downtime_ms,
-                ended_epoch_prefix,
-            }),
-            StoredBody::Opened(opened) => opened.try_into().map(Self::Opened),
-            StoredBody::Joined(membership) => membership.into_joined(),
-            StoredBody::Left(membership) => membership.into_left(),
-            StoredBody::Published(published) => published.try_into().map(Self::Published),
-            StoredBody::Granted(change) => change.into_granted(),
-            StoredBody::Revoked(change) => change.into_revoked(),
-            StoredBody::Ended(ended) => ended.into_body(),
-            StoredBody::Sent(sent) => sent.try_into().map(Self::Sent),
-            StoredBody::Added(membership) => membership.into_added(),
-            StoredBody::Removed(membership) => membership.into_removed(),
-            StoredBody::Closed(closed) => closed.into_body(),
-            StoredBody::Handled(handled) => handled.into_body(),
-            StoredBody::Acked(acked) => acked.into_body(),
-            StoredBody::Notified(notified) => Ok(notified.into_body()),
-            StoredBody::NotificationsSent(sent) => sent.try_into().map(Self::NotificationsSent),
-            StoredBody::NodeStarted(started) => started.try_into().map(Self::NodeStarted),
-            StoredBody::NodeGone(gone) => Ok(Self::NodeGone(gone.into())),
-            StoredBody::Heartbeat(heartbeat) => {
-                Ok(Self::Heartbeat(Box::new(heartbeat.try_into()?)))
-            }
-            StoredBody::Attached(attached) => attached.into_body(),
-            StoredBody::Released(released) => released.into_body(),
-            StoredBody::Refused(refused) => {
-                Refusal::from_stored(refused.refusal).map(Self::Refused)
-            }
-            StoredBody::Configured(stored::Configured { rules, previous }) => {
-                Ok(Self::Configured {
-                    rules: rules.unwrap_or_default(),
-                    previous: previous.map(Offset),
-                })
-            }
-            StoredBody::LogStart(stored::LogStart { offset }) => Ok(Self::LogStart(Offset(offset))),
-            StoredBody::ProducerChanged(producer) => Ok(Self::Producer(producer)),
-            StoredBody::Report(report) => Ok(Self::Report(report)),
-            StoredBody::RetrySuppressed(stored::RetrySuppressed {
-                connection_id,
-                original,
-            }) => {
-                let connection_id = ConnectionId::new(&connection_id);
-                Ok(Self::RetrySuppressed {
-                    connection_id,
-                    original: Offset(original),
-                })
-            }
-            StoredBody::Invoked(invoked) => invoked.try_into().map(Self::Invoked),
-            StoredBody::Transaction(transaction) => transaction.try_into().map(Self::Transaction),
-            StoredBody::HistoryDeleted(deleted) => {
-                fields::decode_group(&deleted.group).map(Self::HistoryDeleted)
-            }
-            StoredBody::Streamed(streamed) => streamed.try_into().map(Self::Streamed),
-            StoredBody::Subscription(change) => {
-                Ok(Self::Subscription(Box::new(change.try_into()?)))
-            }
-            StoredBody::Worker(change) => change.try_into().map(Self::Worker),
-            StoredBody::Assigned(assigned) => Ok(Self::Assigned(Box::new(assigned.try_into()?))),
-            StoredBody::Advanced(advanced) => Ok(Self::Advanced(Box::new(advanced.try_into()?))),
-        }
-    }
 }
-
-// prost derives `Eq` only for messages without repeated message fields.
-impl Eq for Rules {}
-impl Eq for stored::RulesCheckpoint {}
-impl Eq for stored::RetainedLogCheckpoint {}
 
 /// An error from decoding a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -868,12 +714,9 @@ pub enum RecordError {
     #[error("the record is empty")]
     Empty,
     /// The format version is unknown to this build.
-    #[error("record version {0} is unknown; this build reads versions 1 to {RECORD_VERSION}")]
+    #[error("record version {0} is unknown; this build reads version {RECORD_VERSION}")]
     UnknownVersion(u8),
-    /// The bytes are not a valid protobuf message of the expected type.
+    /// The bytes are malformed, lack a field, or contain a value that is invalid or unknown.
     #[error("the record is damaged: {0}")]
     Damaged(String),
-    /// The named field is missing or has a value that this build does not know.
-    #[error("the record has no valid {0}")]
-    Invalid(&'static str),
 }

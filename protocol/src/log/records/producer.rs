@@ -7,9 +7,10 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::log::{LogEpoch, Position, ProducerEpoch};
+use crate::log::{LogEpoch, Position};
 use crate::wire::{EventName, NameError};
 
 /// The name of a producer. The same length and characters are allowed as in an event name.
@@ -35,6 +36,28 @@ impl fmt::Display for ProducerName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
+}
+
+/// Starts a new epoch of a producer, or removes the producer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Producer {
+    /// The XXH3-64 of the producer's name.
+    #[n(0)]
+    pub name_hash: u64,
+    /// True if the producer is removed.
+    #[n(1)]
+    pub is_removed: bool,
+}
+
+/// One epoch of a producer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ProducerEpoch {
+    /// The XXH3-64 of the producer's name.
+    #[n(0)]
+    pub name_hash: u64,
+    /// The offset of the `Producer` record that started the epoch.
+    #[n(1)]
+    pub offset: u64,
 }
 
 impl ProducerEpoch {

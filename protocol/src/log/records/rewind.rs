@@ -1,7 +1,9 @@
 //! The form that a *rewind*, the delivery of a group's earlier messages to a session as it joins, takes in
 //! the record of the join.
 
-use crate::log::generated::{self as stored, rewind_plan::Start};
+use minicbor::{Decode, Encode};
+
+use crate::cbor;
 use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 
 /// A rewind that has passed the checks before the append, with limits on how much it may deliver.
@@ -11,18 +13,22 @@ use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 ///
 /// The limits depend on how full the session's outbox is, which differs between gateways. So the gateway that
 /// proposes the join computes the limits, and the fold takes them from the record (R5).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RewindPlan {
     /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
     /// setting of the history rule that matches the group.
+    #[cbor(n(0), decode_with = "cbor::strict")]
     pub start: Option<RewindStart>,
     /// The number of the join's groups that had a history rule when the record was proposed. If fewer have
     /// one when the record is applied, the rules have changed in between, and the rewind is reported as
     /// incomplete.
+    #[n(1)]
     pub group_count: u32,
     /// The maximum number of messages for one session, from all groups together.
+    #[n(2)]
     pub messages_max: u32,
     /// The maximum total size of the payloads and metadata of the messages for one session, in bytes.
+    #[n(3)]
     pub bytes_max: u64,
 }
 
@@ -38,15 +44,19 @@ impl RewindPlan {
 }
 
 /// A [`Rewind`] whose position, if it has one, is known to have the log's epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum RewindStart {
     /// This many of the newest messages. At most [`REWIND_MESSAGES_MAX`] of them are delivered.
-    Last(u32),
+    #[n(0)]
+    Last(#[n(0)] u32),
     /// The messages that are less than this many seconds old at the join, by the fold's time.
-    Since(u32),
+    #[n(1)]
+    Since(#[n(0)] u32),
     /// The messages after this offset. The join's record is ignored if it is itself at or before this offset,
     /// because the client then asked for a position that the log had not reached.
-    After(Offset),
+    #[n(2)]
+    After(#[n(0)] Offset),
 }
 
 impl RewindStart {
@@ -58,47 +68,5 @@ impl RewindStart {
             Rewind::Since(seconds) => Some(Self::Since(seconds)),
             Rewind::After(_) => None,
         }
-    }
-}
-
-impl stored::RewindPlan {
-    pub(super) fn new(plan: &RewindPlan) -> Self {
-        let RewindPlan {
-            start,
-            group_count,
-            messages_max,
-            bytes_max,
-        } = *plan;
-        let start = start.map(|start| match start {
-            RewindStart::Last(count) => Start::Last(count),
-            RewindStart::Since(seconds) => Start::SinceSeconds(seconds),
-            RewindStart::After(offset) => Start::After(offset.0),
-        });
-        Self {
-            start,
-            group_count,
-            messages_max,
-            bytes_max,
-        }
-    }
-
-    pub(super) fn into_plan(self) -> Box<RewindPlan> {
-        let Self {
-            start,
-            group_count,
-            messages_max,
-            bytes_max,
-        } = self;
-        let start = start.map(|start| match start {
-            Start::Last(count) => RewindStart::Last(count),
-            Start::SinceSeconds(seconds) => RewindStart::Since(seconds),
-            Start::After(offset) => RewindStart::After(Offset(offset)),
-        });
-        Box::new(RewindPlan {
-            start,
-            group_count,
-            messages_max,
-            bytes_max,
-        })
     }
 }

@@ -1,35 +1,45 @@
 //! Selects the sessions that an application request applies to.
 
-use super::RecordError;
-use super::fields::{decode_connection_ids, decode_group, encode_names};
+use minicbor::{Decode, Encode};
+
 use super::size::Size;
+use crate::cbor::stored_as_text;
 use crate::filter::Filter;
-use crate::log::generated as stored;
 use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// A set of sessions, evaluated when the record is applied: the members of the audience that match the filter
 /// and are not excluded.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Selection {
     /// The candidate sessions.
+    #[n(0)]
     pub audience: Audience,
     /// The sessions to leave out. Unknown ids are ignored.
+    #[n(1)]
     pub excluded: Vec<ConnectionId>,
     /// The filter that sessions must match. `None` matches all.
+    #[n(2)]
     pub filter: Option<Filter>,
 }
 
+stored_as_text!(Filter, Filter::parse_stored, "filter");
+
 /// The candidate sessions of a selection.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum Audience {
     /// All sessions of the hub.
+    #[n(0)]
     All,
     /// The members of a group.
-    Group(GroupName),
+    #[n(1)]
+    Group(#[n(0)] GroupName),
     /// The sessions of a user.
-    User(UserId),
+    #[n(2)]
+    User(#[n(0)] UserId),
     /// A single session, if it exists.
-    Connection(ConnectionId),
+    #[n(3)]
+    Connection(#[n(0)] ConnectionId),
 }
 
 impl Selection {
@@ -60,45 +70,5 @@ impl Selection {
         };
         size.add_text(filter.as_str())
             .add_memory(filter.compiled_bytes())
-    }
-
-    pub(super) fn to_stored(&self) -> stored::Selection {
-        let mut selection = stored::Selection {
-            excluded: encode_names(&self.excluded),
-            filter: self
-                .filter
-                .as_ref()
-                .map(|filter| filter.as_str().to_owned()),
-            ..Default::default()
-        };
-        match &self.audience {
-            Audience::All => {}
-            Audience::Group(group) => selection.group = Some(group.to_string()),
-            Audience::User(user_id) => selection.user_id = Some(user_id.to_string()),
-            Audience::Connection(id) => selection.connection_id = Some(id.to_string()),
-        }
-        selection
-    }
-
-    /// Decodes a record's selection. Fails if it is missing or invalid.
-    pub(super) fn from_stored(selection: Option<stored::Selection>) -> Result<Self, RecordError> {
-        let selection = selection.ok_or(RecordError::Invalid("selection"))?;
-        let audience = match (selection.group, selection.user_id, selection.connection_id) {
-            (None, None, None) => Audience::All,
-            (Some(group), None, None) => Audience::Group(decode_group(&group)?),
-            (None, Some(user_id), None) => Audience::User(UserId::new(&user_id)),
-            (None, None, Some(id)) => Audience::Connection(ConnectionId::new(&id)),
-            _ => return Err(RecordError::Invalid("selection")),
-        };
-        let filter = selection
-            .filter
-            .map(|text| Filter::parse_stored(&text))
-            .transpose();
-        let filter = filter.map_err(|_| RecordError::Invalid("filter"))?;
-        Ok(Self {
-            audience,
-            excluded: decode_connection_ids(&selection.excluded),
-            filter,
-        })
     }
 }

@@ -6,7 +6,7 @@ use crate::wire::{ConnectionId, GroupName, Metadata, Payload, allocation_bytes};
 pub(super) const ENCODED_RECORD_BYTES: usize = 64;
 /// The approximate encoded size of the numbers in one list element, such as an ack floor, in bytes.
 pub(super) const ENCODED_NUMBERS_BYTES: usize = 8;
-/// The encoded overhead of a string or payload, in bytes: field tag and length.
+/// The encoded overhead of a string or payload, in bytes: its type and length.
 const ENCODED_FIELD_BYTES: usize = 4;
 /// The encoded overhead of a metadata entry, in bytes.
 const ENCODED_ENTRY_BYTES: usize = 6;

@@ -3,72 +3,87 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::RecordError;
-use super::fields::{StoredEnum, decode_group, decode_metadata, decode_payload, encode_metadata};
+use minicbor::{Decode, Encode};
+
 use super::size::Size;
-use crate::log::{Offset, Time, generated as stored};
-use crate::wire::{
-    ConnectionId, ErrorName, Payload, StreamError, StreamId, StreamOptions, StreamPart, UserId,
-};
+use crate::cbor;
+use crate::log::{Offset, Time};
+use crate::wire::{ConnectionId, Payload, StreamError, StreamId, StreamOptions, UserId};
 
 /// The properties of a stream that never change. Each of its records repeats them, so that its messages can
 /// be built from that record alone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Stream {
     /// The publishing session.
+    #[n(0)]
     pub connection_id: ConnectionId,
     /// The publisher's user.
+    #[n(1)]
     pub user_id: Option<UserId>,
     /// The publisher's id for the stream.
+    #[n(2)]
     pub id: StreamId,
     /// The stream's group and settings.
+    #[n(3)]
     pub options: StreamOptions,
 }
 
 /// The record of one *step* of a stream: its start, some of its parts, or its end. A start is ignored if the
 /// stream is already open. Any other step is ignored unless the stream is open and `number` is the number of
 /// the stream's next message.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Streamed {
     /// The stream.
+    #[cbor(n(0), with = "cbor::shared")]
     pub stream: Arc<Stream>,
     /// The number of the record's first message within the stream. 1 for a start.
+    #[n(1)]
     pub number: u64,
     /// The kind of step, and its contents.
+    #[n(2)]
     pub change: StreamChange,
 }
 
 /// The effect of a [`Streamed`] record.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
 pub enum StreamChange {
     /// Opens the stream, and publishes nothing.
+    #[n(0)]
     Start,
     /// Publishes consecutive parts.
     ///
     /// The list is empty in one case: the stream is open, and the client has sent its start request again
     /// under a new ack id. The record then only makes the session remember that ack id as executed.
-    Parts(Vec<Payload>),
+    #[n(1)]
+    Parts(#[n(0)] Vec<Payload>),
     /// Publishes the terminal message, and closes the stream.
+    #[n(2)]
     End {
         /// The error that ends the stream, or `None` if the stream ends normally.
+        #[n(0)]
         error: Option<StreamError>,
         /// If set, the record is ignored unless the open stream's start is at this offset.
         ///
         /// It is set when a gateway ends the stream, as after an idle timeout. That record is not part of the
         /// session's batches (R7), so the client's requests may overtake it: the client may end the stream
         /// and start another with the same id. The late record must not end that new stream.
+        #[n(1)]
         start_offset: Option<Offset>,
     },
 }
 
 /// A stream that has started and not ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct OpenStream {
     /// The stream.
+    #[cbor(n(0), with = "cbor::shared")]
     pub stream: Arc<Stream>,
     /// The offset of the record that started the stream.
+    #[n(1)]
     pub start_offset: Offset,
     /// The number that the stream's next message will get, starting at 1.
+    #[n(2)]
     pub next_number: u64,
 }
 
@@ -76,13 +91,16 @@ pub struct OpenStream {
 pub type OpenStreamsById = BTreeMap<StreamId, OpenStream>;
 
 /// A stream that has ended, as its session remembers it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct EndedStream {
     /// The publisher's id for the stream.
+    #[n(0)]
     pub id: StreamId,
     /// The error that ended the stream, or `None` if the stream ended normally.
+    #[n(1)]
     pub error: Option<StreamError>,
     /// The fold's time when the stream ended.
+    #[n(2)]
     pub time: Time,
 }
 
@@ -142,236 +160,10 @@ impl Streamed {
             .stream
             .size()
             .add_field(self.error().map_or(0, StreamError::text_bytes));
-        // A part is a nested message, so it has the overhead of two fields.
+        // A part has a kind and bytes, and so the overhead of two fields.
         let add_part = |size: Size, part: &Payload| size.add_field(part.bytes.len()).add_field(0);
         self.parts()
             .iter()
             .fold(size.add_memory(size_of_val(self.parts())), add_part)
-    }
-}
-
-impl From<&Stream> for stored::Stream {
-    fn from(
-        Stream {
-            connection_id,
-            user_id,
-            id,
-            options,
-        }: &Stream,
-    ) -> Self {
-        Self {
-            connection_id: connection_id.to_string(),
-            user_id: user_id.as_ref().map(ToString::to_string),
-            stream_id: id.to_string(),
-            group: options.group.to_string(),
-            no_echo: options.no_echo,
-            ttl_seconds: options.ttl_seconds.into(),
-            metadata: encode_metadata(&options.metadata),
-            idle_timeout_ms: options.idle_timeout_ms,
-        }
-    }
-}
-
-fn decode_stream(stream: Option<stored::Stream>) -> Result<Arc<Stream>, RecordError> {
-    let stream = stream.ok_or(RecordError::Invalid("stream"))?;
-    Ok(Arc::new(Stream {
-        connection_id: ConnectionId::new(&stream.connection_id),
-        user_id: stream.user_id.as_deref().map(UserId::new),
-        id: StreamId::new(&stream.stream_id),
-        options: StreamOptions {
-            group: decode_group(&stream.group)?,
-            no_echo: stream.no_echo,
-            ttl_seconds: u16::try_from(stream.ttl_seconds)
-                .map_err(|_| RecordError::Invalid("ttl"))?,
-            metadata: decode_metadata(&stream.metadata)?,
-            idle_timeout_ms: stream.idle_timeout_ms,
-        },
-    }))
-}
-
-impl From<&Streamed> for stored::Streamed {
-    fn from(streamed: &Streamed) -> Self {
-        let parts = streamed.parts().iter().map(|part| stored::StreamPayload {
-            payload_kind: part.kind.to_stored(),
-            payload: part.bytes.clone(),
-        });
-        let end = if let StreamChange::End {
-            error,
-            start_offset,
-        } = &streamed.change
-        {
-            let start_offset = start_offset.map(|offset| offset.0);
-            Some(stored::StreamEnd {
-                error: error.as_ref().map(Into::into),
-                start_offset,
-            })
-        } else {
-            None
-        };
-        Self {
-            stream: Some(streamed.stream.as_ref().into()),
-            number: streamed.number,
-            is_start: streamed.change == StreamChange::Start,
-            parts: parts.collect(),
-            end,
-        }
-    }
-}
-
-impl TryFrom<stored::Streamed> for Streamed {
-    type Error = RecordError;
-
-    fn try_from(streamed: stored::Streamed) -> Result<Self, RecordError> {
-        let change = match (streamed.is_start, streamed.parts.is_empty(), streamed.end) {
-            (true, true, None) => StreamChange::Start,
-            (false, _, None) => {
-                let parts = streamed.parts.into_iter();
-                let parts = parts.map(|part| decode_payload(part.payload_kind, part.payload));
-                StreamChange::Parts(parts.collect::<Result<_, _>>()?)
-            }
-            (
-                false,
-                true,
-                Some(stored::StreamEnd {
-                    error,
-                    start_offset,
-                }),
-            ) => StreamChange::End {
-                error: error.map(Into::into),
-                start_offset: start_offset.map(Offset),
-            },
-            _ => return Err(RecordError::Invalid("step of a stream")),
-        };
-        Ok(Self {
-            stream: decode_stream(streamed.stream)?,
-            number: streamed.number,
-            change,
-        })
-    }
-}
-
-impl From<&StreamError> for stored::StreamError {
-    fn from(error: &StreamError) -> Self {
-        let StreamError {
-            name,
-            message,
-            user_error_code,
-        } = error.clone();
-        Self {
-            name: name.as_str().to_owned(),
-            message,
-            user_error_code,
-        }
-    }
-}
-
-impl From<stored::StreamError> for StreamError {
-    fn from(
-        stored::StreamError {
-            name,
-            message,
-            user_error_code,
-        }: stored::StreamError,
-    ) -> Self {
-        Self {
-            name: ErrorName::from_wire(&name),
-            message,
-            user_error_code,
-        }
-    }
-}
-
-impl From<&OpenStream> for stored::OpenStream {
-    fn from(
-        &OpenStream {
-            ref stream,
-            start_offset,
-            next_number,
-        }: &OpenStream,
-    ) -> Self {
-        Self {
-            stream: Some(stream.as_ref().into()),
-            start_offset: start_offset.0,
-            next_number,
-        }
-    }
-}
-
-impl TryFrom<stored::OpenStream> for OpenStream {
-    type Error = RecordError;
-
-    fn try_from(open: stored::OpenStream) -> Result<Self, RecordError> {
-        let stored::OpenStream {
-            stream,
-            start_offset,
-            next_number,
-        } = open;
-        Ok(Self {
-            stream: decode_stream(stream)?,
-            start_offset: Offset(start_offset),
-            next_number,
-        })
-    }
-}
-
-impl From<&EndedStream> for stored::EndedStream {
-    fn from(EndedStream { id, error, time }: &EndedStream) -> Self {
-        Self {
-            stream_id: id.to_string(),
-            error: error.as_ref().map(Into::into),
-            time: time.0,
-        }
-    }
-}
-
-impl From<stored::EndedStream> for EndedStream {
-    fn from(
-        stored::EndedStream {
-            stream_id,
-            error,
-            time,
-        }: stored::EndedStream,
-    ) -> Self {
-        Self {
-            id: StreamId::new(&stream_id),
-            error: error.map(Into::into),
-            time: Time(time),
-        }
-    }
-}
-
-impl From<&StreamPart> for stored::StreamPart {
-    fn from(
-        &StreamPart {
-            ref stream_id,
-            number,
-            is_end,
-            ref error,
-        }: &StreamPart,
-    ) -> Self {
-        Self {
-            stream_id: stream_id.to_string(),
-            number,
-            is_end,
-            error: error.as_ref().map(Into::into),
-        }
-    }
-}
-
-impl From<stored::StreamPart> for StreamPart {
-    fn from(
-        stored::StreamPart {
-            stream_id,
-            number,
-            is_end,
-            error,
-        }: stored::StreamPart,
-    ) -> Self {
-        Self {
-            stream_id: StreamId::new(&stream_id),
-            number,
-            is_end,
-            error: error.map(Into::into),
-        }
     }
 }

@@ -4,12 +4,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::RecordError;
-use super::fields::{
-    StoredEnum, decode_group, decode_metadata, decode_payload, encode_metadata, stored_enum,
-};
+use minicbor::{Decode, Encode};
+
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use crate::log::generated::{self as stored, worker_change::Change};
+use crate::cbor;
 use crate::log::{MessageRef, Offset, Position, Time};
 use crate::wire::limits::TRANSACTION_SETTLEMENTS_MAX;
 use crate::wire::{
@@ -21,31 +19,41 @@ use crate::wire::{
 pub const DELAY_SECONDS_MAX: u32 = 12 * 3_600;
 
 /// The settings of a subscription. All but `groups` can be changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct SubscriptionSettings {
     /// Wildcard patterns for the groups whose messages the subscription takes.
+    #[n(0)]
     pub groups: Vec<String>,
     /// The duration of a lease, in seconds.
+    #[n(1)]
     pub ack_wait_seconds: u32,
     /// The number of times that a message is delivered before it becomes a dead letter.
+    #[n(2)]
     pub deliveries_max: u32,
     /// The delay after the first, second and each further failed attempt, in seconds. The last entry applies
     /// to all later attempts.
+    #[n(3)]
     pub backoff_seconds: Vec<u32>,
     /// The maximum number of *open* messages: those that are leased, wait for their next attempt, or wait to
     /// be published as dead letters. With 1, messages are processed in order.
+    #[n(4)]
     pub outstanding_max: u32,
     /// The group that dead letters are published to. Without one they are dropped, and counted as skipped.
+    #[n(5)]
     pub dead_letter_group: Option<GroupName>,
     /// The age at which a message without a lease becomes a dead letter, in seconds.
+    #[n(6)]
     pub retention_seconds: u32,
     /// The number of waiting and open messages at which publishes to the groups are refused. `None` means no
     /// limit.
+    #[n(7)]
     pub backlog_max: Option<u64>,
     /// The maximum size of the part of the log that can't be trimmed because the subscription still needs
     /// messages in it, in bytes.
+    #[n(8)]
     pub backlog_bytes_max: u64,
     /// The reaction to reaching `backlog_bytes_max`.
+    #[n(9)]
     pub on_backlog_full: BacklogPolicy,
 }
 
@@ -67,68 +75,90 @@ impl Default for SubscriptionSettings {
 }
 
 /// The reaction when a subscription reaches its `backlog_bytes_max`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub enum BacklogPolicy {
     /// The hub refuses new publishes.
     #[default]
+    #[n(0)]
     Refuse,
     /// The subscription drops its oldest messages, and counts them as skipped.
+    #[n(1)]
     Skip,
 }
 
 /// The place in the log at which a new subscription starts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum SubscriptionStart {
     /// After the record that creates the subscription.
     #[default]
+    #[n(0)]
     New,
     /// At the *log start*: the first offset of the part of the log that the hub keeps readable.
+    #[n(1)]
     First,
     /// After the record at this offset.
-    After(Offset),
+    #[n(2)]
+    After(#[n(0)] Offset),
 }
 
 /// Creates, changes or deletes a subscription.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct SubscriptionChange {
     /// The subscription.
+    #[n(0)]
     pub name: SubscriptionName,
     /// The new settings, or `None` to delete the subscription.
+    #[cbor(n(1), decode_with = "cbor::strict")]
     pub settings: Option<SubscriptionSettings>,
     /// The place at which the subscription starts. Ignored if the subscription exists already.
+    #[n(2)]
     pub start: SubscriptionStart,
 }
 
 /// A worker joins or leaves a subscription. A worker is identified by the offset of its `Join` record.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
 pub enum WorkerChange {
     /// A session subscribes, or a *pull* (an HTTP request for the next messages) begins. If the session is
     /// already a worker of this subscription, this join replaces its earlier one. A pull stops being a worker
     /// with the first record that assigns messages to it.
+    #[n(0)]
     Join {
         /// The subscription.
+        #[n(0)]
         subscription: SubscriptionName,
         /// The session, or `None` for a pull.
+        #[n(1)]
         connection_id: Option<ConnectionId>,
         /// The maximum number of leases that the worker may have at a time. Leases that the session still has
         /// from an earlier join count towards it.
+        #[n(2)]
         credit: u32,
         /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A
         /// worker without a lease may get a message that exceeds it.
+        #[n(3)]
         bytes_max: u64,
     },
     /// A session unsubscribes. It keeps its leases.
+    #[n(1)]
     Unsubscribe {
         /// The subscription.
+        #[n(0)]
         subscription: SubscriptionName,
         /// The session.
+        #[n(1)]
         connection_id: ConnectionId,
     },
     /// A worker leaves because its socket or pull has ended. Its leases remain valid.
+    #[n(2)]
     Leave {
         /// The subscription.
+        #[n(0)]
         subscription: SubscriptionName,
         /// The offset of the worker's `Join` record.
+        #[n(1)]
         worker: Offset,
     },
 }
@@ -138,43 +168,56 @@ pub enum WorkerChange {
 /// would exceed `outstanding_max`.
 ///
 /// The record has copies of the messages, so that applying it needs no earlier part of the log.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Assigned {
     /// The subscription.
+    #[n(0)]
     pub subscription: SubscriptionName,
     /// The offset of the latest record with which a leader changed the subscription, as this record's
     /// proposer saw it: an `Assigned`, an `Advanced`, or a transaction with dead letters. If there is none,
     /// the offset of the record that created the subscription. This record is ignored if another such record
     /// has taken effect since, because it was then planned from an outdated state (R14).
+    #[n(1)]
     pub previous: Offset,
     /// The upper 64 bits of the epoch that the log had when the messages were published. Their delivery ids
     /// start with it.
+    #[n(2)]
     pub epoch_prefix: u64,
     /// The duration of the leases, in seconds.
+    #[n(3)]
     pub wait_seconds: u32,
     /// Open messages that are due for another attempt, and then the next waiting messages.
+    #[n(4)]
     pub messages: Vec<QueuedMessage>,
     /// If all of `messages` are leased, the subscription's cursor moves at least to this place. The *cursor*
     /// is the place in the log from which messages have yet to be delivered for the first time.
+    #[n(5)]
     pub cursor: MessageRef,
 }
 
 /// A message of a subscription.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct QueuedMessage {
     /// The place at which the message was published.
+    #[n(0)]
     pub origin: MessageRef,
     /// The timestamp of the record that published the message.
+    #[n(1)]
     pub published_at: Time,
     /// The number of this delivery, starting at 1.
+    #[n(2)]
     pub attempt: u32,
     /// The group that the message was published to.
+    #[n(3)]
     pub group: GroupName,
     /// The publisher's user.
+    #[n(4)]
     pub user_id: Option<UserId>,
     /// The message's payload.
+    #[n(5)]
     pub payload: Payload,
     /// The metadata sent with the payload.
+    #[n(6)]
     pub metadata: Metadata,
 }
 
@@ -182,18 +225,23 @@ pub struct QueuedMessage {
 /// If the `Advanced` is part of a `Transaction`, that transaction publishes the removed messages as dead
 /// letters, and they are counted as dead-lettered. If it is a record of its own, the messages are dropped,
 /// and counted as skipped.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Advanced {
     /// The subscription.
+    #[n(0)]
     pub subscription: SubscriptionName,
     /// The offset of the leader's last record for the subscription. See [`Assigned::previous`].
+    #[n(1)]
     pub previous: Offset,
     /// The leases that end at or before this time are treated as failed attempts. The record names a time
     /// rather than the leases, so a lease survives if its renewal reaches the log before this record.
+    #[n(2)]
     pub expired_through: Time,
     /// The messages to remove from the subscription: open ones first, and then the next waiting ones.
+    #[n(3)]
     pub ended: Vec<MessageRef>,
     /// The subscription's cursor moves at least to this place.
+    #[n(4)]
     pub cursor: MessageRef,
 }
 
@@ -206,27 +254,34 @@ pub struct Advanced {
 ///
 /// The first three are the same in all deliveries of a message, so they can serve as an idempotency key.
 /// `LEASE` is higher in each later delivery, so it can serve as a fencing token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct DeliveryId {
     /// The upper 64 bits of the log's epoch when the message was published.
+    #[n(0)]
     pub epoch_prefix: u64,
     /// The place at which the message was published.
+    #[n(1)]
     pub message: MessageRef,
     /// The offset of the `Assigned` record that granted the lease.
+    #[n(2)]
     pub lease: Offset,
 }
 
 /// A worker reports the outcome of a delivery.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Settlement {
     /// The subscription.
+    #[n(0)]
     pub subscription: SubscriptionName,
     /// The lease to settle. The transaction that contains this settlement is ignored as a whole if the lease
     /// has already been settled or ended.
+    #[n(1)]
     pub delivery: DeliveryId,
     /// The outcome.
+    #[n(2)]
     pub outcome: Outcome,
     /// For `Abandon`, the delay before the next attempt in seconds. If `None`, the backoff applies.
+    #[n(3)]
     pub delay_seconds: Option<u32>,
 }
 
@@ -342,12 +397,7 @@ impl Settlement {
 
 impl SubscriptionChange {
     pub(super) fn size(&self) -> Size {
-        let settings = self
-            .settings
-            .as_ref()
-            .map(stored::SubscriptionSettings::from);
-        Size::of(self.name.as_str())
-            .add_field(settings.as_ref().map_or(0, prost::Message::encoded_len))
+        Size::of(self.name.as_str()).add_field(cbor::to_vec(&self.settings).len())
     }
 }
 
@@ -446,314 +496,5 @@ impl Advanced {
             .add_text(self.subscription.as_str())
             .add_memory(size_of::<Self>());
         size.add_field(size_of_val(self.ended.as_slice()))
-    }
-}
-
-stored_enum!(Outcome, "outcome", [Complete, Abandon, DeadLetter, Renew]);
-stored_enum!(BacklogPolicy, "backlog policy", [Refuse, Skip]);
-
-pub(in crate::log) fn decode_subscription_name(
-    name: &str,
-) -> Result<SubscriptionName, RecordError> {
-    SubscriptionName::new(name).map_err(|_| RecordError::Invalid("subscription"))
-}
-
-/// Decodes a message reference. Fails if it is missing.
-pub(in crate::log) fn decode_message_ref(
-    stored: Option<stored::MessageRef>,
-) -> Result<MessageRef, RecordError> {
-    stored
-        .map(Into::into)
-        .ok_or(RecordError::Invalid("message reference"))
-}
-
-/// Decodes a delivery id. Fails if it or its message reference is missing.
-pub(in crate::log) fn decode_delivery_id(
-    stored: Option<stored::DeliveryId>,
-) -> Result<DeliveryId, RecordError> {
-    let stored::DeliveryId {
-        epoch_prefix,
-        message,
-        lease,
-    } = stored.ok_or(RecordError::Invalid("delivery"))?;
-    Ok(DeliveryId {
-        epoch_prefix,
-        message: decode_message_ref(message)?,
-        lease: Offset(lease),
-    })
-}
-
-impl From<MessageRef> for stored::MessageRef {
-    fn from(MessageRef { offset, part }: MessageRef) -> Self {
-        Self {
-            offset: offset.0,
-            part,
-        }
-    }
-}
-
-impl From<stored::MessageRef> for MessageRef {
-    fn from(stored::MessageRef { offset, part }: stored::MessageRef) -> Self {
-        Self {
-            offset: Offset(offset),
-            part,
-        }
-    }
-}
-
-impl From<DeliveryId> for stored::DeliveryId {
-    fn from(
-        DeliveryId {
-            epoch_prefix,
-            message,
-            lease,
-        }: DeliveryId,
-    ) -> Self {
-        Self {
-            epoch_prefix,
-            message: Some(message.into()),
-            lease: lease.0,
-        }
-    }
-}
-
-impl From<&SubscriptionSettings> for stored::SubscriptionSettings {
-    fn from(settings: &SubscriptionSettings) -> Self {
-        Self {
-            groups: settings.groups.clone(),
-            ack_wait_seconds: settings.ack_wait_seconds,
-            deliveries_max: settings.deliveries_max,
-            backoff_seconds: settings.backoff_seconds.clone(),
-            outstanding_max: settings.outstanding_max,
-            dead_letter_group: settings.dead_letter_group.as_ref().map(ToString::to_string),
-            retention_seconds: settings.retention_seconds,
-            backlog_max: settings.backlog_max,
-            backlog_bytes_max: settings.backlog_bytes_max,
-            on_backlog_full: settings.on_backlog_full.to_stored(),
-        }
-    }
-}
-
-impl TryFrom<stored::SubscriptionSettings> for SubscriptionSettings {
-    type Error = RecordError;
-
-    fn try_from(settings: stored::SubscriptionSettings) -> Result<Self, RecordError> {
-        Ok(Self {
-            groups: settings.groups,
-            ack_wait_seconds: settings.ack_wait_seconds,
-            deliveries_max: settings.deliveries_max,
-            backoff_seconds: settings.backoff_seconds,
-            outstanding_max: settings.outstanding_max,
-            dead_letter_group: settings
-                .dead_letter_group
-                .as_deref()
-                .map(decode_group)
-                .transpose()?,
-            retention_seconds: settings.retention_seconds,
-            backlog_max: settings.backlog_max,
-            backlog_bytes_max: settings.backlog_bytes_max,
-            on_backlog_full: BacklogPolicy::from_stored(settings.on_backlog_full)?,
-        })
-    }
-}
-
-impl From<&SubscriptionChange> for stored::SubscriptionChange {
-    fn from(change: &SubscriptionChange) -> Self {
-        let (starts_at_first, starts_after) = match change.start {
-            SubscriptionStart::New => (false, None),
-            SubscriptionStart::First => (true, None),
-            SubscriptionStart::After(offset) => (false, Some(offset.0)),
-        };
-        let settings = change.settings.as_ref().map(Into::into);
-        Self {
-            name: change.name.to_string(),
-            settings,
-            starts_at_first,
-            starts_after,
-        }
-    }
-}
-
-impl TryFrom<stored::SubscriptionChange> for SubscriptionChange {
-    type Error = RecordError;
-
-    fn try_from(change: stored::SubscriptionChange) -> Result<Self, RecordError> {
-        let start = match change.starts_after {
-            Some(offset) => SubscriptionStart::After(Offset(offset)),
-            None if change.starts_at_first => SubscriptionStart::First,
-            None => SubscriptionStart::New,
-        };
-        let settings = change.settings.map(TryInto::try_into).transpose()?;
-        Ok(Self {
-            name: decode_subscription_name(&change.name)?,
-            settings,
-            start,
-        })
-    }
-}
-
-impl From<&WorkerChange> for stored::WorkerChange {
-    fn from(worker: &WorkerChange) -> Self {
-        let change = match worker {
-            &WorkerChange::Join {
-                ref connection_id,
-                credit,
-                bytes_max,
-                ..
-            } => {
-                let connection_id = connection_id.as_ref().map(ToString::to_string);
-                Change::Join(stored::WorkerJoin {
-                    connection_id,
-                    credit,
-                    bytes_max,
-                })
-            }
-            WorkerChange::Unsubscribe { connection_id, .. } => {
-                Change::Unsubscribe(connection_id.to_string())
-            }
-            WorkerChange::Leave { worker, .. } => Change::Leave(worker.0),
-        };
-        Self {
-            subscription: worker.subscription().to_string(),
-            change: Some(change),
-        }
-    }
-}
-
-impl TryFrom<stored::WorkerChange> for WorkerChange {
-    type Error = RecordError;
-
-    fn try_from(worker: stored::WorkerChange) -> Result<Self, RecordError> {
-        let subscription = decode_subscription_name(&worker.subscription)?;
-        Ok(
-            match worker
-                .change
-                .ok_or(RecordError::Invalid("change of a worker"))?
-            {
-                Change::Join(stored::WorkerJoin {
-                    connection_id,
-                    credit,
-                    bytes_max,
-                }) => {
-                    let connection_id = connection_id.as_deref().map(ConnectionId::new);
-                    Self::Join {
-                        subscription,
-                        connection_id,
-                        credit,
-                        bytes_max,
-                    }
-                }
-                Change::Unsubscribe(id) => Self::Unsubscribe {
-                    subscription,
-                    connection_id: ConnectionId::new(&id),
-                },
-                Change::Leave(worker) => Self::Leave {
-                    subscription,
-                    worker: Offset(worker),
-                },
-            },
-        )
-    }
-}
-
-impl From<&Assigned> for stored::Assigned {
-    fn from(assigned: &Assigned) -> Self {
-        let messages = assigned
-            .messages
-            .iter()
-            .map(|message| stored::QueuedMessage {
-                origin: Some(message.origin.into()),
-                published_at: message.published_at.0,
-                attempt: message.attempt,
-                group: message.group.to_string(),
-                user_id: message.user_id.as_ref().map(ToString::to_string),
-                payload_kind: message.payload.kind.to_stored(),
-                payload: message.payload.bytes.clone(),
-                metadata: encode_metadata(&message.metadata),
-            });
-        Self {
-            subscription: assigned.subscription.to_string(),
-            previous: assigned.previous.0,
-            epoch_prefix: assigned.epoch_prefix,
-            wait_seconds: assigned.wait_seconds,
-            messages: messages.collect(),
-            cursor: Some(assigned.cursor.into()),
-        }
-    }
-}
-
-impl TryFrom<stored::Assigned> for Assigned {
-    type Error = RecordError;
-
-    fn try_from(assigned: stored::Assigned) -> Result<Self, RecordError> {
-        let messages = assigned.messages.into_iter().map(|message| {
-            Ok(QueuedMessage {
-                origin: decode_message_ref(message.origin)?,
-                published_at: Time(message.published_at),
-                attempt: message.attempt,
-                group: decode_group(&message.group)?,
-                user_id: message.user_id.as_deref().map(UserId::new),
-                payload: decode_payload(message.payload_kind, message.payload)?,
-                metadata: decode_metadata(&message.metadata)?,
-            })
-        });
-        Ok(Self {
-            subscription: decode_subscription_name(&assigned.subscription)?,
-            previous: Offset(assigned.previous),
-            epoch_prefix: assigned.epoch_prefix,
-            wait_seconds: assigned.wait_seconds,
-            messages: messages.collect::<Result<_, RecordError>>()?,
-            cursor: decode_message_ref(assigned.cursor)?,
-        })
-    }
-}
-
-impl From<&Advanced> for stored::Advanced {
-    fn from(advanced: &Advanced) -> Self {
-        Self {
-            subscription: advanced.subscription.to_string(),
-            previous: advanced.previous.0,
-            expired_through: advanced.expired_through.0,
-            ended: advanced.ended.iter().copied().map(Into::into).collect(),
-            cursor: Some(advanced.cursor.into()),
-        }
-    }
-}
-
-impl TryFrom<stored::Advanced> for Advanced {
-    type Error = RecordError;
-
-    fn try_from(advanced: stored::Advanced) -> Result<Self, RecordError> {
-        Ok(Self {
-            subscription: decode_subscription_name(&advanced.subscription)?,
-            previous: Offset(advanced.previous),
-            expired_through: Time(advanced.expired_through),
-            ended: advanced.ended.into_iter().map(Into::into).collect(),
-            cursor: decode_message_ref(advanced.cursor)?,
-        })
-    }
-}
-
-impl From<&Settlement> for stored::Settlement {
-    fn from(settlement: &Settlement) -> Self {
-        Self {
-            subscription: settlement.subscription.to_string(),
-            delivery: Some(settlement.delivery.into()),
-            outcome: settlement.outcome.to_stored(),
-            delay_seconds: settlement.delay_seconds,
-        }
-    }
-}
-
-impl TryFrom<stored::Settlement> for Settlement {
-    type Error = RecordError;
-
-    fn try_from(settlement: stored::Settlement) -> Result<Self, RecordError> {
-        Ok(Self {
-            subscription: decode_subscription_name(&settlement.subscription)?,
-            delivery: decode_delivery_id(settlement.delivery)?,
-            outcome: Outcome::from_stored(settlement.outcome)?,
-            delay_seconds: settlement.delay_seconds,
-        })
     }
 }

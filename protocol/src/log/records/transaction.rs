@@ -2,38 +2,47 @@
 //! messages that the publisher received and is responding to. It may also settle deliveries from
 //! subscriptions. Either all of that takes effect, or none.
 
+use minicbor::{Decode, Encode};
+
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Advanced, RecordError, Sent, Settlement};
-use crate::log::generated as stored;
+use super::{Advanced, Sent, Settlement};
 use crate::wire::{ConnectionId, SequenceId, UserId};
 
 /// Messages, settlements and a sequence ack that take effect together or not at all. Each receiver gets its
 /// messages in order, with no other message between them.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct Transaction {
     /// The publishing session, or `None` if the transaction is from the application or the leader.
+    #[n(0)]
     pub publisher: Option<ConnectionId>,
     /// The publisher's user.
+    #[n(1)]
     pub user_id: Option<UserId>,
     /// The messages, in order.
+    #[n(2)]
     pub items: Vec<TransactionItem>,
     /// Acknowledges the messages that the publisher has received, up to this sequence id, but only if the
     /// transaction takes effect. In contrast, [`Record::sequence_ack`](super::Record::sequence_ack) logs a
     /// sequence ack that the client has already sent on its own.
+    #[n(3)]
     pub sequence_id: Option<SequenceId>,
     /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
+    #[n(4)]
     pub settlements: Vec<Settlement>,
     /// Set if this is the leader's transaction that publishes dead letters. The `Advanced` removes the
     /// original messages from their subscription.
+    #[n(5)]
     pub advanced: Option<Box<Advanced>>,
 }
 
 /// One message of a transaction.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct TransactionItem {
     /// The message and its audience. The selection has no filter and no exclusions.
+    #[n(0)]
     pub message: Sent,
     /// If true, the publishing session does not receive the message.
+    #[n(1)]
     pub no_echo: bool,
 }
 
@@ -57,60 +66,5 @@ impl Transaction {
                 encoded: sum.encoded + item.encoded + 2 * ENCODED_NUMBERS_BYTES,
                 memory: sum.memory + item.memory,
             })
-    }
-}
-
-impl From<&Transaction> for stored::Transaction {
-    fn from(transaction: &Transaction) -> Self {
-        let items = transaction
-            .items
-            .iter()
-            .map(
-                |TransactionItem { message, no_echo }| stored::TransactionItem {
-                    message: Some(message.into()),
-                    no_echo: *no_echo,
-                },
-            );
-        Self {
-            publisher: transaction.publisher.as_ref().map(ToString::to_string),
-            user_id: transaction.user_id.as_ref().map(ToString::to_string),
-            items: items.collect(),
-            settlements: transaction.settlements.iter().map(Into::into).collect(),
-            advanced: transaction.advanced.as_deref().map(Into::into),
-            sequence_id: transaction.sequence_id,
-        }
-    }
-}
-
-impl TryFrom<stored::Transaction> for Transaction {
-    type Error = RecordError;
-
-    fn try_from(transaction: stored::Transaction) -> Result<Self, RecordError> {
-        let items =
-            transaction
-                .items
-                .into_iter()
-                .map(|stored::TransactionItem { message, no_echo }| {
-                    Ok(TransactionItem {
-                        message: message.ok_or(RecordError::Invalid("message"))?.try_into()?,
-                        no_echo,
-                    })
-                });
-        Ok(Self {
-            publisher: transaction.publisher.as_deref().map(ConnectionId::new),
-            user_id: transaction.user_id.as_deref().map(UserId::new),
-            items: items.collect::<Result<_, RecordError>>()?,
-            settlements: transaction
-                .settlements
-                .into_iter()
-                .map(TryInto::try_into)
-                .collect::<Result<_, _>>()?,
-            advanced: transaction
-                .advanced
-                .map(TryInto::try_into)
-                .transpose()?
-                .map(Box::new),
-            sequence_id: transaction.sequence_id,
-        })
     }
 }

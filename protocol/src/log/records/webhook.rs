@@ -3,20 +3,19 @@
 use std::fmt;
 
 use bytes::Bytes;
+use minicbor::{Decode, Encode};
 
-use super::fields::{
-    StoredEnum, decode_connection_ids, decode_metadata, decode_payload, encode_metadata,
-    encode_names,
-};
 use super::size::Size;
-use super::{AckKey, Body, RecordError, SessionIdentity};
-use crate::log::{Offset, Time, generated as stored};
+use super::{AckKey, SessionIdentity};
+use crate::cbor;
+use crate::log::{Offset, Time};
 use crate::wire::{AckId, ConnectionId, Metadata, Payload};
 
 /// The connection state that an event handler has set for a session (the HTTP header `ce-connectionState`).
 /// The bytes are opaque and valid as an HTTP header value. `Debug` shows only the size.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct HandlerState(pub Bytes);
+#[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct HandlerState(#[cbor(with = "cbor::bytes")] pub Bytes);
 
 impl fmt::Debug for HandlerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,11 +109,13 @@ impl fmt::Display for EventId {
 }
 
 /// The details of a session that are sent to an event handler with each event.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct EventSubject {
     /// The session's identity.
+    #[n(0)]
     pub identity: SessionIdentity,
     /// The connection state set by event handlers.
+    #[n(1)]
     pub state: Option<HandlerState>,
 }
 
@@ -135,40 +136,51 @@ impl EventSubject {
 }
 
 /// An event handler's reply to the session that sent the event.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct HandlerReply {
     /// The reply's payload.
+    #[n(0)]
     pub payload: Payload,
     /// The metadata sent with the payload.
+    #[n(1)]
     pub metadata: Metadata,
 }
 
 /// An event handler's successful response to an invocation.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Invoked {
     /// The session.
+    #[n(0)]
     pub connection_id: ConnectionId,
     /// Identifies the invocation. The `ack_id` field holds the XXH3-64 of the id that the client gave it, and
     /// `fingerprint` a hash of the request's content.
+    #[n(1)]
     pub invocation: AckKey,
     /// The body of the response. `None` if it had none, or if `is_reply_dropped` is true.
+    #[cbor(n(2), decode_with = "cbor::strict")]
     pub reply: Option<HandlerReply>,
     /// True if the response had a body that was invalid or too large to store.
+    #[n(3)]
     pub is_reply_dropped: bool,
     /// The session's new connection state. `None` leaves it unchanged.
+    #[n(4)]
     pub state: Option<HandlerState>,
 }
 
 /// A `disconnected` event, which notifies the event handler that a session has ended permanently.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Disconnected {
     /// The session's details when it ended.
+    #[n(0)]
     pub subject: EventSubject,
     /// The event's number, which determines its id.
+    #[n(1)]
     pub number: u64,
     /// The time at which the session ended.
+    #[n(2)]
     pub time: Time,
     /// A human-readable reason. May be empty.
+    #[n(3)]
     pub reason: String,
 }
 
@@ -191,96 +203,6 @@ pub(super) fn handled_size(
     reply.iter().fold(size, |size, reply| {
         size.add_message(&reply.payload, &reply.metadata)
     })
-}
-
-impl From<&HandlerReply> for stored::HandlerReply {
-    fn from(HandlerReply { payload, metadata }: &HandlerReply) -> Self {
-        let payload_kind = payload.kind.to_stored();
-        let metadata = encode_metadata(metadata);
-        Self {
-            payload_kind,
-            payload: payload.bytes.clone(),
-            metadata,
-        }
-    }
-}
-
-impl TryFrom<stored::HandlerReply> for HandlerReply {
-    type Error = RecordError;
-
-    fn try_from(reply: stored::HandlerReply) -> Result<Self, RecordError> {
-        let payload = decode_payload(reply.payload_kind, reply.payload)?;
-        Ok(Self {
-            payload,
-            metadata: decode_metadata(&reply.metadata)?,
-        })
-    }
-}
-
-impl stored::Handled {
-    pub(super) fn new(
-        id: &ConnectionId,
-        reply: Option<&HandlerReply>,
-        state: Option<&HandlerState>,
-    ) -> Self {
-        let state = state.map(|state| state.0.clone());
-        Self {
-            connection_id: id.to_string(),
-            reply: reply.map(Into::into),
-            state,
-        }
-    }
-
-    pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        Ok(Body::Handled {
-            connection_id: ConnectionId::new(&self.connection_id),
-            reply: self.reply.map(TryInto::try_into).transpose()?,
-            state: self.state.map(HandlerState),
-        })
-    }
-}
-
-impl From<&Invoked> for stored::Invoked {
-    fn from(invoked: &Invoked) -> Self {
-        Self {
-            connection_id: invoked.connection_id.to_string(),
-            invocation: Some(invoked.invocation.into()),
-            reply: invoked.reply.as_ref().map(Into::into),
-            is_reply_dropped: invoked.is_reply_dropped,
-            state: invoked.state.as_ref().map(|state| state.0.clone()),
-        }
-    }
-}
-
-impl TryFrom<stored::Invoked> for Invoked {
-    type Error = RecordError;
-
-    fn try_from(invoked: stored::Invoked) -> Result<Self, RecordError> {
-        Ok(Self {
-            connection_id: ConnectionId::new(&invoked.connection_id),
-            invocation: invoked
-                .invocation
-                .ok_or(RecordError::Invalid("invocation"))?
-                .into(),
-            reply: invoked.reply.map(TryInto::try_into).transpose()?,
-            is_reply_dropped: invoked.is_reply_dropped,
-            state: invoked.state.map(HandlerState),
-        })
-    }
-}
-
-impl stored::Notified {
-    pub(super) fn new(connection_ids: &[ConnectionId]) -> Self {
-        Self {
-            connection_ids: encode_names(connection_ids),
-        }
-    }
-
-    pub(super) fn into_body(self) -> Body {
-        Body::Notified {
-            connection_ids: decode_connection_ids(&self.connection_ids),
-        }
-    }
 }
 
 #[cfg(test)]

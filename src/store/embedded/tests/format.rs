@@ -1,6 +1,7 @@
 //! The file format: the current version, unknown versions and damaged files.
 
 use std::fs;
+use std::path::PathBuf;
 
 use super::faulty_disk::overwrite;
 use super::*;
@@ -8,6 +9,11 @@ use super::*;
 /// Files written by this format version: a hub `chat` with two checkpoints, records 0 to 4 in one segment and
 /// 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
 const FIXTURE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/src/store/embedded/tests/fixture-4"
+);
+/// The same contents, written by the version before.
+const OLDER_FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/src/store/embedded/tests/fixture-3"
 );
@@ -52,18 +58,19 @@ async fn manual_write_the_fixture() {
         .checkpoint(Offset(0), vec![save("a", 3, 100), save("b", 4, 0)])
         .await
         .unwrap();
-    println!("the epoch is {:?}", opened.log.epoch().await.unwrap());
+    let epoch = opened.log.epoch().await.unwrap();
+    fs::write(harness.path().join("epoch"), format!("{epoch:?}")).unwrap();
     opened.close().await;
     copy_directory(harness.path(), Path::new(FIXTURE));
 }
 
 #[tokio::test]
-async fn files_of_version_3_are_read() {
+async fn files_of_version_4_are_read() {
     let harness = fixture();
     let opened = harness.open().await.unwrap();
     assert_eq!(
-        opened.log.epoch().await.unwrap().0,
-        0x6703_7972_697f_b725_530d_f958_d70b_098d
+        format!("{:?}", opened.log.epoch().await.unwrap()),
+        fs::read_to_string(harness.path().join("epoch")).unwrap()
     );
     let secret = fs::read(Path::new(FIXTURE).join("reconnection-secret")).unwrap();
     assert_eq!(
@@ -98,7 +105,7 @@ async fn an_unknown_directory_version_is_refused() {
     let harness = fixture();
     let location = harness.path().join("format").display().to_string();
     // Earlier versions encode records and checkpoints differently.
-    for stored_version in [1, 2, 4] {
+    for stored_version in [1, 2, 3, 5] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -106,11 +113,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 3
+                supported_version: 4
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 3");
+            format!("format version {stored_version} is unknown; this build reads version 4");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -133,6 +140,32 @@ async fn an_unknown_directory_version_is_refused() {
         harness.store().err().unwrap().cause,
         StoreErrorCause::Damaged { .. }
     ));
+}
+
+#[tokio::test]
+async fn the_directory_of_an_older_build_stays_untouched() {
+    fn contents(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+        if path.is_file() {
+            return vec![(path.to_owned(), fs::read(path).unwrap())];
+        }
+        let mut files = Vec::new();
+        for entry in fs::read_dir(path).unwrap() {
+            files.extend(contents(&entry.unwrap().path()));
+        }
+        files.sort();
+        files
+    }
+    let harness = Harness::new();
+    copy_directory(Path::new(OLDER_FIXTURE), harness.path());
+    let before = contents(harness.path());
+    for error in [
+        harness.store().err().unwrap(),
+        OfflineStore::open(harness.path()).unwrap_err(),
+    ] {
+        let text = "format version 3 is unknown; this build reads version 4";
+        assert!(error.to_string().contains(text), "{error}");
+    }
+    assert!(contents(harness.path()) == before);
 }
 
 #[tokio::test]

@@ -64,10 +64,10 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     expect_misconfigured(good(), "OW_H_chat has max_msgs = 10: set it to -1").await;
     reconfigure(&nats, json!({ "metadata": {} }));
     expect_misconfigured(good(), "not created by Oncewire").await;
-    reconfigure(&nats, json!({ "metadata": { "format": "2" } }));
+    reconfigure(&nats, json!({ "metadata": { "format": "3" } }));
     assert!(fails_with(
         connect(good()).await.open(&hub()).await,
-        "format version 2 is unknown"
+        "format version 3 is unknown"
     ));
 
     let unsynced_nats = Nats::start_with(1, "jetstream {}").unwrap();
@@ -99,7 +99,44 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn streams_have_the_settings_of_layout_version_1() {
+async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
+    const STREAMS: [&str; 4] = [STREAM, "OW_CLUSTER", "OW_CHECKPOINTS", "OW_KEYS"];
+    let nats = Nats::start(1).unwrap();
+    let store = connect(settings(&nats)).await;
+    store.open(&hub()).await.unwrap();
+    store.close().await.unwrap();
+    let call = |operation: &str, stream: &str, body: &str| {
+        let response = nats
+            .request(&format!("$JS.API.STREAM.{operation}.{stream}"), body)
+            .unwrap();
+        assert!(response["error"].is_null(), "{response}");
+        response
+    };
+    for stream in STREAMS {
+        let mut config = call("INFO", stream, "")["config"].take();
+        config["metadata"]["format"] = "1".into();
+        call("UPDATE", stream, &config.to_string());
+    }
+    let snapshot = || {
+        STREAMS.map(|stream| {
+            let mut info = call("INFO", stream, "");
+            (info["config"].take(), info["state"].take())
+        })
+    };
+    let before = snapshot();
+    let text = "format version 1 is unknown; this build reads version 2";
+    let gateway = NatsStore::connect_with(settings(&nats), BootId(1), LONG_TIMEOUTS).await;
+    assert!(fails_with(gateway, text));
+    assert!(fails_with(
+        NatsStore::connect_as_tool(settings(&nats)).await,
+        text
+    ));
+    assert_eq!(snapshot(), before);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn streams_have_the_settings_of_layout_version_2() {
     let nats = Nats::start(1).unwrap();
     connect_log(settings(&nats)).await;
     let call = |operation: &str, stream: &str, body: &str| {
@@ -128,7 +165,7 @@ async fn streams_have_the_settings_of_layout_version_1() {
             "name": name, "subjects": [subject], "num_replicas": 1, "storage": "file", "retention": "limits",
             "max_age": max_age, "max_bytes": -1, "max_msgs": -1, "max_msgs_per_subject": max_msgs_per_subject,
             "max_msg_size": -1, "allow_direct": true, "deny_delete": true, "deny_purge": false, "sealed": false,
-            "metadata": { "format": "1", "epoch": epoch },
+            "metadata": { "format": "2", "epoch": epoch },
         });
         if is_log {
             config["republish"] = json!({ "src": subject, "dest": format!("ow.live.{epoch}") });
@@ -318,7 +355,7 @@ async fn a_wiped_restored_or_replaced_stream_fails_open_logs_and_cannot_be_opene
         expect_loss("ends at message 0, but it had message 2", recreate_stream),
         expect_loss("another epoch", |nats, _| reconfigure(
             nats,
-            json!({ "metadata": { "format": "1", "epoch": "7" } })
+            json!({ "metadata": { "format": "2", "epoch": "7" } })
         )),
     );
 }

@@ -1,27 +1,8 @@
-//! The expected content of each file in `protocol/tests/fixtures/records`. Those files never change.
-
-use std::path::PathBuf;
+//! The records in `protocol/tests/fixtures/records.txt`.
 
 use super::*;
 use crate::log::MessageRef;
 use crate::wire::{ErrorName, Outcome, StreamError, StreamId, StreamOptions, SubscriptionName};
-
-/// Returns the directory with the fixtures of a record version.
-pub(super) fn fixture_dir(version: u8) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/records/v{version}"))
-}
-
-/// Reads a file of hexadecimal bytes, in which `#` starts a comment.
-pub(super) fn read_fixture(version: u8, name: &str) -> Bytes {
-    let text =
-        std::fs::read_to_string(fixture_dir(version).join(name).with_extension("hex")).unwrap();
-    let code = text
-        .lines()
-        .map(|line| line.split('#').next().unwrap_or_default());
-    code.flat_map(str::split_whitespace)
-        .map(|byte| u8::from_str_radix(byte, 16).unwrap())
-        .collect()
-}
 
 /// Returns each fixture's name and the record that it encodes.
 pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
@@ -36,7 +17,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         other_records(),
         node_records(),
         presence_records(),
-        version_3_records(),
+        extension_records(),
         history_records(),
         stream_records(),
         subscription_records(),
@@ -67,7 +48,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         retention_seconds: 60,
         state: None,
         rewind: None,
-        token_expiry: None,
+        token_expiry: TokenExpiry::new(Time(5_000)),
     };
     let opened = fixture_record(300, 299, None, None, Body::Opened(opened));
     let opened_bare = Opened {
@@ -384,8 +365,8 @@ fn other_records() -> Vec<(&'static str, Record)> {
     let booted = Body::Booted {
         notify_disconnected: true,
         ends_all_sessions: true,
-        downtime_ms: 0,
-        ended_epoch_prefix: None,
+        downtime_ms: 9_000,
+        ended_epoch_prefix: Some(0xab),
     };
     let mut refused = fixture_record(2, 1, None, None, Body::Refused(Refusal::UnknownUser));
     refused.key.request = Some(IdempotencyKey {
@@ -448,11 +429,14 @@ fn node_records() -> Vec<(&'static str, Record)> {
         lag_records: 9,
         clock_skew_ms: -8,
         silent_peers: vec!["b".to_owned()],
-        ..Default::default()
+        messages_in: 10,
+        messages_out: 11,
+        secret_fingerprint: Some(12),
+        rules_hash: Some(13),
+        rules_differences: vec!["d".to_owned()],
     };
     let heartbeat = crate::log::Heartbeat {
         node: started.node.clone(),
-        record_version: 2,
         number: 7,
         status,
     };
@@ -478,8 +462,8 @@ fn node_records() -> Vec<(&'static str, Record)> {
     ]
 }
 
-/// Records of feature level 3, and older ones with the fields that it added.
-fn version_3_records() -> Vec<(&'static str, Record)> {
+/// Rules, producers, reports, invocations and transactions.
+fn extension_records() -> Vec<(&'static str, Record)> {
     let c1 = || ConnectionId::new("c-1");
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let acked_record = |body| fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), body);
@@ -501,7 +485,27 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
     let rules = Rules {
         retry_guard_seconds: 10,
         message_ids,
-        ..Rules::default()
+        history: vec![HistoryRule {
+            groups: "a.*".to_owned(),
+            messages_max: 20,
+            seconds: 60,
+            rewind_on_join: "5".to_owned(),
+        }],
+        history_bytes_max: 4_096,
+        log_retention: Some(LogRetention {
+            seconds: 600,
+            bytes_max: 8_192,
+        }),
+        presence: vec![PresenceRule {
+            groups: "b.*".to_owned(),
+            suffix: "!".to_owned(),
+            members_max: 50,
+        }],
+        presence_events: vec![PresenceEventRule {
+            groups: "c.*".to_owned(),
+            joined: true,
+            left: false,
+        }],
     };
     let name_hash = 0x0102_0304_0506_0708;
     let confirmations = vec![Confirmation {

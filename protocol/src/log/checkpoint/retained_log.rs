@@ -1,0 +1,73 @@
+//! The index of the part of the log that stays readable, as the hub part of a checkpoint stores it.
+
+use std::collections::BTreeMap;
+
+use minicbor::{Decode, Encode};
+
+/// Describes the part of the log that stays readable.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct RetainedLogCheckpoint {
+    /// The first offset that may be read.
+    #[n(0)]
+    pub start: u64,
+    /// The records from `start` on, divided into consecutive spans, oldest first.
+    #[n(1)]
+    pub spans: Vec<LogSpan>,
+    /// The ignored records that have a message for a group, in log order.
+    #[n(2)]
+    pub skipped: Vec<OffsetRange>,
+    /// For each group whose history was deleted, the offset of the latest deletion.
+    #[n(3)]
+    pub deletions: BTreeMap<String, u64>,
+    /// The offset of the last message for a group, or 0 if there was none.
+    #[n(4)]
+    pub last_message: u64,
+    /// The groups of earlier deletions of history that a subscription may still need, by offset.
+    #[n(5)]
+    pub earlier_deletions: BTreeMap<u64, String>,
+    /// The upper 64 bits of each epoch that a restore has ended, by the offset of the first record after it.
+    #[n(6)]
+    pub ended_epochs: BTreeMap<u64, u64>,
+    /// The downtimes since `start`, oldest first.
+    #[n(7)]
+    pub downtimes: Vec<Downtime>,
+}
+
+/// Consecutive records of the log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct LogSpan {
+    /// The offset of the last record, plus one.
+    #[n(0)]
+    pub end: u64,
+    /// The hub's time at the last record, in milliseconds since 1970.
+    #[n(1)]
+    pub time: u64,
+    /// The approximate encoded size of the records, in bytes.
+    #[n(2)]
+    pub bytes: u64,
+}
+
+/// The offsets `start..end`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct OffsetRange {
+    /// The first offset.
+    #[n(0)]
+    pub start: u64,
+    /// The last offset, plus one.
+    #[n(1)]
+    pub end: u64,
+}
+
+/// A period before a start of the gateway, which does not count towards the age of a subscription's messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Downtime {
+    /// The offset of the `Booted` record.
+    #[n(0)]
+    pub offset: u64,
+    /// The hub's time at that record, in milliseconds since 1970.
+    #[n(1)]
+    pub end: u64,
+    /// The length of the period, in milliseconds.
+    #[n(2)]
+    pub duration_ms: u64,
+}

@@ -1,0 +1,415 @@
+//! The checkpoint parts in `protocol/tests/fixtures`. Neighbouring fields have different values, so
+//! that a swap shows.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::log::fixtures::check;
+use crate::log::{
+    DeliveryId, EndedStream, OpenStream, PresenceKind, PresenceNotification, ProducerEpoch,
+    Refusal, RequestDigest, Rules, Stream, SubscriptionSettings, TokenExpiry,
+};
+use crate::wire::{
+    Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
+    StreamOptions, StreamPart, SubscriptionName,
+};
+
+#[test]
+fn the_encoding_of_the_hub_part_is_stable() {
+    let bare = HubCheckpoint {
+        chunk_offsets: hub().chunk_offsets,
+        ..HubCheckpoint::default()
+    };
+    let parts = [("full", hub()), ("bare", bare)];
+    check(
+        "hub-parts.txt",
+        &parts,
+        HubCheckpoint::encode,
+        HubCheckpoint::decode,
+    );
+}
+
+#[test]
+fn the_encoding_of_chunks_is_stable() {
+    let parts = [("full", chunk()), ("bare", ChunkCheckpoint::default())];
+    check(
+        "chunks.txt",
+        &parts,
+        ChunkCheckpoint::encode,
+        ChunkCheckpoint::decode,
+    );
+}
+
+#[test]
+fn the_encoding_of_messages_is_stable() {
+    let stream = MessageDetail::Stream(StreamPart {
+        stream_id: StreamId::new("s"),
+        number: 3,
+        is_end: true,
+        error: Some(stream_error()),
+    });
+    let delivery = MessageDetail::Delivery(Delivery {
+        id: "d".to_owned(),
+        subscription: "q".to_owned(),
+        attempt: 2,
+        wait_seconds: 30,
+    });
+    let from_server = Message {
+        sender: Sender::Server,
+        revision: None,
+        ..message()
+    };
+    let part = |message, expires_at| MessageCheckpoint {
+        message,
+        expires_at,
+    };
+    let parts = [
+        ("from-group", part(message(), Some(Time(0)))),
+        ("from-server", part(from_server, None)),
+        ("stream", part(message().with_detail(stream), None)),
+        ("delivery", part(message().with_detail(delivery), None)),
+    ];
+    check(
+        "messages.txt",
+        &parts,
+        MessageCheckpoint::encode,
+        MessageCheckpoint::decode,
+    );
+}
+
+#[test]
+fn the_encoding_of_request_pages_is_stable() {
+    check(
+        "request-pages.txt",
+        &[("repeatable", requests())],
+        |page| encode_requests(page),
+        |bytes| decode_requests(RequestKind::Repeatable, bytes),
+    );
+}
+
+#[test]
+fn the_encoding_of_history_pages_is_stable() {
+    let message = HistoryMessage {
+        message_ref: place(7),
+        message: message(),
+        published_at: Time(8),
+        expires_at: Some(Time(9)),
+        time: Time(10),
+        previous: mark(5),
+    };
+    let page = vec![
+        Some(HistoryItem::Message(Arc::new(message))),
+        None,
+        Some(HistoryItem::EmptyBuffer(Arc::new((group("e"), mark(6))))),
+    ];
+    check(
+        "history-pages.txt",
+        &[("page", page)],
+        |page| encode_history_page(page.iter().map(Option::as_ref)),
+        decode_history_page,
+    );
+}
+
+pub(super) fn hub() -> HubCheckpoint {
+    let boot = BootId(1 << 64 | 2);
+    let range = |first| RequestRange {
+        first,
+        next: first + 300,
+    };
+    let mut chunk_offsets = vec![Offset(700); usize::from(CHUNKS)];
+    chunk_offsets[1] = Offset(690);
+    let stream = Stream {
+        connection_id: ConnectionId::new("c"),
+        user_id: Some(UserId::new("u")),
+        id: StreamId::new("s"),
+        options: StreamOptions::new(group("g")),
+    };
+    HubCheckpoint {
+        time: Time(5),
+        proposers: vec![AppliedAppends {
+            boot,
+            resolved_below: 4,
+            counters: vec![5, 7],
+        }],
+        requests: RequestsCheckpoint {
+            plain: range(1),
+            repeatable: range(2),
+            message_ids: range(3),
+            evicted_first_sent_at: Some(5),
+            downtime_ms: 6,
+        },
+        chunk_offsets,
+        chunk_hashes: vec![0; usize::from(CHUNKS)],
+        nodes: vec![NodeCheckpoint {
+            name: NodeName::new("n").unwrap(),
+            boot,
+            joined_offset: Offset(5),
+            changed_offset: Offset(6),
+            is_live: true,
+            record_version: 2,
+        }],
+        suspended_groups: vec![group("g")],
+        rules: RulesCheckpoint {
+            rules: Rules {
+                retry_guard_seconds: 5,
+                ..Rules::default()
+            },
+            configured_offset: Some(6),
+            last_retry_guard_seconds: 10,
+        },
+        retained_log: Some(RetainedLogCheckpoint {
+            start: 1,
+            spans: vec![LogSpan {
+                end: 2,
+                time: 3,
+                bytes: 4,
+            }],
+            skipped: vec![OffsetRange { start: 5, end: 6 }],
+            deletions: [("a".to_owned(), 7)].into(),
+            last_message: 8,
+            earlier_deletions: [(9, "b".to_owned())].into(),
+            ended_epochs: [(10, 11)].into(),
+            downtimes: vec![Downtime {
+                offset: 12,
+                end: 13,
+                duration_ms: 14,
+            }],
+        }),
+        producers: vec![ProducerEpoch {
+            name_hash: 9,
+            offset: 4,
+        }],
+        counts: PublishCounts {
+            published: 8,
+            suppressed: 2,
+        },
+        history: HistoryCheckpoint {
+            default_pruned_mark: mark(1),
+            last_message: mark(3),
+            evicted_through: Offset(5),
+            pages: vec![(6, vec![0b101])],
+        },
+        open_streams: vec![OpenStream {
+            stream: Arc::new(stream),
+            start_offset: Offset(3),
+            next_number: 4,
+        }],
+        subscriptions: vec![subscription()],
+    }
+}
+
+fn subscription() -> SubscriptionCheckpoint {
+    let open = |state| OpenMessage {
+        delivery: DeliveryId {
+            epoch_prefix: 0,
+            message: place(5),
+            lease: Offset(6),
+        },
+        attempts: 2,
+        published_at: Time(3),
+        bytes: 4,
+        connection_id: Some(ConnectionId::new("c")),
+        state,
+    };
+    let states = [
+        OpenState::Leased { until: Time(9) },
+        OpenState::Backoff { until: Time(9) },
+        OpenState::Dead(DeadReason::Rejected),
+        OpenState::Dead(DeadReason::DeliveriesExceeded),
+        OpenState::Dead(DeadReason::Expired),
+    ];
+    SubscriptionCheckpoint {
+        name: SubscriptionName::new("q").unwrap(),
+        settings: SubscriptionSettings::default(),
+        created: Offset(1),
+        previous: Offset(6),
+        cursor: place(7),
+        newest: place(8),
+        waiting: 2,
+        counts: SubscriptionCounts {
+            received: 1,
+            delivered: 2,
+            redelivered: 3,
+            completed: 4,
+            dead_lettered: 5,
+            skipped: 6,
+            expired_leases: 7,
+        },
+        open: states.map(open).to_vec(),
+        workers: vec![Worker {
+            joined: Offset(2),
+            boot: BootId(3),
+            connection_id: None,
+            credit: 4,
+            bytes_max: 5,
+        }],
+    }
+}
+
+pub(super) fn chunk() -> ChunkCheckpoint {
+    let subject = EventSubject {
+        identity: identity("c2"),
+        state: Some(HandlerState(Bytes::from_static(b"s"))),
+    };
+    let presence = |kind| PresenceNotification {
+        subject: subject.clone(),
+        offset: Offset(6),
+        index: 7,
+        time: Time(8),
+        kind,
+        group: group("g"),
+    };
+    ChunkCheckpoint {
+        sessions: vec![session()],
+        ended_counts: Some(DeliveryCounts {
+            ended_unacknowledged: 6,
+            imbalance: 7,
+            ..DeliveryCounts::default()
+        }),
+        presence_messages: vec![presence(PresenceKind::Present)],
+        presence_events: vec![presence(PresenceKind::Left)],
+        pending_notifications: vec![Disconnected {
+            subject,
+            number: 3,
+            time: Time(300),
+            reason: "r".to_owned(),
+        }],
+    }
+}
+
+fn session() -> SessionCheckpoint {
+    let key = |ack_id| AckKey {
+        ack_id,
+        fingerprint: Fingerprint::from_stored(ack_id << 60),
+    };
+    let receipt = |rewind| Receipt {
+        offset: Offset(300),
+        rewind,
+    };
+    SessionCheckpoint {
+        identity: identity("c1"),
+        join_leave: PermissionRulesCheckpoint {
+            allows_all: true,
+            patterns: vec!["p.*".to_owned()],
+            allowed: vec![group("a")],
+            denied: vec![group("d")],
+        },
+        send: PermissionRulesCheckpoint::default(),
+        subscription_roles: vec!["r".to_owned()],
+        groups: vec![group("lobby")],
+        ack_window_size: 3,
+        executed_acks: vec![key(5), key(4)],
+        retention_seconds: 60,
+        token_expiry: TokenExpiry::new(Time(5_000)),
+        sequence_ids: SequenceIdsCheckpoint {
+            last: 9,
+            deliveries: 8,
+            payload_bytes: 300,
+        },
+        unacknowledged: vec![(8, MessageRef::at(Offset(1_000))), (9, place(1_001))],
+        end_reason: Some(EndReason::Evicted),
+        state: Some(HandlerState(Bytes::from_static(b"state"))),
+        boot_count: 2,
+        opened_offset: Offset(300),
+        ownership: Ownership {
+            holder: Some(BootId(5)),
+            attach_offset: Offset(302),
+            owner: None,
+            owner_since: Offset(301),
+        },
+        counts: DeliveryCounts {
+            owed: 1,
+            delivered: 2,
+            acknowledged: 3,
+            expired: 4,
+            ..DeliveryCounts::default()
+        },
+        producer: Some(ProducerEpoch {
+            name_hash: 9,
+            offset: 300,
+        }),
+        unconfirmed: vec![(Offset(300), key(1)), (Offset(302), key(2))],
+        invocations: vec![key(3)],
+        responses: vec![(9, Some(MessageRef::at(Offset(300)))), (10, None)],
+        has_revision: vec![true, false],
+        receipts: ReceiptsCheckpoint {
+            acks: vec![(1, receipt(None))],
+            joins_without_ack: vec![receipt(Some(RewindOutcome {
+                rewound: 2,
+                is_complete: true,
+            }))],
+        },
+        ended_streams: vec![EndedStream {
+            id: StreamId::new("s"),
+            error: Some(stream_error()),
+            time: Time(7),
+        }],
+    }
+}
+
+pub(super) fn requests() -> Vec<RememberedRequest> {
+    let request = |number: u64, refusal| RememberedRequest {
+        digest: RequestDigest {
+            id: u128::from(number) << 100,
+            fingerprint: 2,
+        },
+        time: Time(number),
+        first_sent_at: Some(900),
+        refusal,
+        offset: Offset(300 + number),
+    };
+    vec![
+        request(1, None),
+        request(2, Some(Refusal::TooManyPermissionEntries)),
+    ]
+}
+
+fn message() -> Message {
+    Message {
+        sender: Sender::Group {
+            group: group("g"),
+            user_id: Some(UserId::new("u")),
+        },
+        payload: Payload {
+            kind: PayloadKind::Binary,
+            bytes: Bytes::from_static(b"p"),
+        },
+        metadata: Metadata::new([("k", "v")]).unwrap(),
+        revision: Some(7),
+        detail: None,
+    }
+}
+
+fn identity(connection_id: &str) -> SessionIdentity {
+    SessionIdentity {
+        connection_id: ConnectionId::new(connection_id),
+        user_id: Some(UserId::new("u")),
+        subprotocol: Subprotocol::JsonReliable,
+        custom_subprotocol: Some("p".to_owned()),
+    }
+}
+
+fn stream_error() -> StreamError {
+    StreamError {
+        user_error_code: Some("c".to_owned()),
+        ..StreamError::new(ErrorName::UserError, "m")
+    }
+}
+
+fn group(name: &str) -> GroupName {
+    GroupName::new(name).unwrap()
+}
+
+fn place(offset: u64) -> MessageRef {
+    MessageRef {
+        offset: Offset(offset),
+        part: 1,
+    }
+}
+
+fn mark(offset: u64) -> Mark {
+    Mark {
+        offset: Offset(offset),
+        time: Time(offset + 1),
+    }
+}

@@ -1,0 +1,99 @@
+//! A hub's rules, which a `Configured` record replaces.
+
+use minicbor::{Decode, Encode};
+
+/// The settings that all gateways must apply to a hub in the same way. By default, everything is off.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Rules {
+    /// The time after a resume in which retries under a new ack id are recognised, in seconds. 0 means off.
+    #[n(0)]
+    pub retry_guard_seconds: u32,
+    /// Absent if messages are not deduplicated by id.
+    #[n(1)]
+    pub message_ids: Option<MessageIdRules>,
+    /// The groups that keep history. The first rule that matches a group applies.
+    #[n(2)]
+    pub history: Vec<HistoryRule>,
+    /// The maximum size of all history buffers together, in bytes. 0 if there is no history rule.
+    #[n(3)]
+    pub history_bytes_max: u64,
+    /// Absent if the log is trimmed as far as checkpoints allow.
+    #[n(4)]
+    pub log_retention: Option<LogRetention>,
+    /// The groups whose members are reported in presence messages. The first rule that matches applies.
+    #[n(5)]
+    pub presence: Vec<PresenceRule>,
+    /// The changes of membership that event handlers are notified of. Any rule that matches applies.
+    #[n(6)]
+    pub presence_events: Vec<PresenceEventRule>,
+}
+
+/// The settings for deduplicating messages by id.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MessageIdRules {
+    /// The metadata key whose value is the id, in lower case.
+    #[n(0)]
+    pub metadata_key: String,
+    /// The time for which an id is remembered, in seconds.
+    #[n(1)]
+    pub window_seconds: u32,
+    /// The maximum number of remembered ids.
+    #[n(2)]
+    pub messages_max: u32,
+}
+
+/// The amount of history that some groups keep.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct HistoryRule {
+    /// A wildcard pattern for the names of the groups.
+    #[n(0)]
+    pub groups: String,
+    /// The maximum number of messages that each group keeps.
+    #[n(1)]
+    pub messages_max: u32,
+    /// The time for which a message is kept, in seconds.
+    #[n(2)]
+    pub seconds: u32,
+    /// The rewind of a join that asks for none. Empty if such a join gets no history.
+    #[n(3)]
+    pub rewind_on_join: String,
+}
+
+/// The amount of the log that stays readable. Records go when either limit is reached.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct LogRetention {
+    /// The age limit, in seconds.
+    #[n(0)]
+    pub seconds: u32,
+    /// The size limit, in bytes.
+    #[n(1)]
+    pub bytes_max: u64,
+}
+
+/// Reports the members of some groups, each to its companion group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PresenceRule {
+    /// A wildcard pattern for the names of the watched groups.
+    #[n(0)]
+    pub groups: String,
+    /// Appended to a watched group's name, this gives the name of its companion group.
+    #[n(1)]
+    pub suffix: String,
+    /// Reporting is suspended while a watched group has more members than this.
+    #[n(2)]
+    pub members_max: u32,
+}
+
+/// Notifies the application's event handlers when sessions join or leave some groups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PresenceEventRule {
+    /// A wildcard pattern for the names of the groups.
+    #[n(0)]
+    pub groups: String,
+    /// True if handlers are notified of joins.
+    #[n(1)]
+    pub joined: bool,
+    /// True if handlers are notified of leaves.
+    #[n(2)]
+    pub left: bool,
+}

@@ -1,0 +1,454 @@
+//! Generates arbitrary records.
+
+use proptest::collection::vec;
+use proptest::option;
+use proptest::sample::select;
+
+use super::*;
+
+pub(super) fn record() -> impl Strategy<Value = Record> {
+    let producer =
+        any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
+    let body = prop_oneof![3 => body(), 1 => extension_body()];
+    (
+        key(),
+        any::<u64>(),
+        option::of(any::<u64>()),
+        option::weighted(0.1, producer),
+        body,
+    )
+        .prop_map(|(key, time, sequence_ack, producer, body)| Record {
+            key,
+            time: Time(time),
+            sequence_ack,
+            producer,
+            body,
+        })
+}
+
+fn extension_body() -> impl Strategy<Value = Body> {
+    let message_ids = ("[a-z-]{1,20}", any::<u32>(), any::<u32>()).prop_map(
+        |(metadata_key, window_seconds, messages_max)| MessageIdRules {
+            metadata_key,
+            window_seconds,
+            messages_max,
+        },
+    );
+    let confirmation =
+        any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation {
+            session,
+            after,
+            through,
+        });
+    let item = (selection(), published()).prop_map(
+        |(
+            selection,
+            Published {
+                ttl_seconds,
+                payload,
+                metadata,
+                no_echo,
+                ..
+            },
+        )| {
+            let selection = Selection::unfiltered(selection.audience);
+            TransactionItem {
+                message: Sent {
+                    selection,
+                    ttl_seconds,
+                    payload,
+                    metadata,
+                },
+                no_echo,
+            }
+        },
+    );
+    prop_oneof![
+        (
+            any::<u32>(),
+            option::of(message_ids),
+            option::of(any::<u64>())
+        )
+            .prop_map(|(retry_guard_seconds, message_ids, previous)| {
+                Body::Configured {
+                    rules: Rules {
+                        retry_guard_seconds,
+                        message_ids,
+                        ..Rules::default()
+                    },
+                    previous: previous.map(Offset),
+                }
+            }),
+        any::<(u64, bool)>().prop_map(|(name_hash, is_removed)| Body::Producer(Producer {
+            name_hash,
+            is_removed
+        })),
+        (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| {
+            Body::Report(Report {
+                suppressed,
+                confirmations,
+            })
+        }),
+        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| {
+            Body::RetrySuppressed {
+                connection_id,
+                original: Offset(original),
+            }
+        }),
+        (
+            connection_id(),
+            any::<(u64, u64, bool)>(),
+            option::of(reply()),
+            option::of(state())
+        )
+            .prop_map(
+                |(connection_id, (ack_id, fingerprint, is_reply_dropped), reply, state)| {
+                    let invocation = AckKey {
+                        ack_id,
+                        fingerprint: Fingerprint::from_stored(fingerprint),
+                    };
+                    Body::Invoked(Invoked {
+                        connection_id,
+                        invocation,
+                        reply,
+                        is_reply_dropped,
+                        state,
+                    })
+                }
+            ),
+        (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(
+            |(
+                Published {
+                    publisher, user_id, ..
+                },
+                items,
+                sequence_id,
+            )| {
+                Body::Transaction(Transaction {
+                    publisher,
+                    user_id,
+                    items,
+                    sequence_id,
+                    ..Transaction::default()
+                })
+            }
+        ),
+    ]
+}
+
+fn key() -> impl Strategy<Value = Key> {
+    let ack = (any::<u64>(), any::<u64>()).prop_map(|(ack_id, fingerprint)| AckKey {
+        ack_id,
+        fingerprint: Fingerprint::from_stored(fingerprint),
+    });
+    let parts = (
+        any::<u128>(),
+        any::<u128>(),
+        any::<u32>(),
+        any::<u32>(),
+        option::of(any::<u64>()),
+    );
+    let request = parts.prop_map(
+        |(id, fingerprint, window_seconds, window_size, first_sent_at)| IdempotencyKey {
+            digest: RequestDigest { id, fingerprint },
+            window_seconds,
+            window_size,
+            first_sent_at,
+            is_strict: window_seconds % 2 == 0,
+        },
+    );
+    let keys = (option::of(ack), option::weighted(0.2, request));
+    (any::<u128>(), any::<u64>(), any::<u64>(), keys).prop_map(
+        |(boot, counter, resolved_below, (ack, request))| Key {
+            append: AppendKey {
+                boot: BootId(boot),
+                counter,
+                resolved_below,
+            },
+            ack,
+            request,
+        },
+    )
+}
+
+fn refusal() -> impl Strategy<Value = Refusal> {
+    use Refusal::*;
+    select(vec![
+        UnknownConnection,
+        UnknownUser,
+        TooManyPermissionEntries,
+        TooManyGroups,
+    ])
+}
+
+fn node_started() -> impl Strategy<Value = NodeStarted> {
+    ("[a-z0-9.-]{1,20}", any::<u64>(), 1u8.., any::<bool>()).prop_map(
+        |(node, observed_end, record_version, notify_disconnected)| NodeStarted {
+            node: NodeName::new(&node).unwrap(),
+            observed_end: Offset(observed_end),
+            record_version,
+            notify_disconnected,
+        },
+    )
+}
+
+fn body() -> impl Strategy<Value = Body> {
+    prop_oneof![
+        any::<(bool, bool, u64, Option<u64>)>().prop_map(
+            |(notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix)| {
+                Body::Booted {
+                    notify_disconnected,
+                    ends_all_sessions,
+                    downtime_ms,
+                    ended_epoch_prefix,
+                }
+            }
+        ),
+        opened().prop_map(Body::Opened),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Joined {
+            connection_id,
+            groups,
+            rewind: None
+        }),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left {
+            connection_id,
+            groups
+        }),
+        published().prop_map(Body::Published),
+        (connection_id(), any_permission(), group()).prop_map(
+            |(connection_id, permission, group)| {
+                Body::Granted {
+                    connection_id,
+                    permission,
+                    group,
+                }
+            }
+        ),
+        (connection_id(), any_permission(), group()).prop_map(
+            |(connection_id, permission, group)| {
+                Body::Revoked {
+                    connection_id,
+                    permission,
+                    group,
+                }
+            }
+        ),
+        (
+            connection_id(),
+            reason(),
+            option::of(any::<u64>()),
+            option::of(any::<u64>())
+        )
+            .prop_map(
+                |(connection_id, reason, disconnected_number, attach_offset)| {
+                    let attach_offset = attach_offset.map(Offset);
+                    Body::Ended {
+                        connection_id,
+                        reason,
+                        disconnected_number,
+                        attach_offset,
+                    }
+                }
+            ),
+        node_started().prop_map(Body::NodeStarted),
+        any::<(u128, bool, bool)>().prop_map(|(boot, is_graceful, notify_disconnected)| {
+            Body::NodeGone(NodeGone {
+                boot: BootId(boot),
+                is_graceful,
+                notify_disconnected,
+            })
+        }),
+        (connection_id(), subprotocol()).prop_map(|(connection_id, subprotocol)| Body::Attached {
+            connection_id,
+            subprotocol
+        }),
+        vec((connection_id(), any::<u64>()), 1..5).prop_map(|releases| {
+            let release = |(connection_id, attach_offset)| Release {
+                connection_id,
+                attach_offset: Offset(attach_offset),
+            };
+            Body::Released {
+                releases: releases.into_iter().map(release).collect(),
+            }
+        }),
+        (connection_id(), option::of(reply()), option::of(state())).prop_map(
+            |(connection_id, reply, state)| Body::Handled {
+                connection_id,
+                reply,
+                state
+            }
+        ),
+        vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Notified { connection_ids }),
+        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5).prop_map(|ack_floors| Body::Acked {
+            ack_floors: to_ack_floors(&ack_floors)
+        }),
+        refusal().prop_map(Body::Refused),
+        (selection(), published()).prop_map(|(selection, published)| {
+            let Published {
+                ttl_seconds,
+                payload,
+                metadata,
+                ..
+            } = published;
+            Body::Sent(Sent {
+                selection,
+                ttl_seconds,
+                payload,
+                metadata,
+            })
+        }),
+        (selection(), groups()).prop_map(|(selection, groups)| Body::Added {
+            selection,
+            groups,
+            rewind: None
+        }),
+        (selection(), groups()).prop_map(|(selection, groups)| Body::Removed { selection, groups }),
+        (selection(), any::<String>(), any::<bool>()).prop_map(
+            |(selection, reason, notify_disconnected)| {
+                Body::Closed {
+                    selection,
+                    reason,
+                    notify_disconnected,
+                }
+            }
+        ),
+    ]
+}
+
+fn to_ack_floors(ack_floors: &[(u64, u64, u64)]) -> Vec<AckFloor> {
+    let ack_floor = |&(session, sequence_id, expired)| AckFloor {
+        session: Offset(session),
+        sequence_id,
+        expired,
+    };
+    ack_floors.iter().map(ack_floor).collect()
+}
+
+fn state() -> impl Strategy<Value = HandlerState> {
+    vec(any::<u8>(), 0..20).prop_map(|bytes| HandlerState(bytes.into()))
+}
+
+fn reply() -> impl Strategy<Value = HandlerReply> {
+    published().prop_map(
+        |Published {
+             payload, metadata, ..
+         }| HandlerReply { payload, metadata },
+    )
+}
+
+fn selection() -> impl Strategy<Value = Selection> {
+    let audience = prop_oneof![
+        Just(Audience::All),
+        group().prop_map(Audience::Group),
+        any::<String>().prop_map(|id| Audience::User(UserId::new(&id))),
+        connection_id().prop_map(Audience::Connection),
+    ];
+    let filter = select(vec![
+        "true",
+        "userId eq 'ann'",
+        "length(groups) gt 1 or 'a' in groups",
+    ]);
+    let filter = option::of(filter.prop_map(|text| Filter::parse(text).unwrap()));
+    (audience, vec(connection_id(), 0..3), filter).prop_map(|(audience, excluded, filter)| {
+        Selection {
+            audience,
+            excluded,
+            filter,
+        }
+    })
+}
+
+fn subprotocol() -> impl Strategy<Value = Subprotocol> {
+    use Subprotocol::*;
+    select(vec![Json, JsonReliable, Raw, Protobuf, ProtobufReliable])
+}
+
+fn opened() -> impl Strategy<Value = Opened> {
+    let user_id = option::of(any::<String>());
+    let roles = vec(any::<String>(), 0..4);
+    let handlers = (option::of(state()), option::of(any::<String>()));
+    let identity = (connection_id(), user_id, subprotocol(), roles);
+    (identity, groups(), any::<u32>(), any::<u32>(), handlers).prop_map(
+        |(
+            (connection_id, user_id, subprotocol, roles),
+            groups,
+            ack_window_size,
+            retention_seconds,
+            (state, custom_subprotocol),
+        )| Opened {
+            identity: SessionIdentity {
+                connection_id,
+                user_id: user_id.as_deref().map(UserId::new),
+                subprotocol,
+                custom_subprotocol,
+            },
+            roles: roles.into(),
+            groups,
+            ack_window_size,
+            retention_seconds,
+            state,
+            rewind: None,
+            token_expiry: crate::log::TokenExpiry::new(Time(
+                u64::from(retention_seconds % 2) << 40,
+            )),
+        },
+    )
+}
+
+fn published() -> impl Strategy<Value = Published> {
+    let kind = select(vec![
+        PayloadKind::Text,
+        PayloadKind::Json,
+        PayloadKind::Binary,
+        PayloadKind::Any,
+    ]);
+    let payload = (kind, vec(any::<u8>(), 0..100));
+    let metadata =
+        prop::collection::btree_map("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[ -~]{0,20}", 0..4);
+    let publisher = (option::of(connection_id()), option::of(any::<String>()));
+    (
+        publisher,
+        groups(),
+        any::<bool>(),
+        any::<u16>(),
+        payload,
+        metadata,
+    )
+        .prop_map(
+            |((publisher, user_id), groups, no_echo, ttl_seconds, (kind, bytes), entries)| {
+                let metadata = Metadata::new(&entries).unwrap();
+                Published {
+                    publisher,
+                    user_id: user_id.as_deref().map(UserId::new),
+                    groups,
+                    no_echo,
+                    ttl_seconds,
+                    payload: Payload {
+                        kind,
+                        bytes: bytes.into(),
+                    },
+                    metadata,
+                }
+            },
+        )
+}
+
+fn connection_id() -> impl Strategy<Value = ConnectionId> {
+    any::<String>().prop_map(|id| ConnectionId::new(&id))
+}
+
+fn group() -> impl Strategy<Value = GroupName> {
+    any::<String>().prop_filter_map("a blank group", |name| GroupName::new(&name).ok())
+}
+
+fn groups() -> impl Strategy<Value = Vec<GroupName>> {
+    vec(group(), 0..4)
+}
+
+fn any_permission() -> impl Strategy<Value = Permission> {
+    select(vec![Permission::JoinLeaveGroup, Permission::SendToGroup])
+}
+
+fn reason() -> impl Strategy<Value = EndReason> {
+    select(END_REASONS.to_vec())
+}
