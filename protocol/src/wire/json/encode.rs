@@ -1,16 +1,25 @@
 //! Encodes client and gateway messages as JSON.
 
+use std::io;
+use std::num::NonZeroU16;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Opcode, Payload,
-    PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError, StreamId,
-    StreamPart, Upstream, write_frame_header,
+    AckError, AckId, Delivery, Downstream, GroupName, Message, MessageDetail, Metadata, Opcode,
+    Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError,
+    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, write_frame_header,
 };
+
+/// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
+/// messages.
+const ENVELOPE_BYTES: usize = 128;
 
 /// Appends the frame of a successful ack without a position to `out`. Nearly every reply is such an ack, so
 /// it is written directly, without a temporary buffer.
@@ -22,9 +31,9 @@ pub(in crate::wire) fn write_success_ack(ack_id: AckId, out: &mut BytesMut) {
         r#","success":true}"#,
     ];
     write_frame_header(Opcode::Text, parts.iter().map(|part| part.len()).sum(), out);
-    parts
-        .iter()
-        .for_each(|part| out.extend_from_slice(part.as_bytes()));
+    for part in parts {
+        out.extend_from_slice(part.as_bytes());
+    }
 }
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
@@ -33,552 +42,549 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         PayloadKind::Text | PayloadKind::Json => message.payload.bytes.len(),
         PayloadKind::Binary | PayloadKind::Any => message.payload.bytes.len().div_ceil(3) * 4,
     };
-    let mut object = ObjectWriter::new("message", payload_bytes + 2 * message.metadata.bytes());
-    match &message.sender {
-        Sender::Group { group, user_id } => {
-            object
-                .string("from", "group")
-                .string("group", group.as_str());
-            if let Some(user_id) = user_id {
-                object.string("fromUserId", user_id.as_str());
-            }
-        }
-        Sender::Server => {
-            object.string("from", "server");
-        }
-    }
-    SharedBody::json(object.content(message).finish())
+    SharedBody::json(encode(
+        message,
+        payload_bytes + 2 * message.metadata.bytes(),
+    ))
 }
 
 /// Encodes a message as an element of a REST page of history, or of the response to a pull. `time` is the
 /// time of its publication, already formatted.
 pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
-    let mut object = ObjectWriter { out: vec![b'{'] };
-    object.string("time", time);
-    // Only a subscription's message, which has a delivery, names its group. A page of history is about one
-    // group, whereas a subscription may have many.
-    if let (Sender::Group { group, .. }, Some(_)) = (&message.sender, message.delivery()) {
-        object.string("group", group.as_str());
-    }
-    if let Sender::Group {
-        user_id: Some(user_id),
-        ..
-    } = &message.sender
-    {
-        object.string("fromUserId", user_id.as_str());
-    }
-    object.content(message).finish()
+    encode(&RestMessage { message, time }, message.payload.bytes.len())
 }
 
 /// Encodes a control message from the gateway, such as an ack.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
-    match message {
-        Downstream::Connected {
-            connection_id,
-            user_id,
-            reconnection_token,
-            position,
-        } => {
-            let mut object = ObjectWriter::new("system", 0);
-            object.string("event", "connected");
-            match user_id {
-                Some(user_id) => object.string("userId", user_id.as_str()),
-                None => object.json("userId", b"null"),
-            };
-            object.string("connectionId", connection_id.as_str());
-            if let Some(token) = reconnection_token {
-                object.string("reconnectionToken", &token.0);
-            }
-            object.position(position.as_deref()).finish()
-        }
-        Downstream::Disconnected { message } => ObjectWriter::new("system", 0)
-            .string("event", "disconnected")
-            .string("message", message)
-            .finish(),
-        Downstream::Ack {
-            ack_id,
-            error,
-            position,
-        } => ObjectWriter::new("ack", 0)
-            .integer("ackId", *ack_id)
-            .outcome(error.as_ref())
-            .position(position.as_deref())
-            .finish(),
-        Downstream::Pong => ObjectWriter::new("pong", 0).finish(),
-        Downstream::InvokeResponse(response) => {
-            let payload = response.wire_payload();
-            let mut object = ObjectWriter::new(
-                "invokeResponse",
-                payload.map_or(0, |payload| payload.bytes.len()),
-            );
-            object
-                .string("invocationId", &response.invocation_id)
-                .outcome(None);
-            if let Some(payload) = payload {
-                object.payload(payload);
-            }
-            if response.is_duplicate {
-                object.boolean("duplicate", true);
-            }
-            object.metadata(&response.metadata).finish()
-        }
-        Downstream::InvokeFailed {
-            invocation_id,
-            error,
-        } => ObjectWriter::new("invokeResponse", 0)
-            .string("invocationId", invocation_id)
-            .outcome(Some(error))
-            .finish(),
-        Downstream::StreamAck {
-            stream_id,
-            next_number,
-        } => ObjectWriter::new("streamAck", 0)
-            .stream_id(stream_id)
-            .integer("expectedSequenceId", *next_number)
-            .finish(),
-        Downstream::StreamNack {
-            stream_id,
-            next_number,
-            error,
-        } => ObjectWriter::new("streamNack", 0)
-            .stream_id(stream_id)
-            .integer("expectedSequenceId", *next_number)
-            .string("name", error.name.as_str())
-            .string("message", &error.message)
-            .finish(),
-        Downstream::StreamClosed { stream_id, error } => {
-            let mut object = ObjectWriter::new("streamClosed", 0);
-            error
-                .iter()
-                .fold(object.stream_id(stream_id), ObjectWriter::error)
-                .finish()
-        }
-    }
+    encode(message, 0)
 }
 
 /// Encodes a request as a client sends it.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
-    match message {
-        Upstream::JoinGroup {
-            group,
-            ack_id,
-            rewind,
-        } => {
-            let mut object = ObjectWriter::new("joinGroup", 0);
-            object.string("group", group.as_str()).ack_id(*ack_id);
-            if let Some(rewind) = rewind {
-                object.string("rewind", rewind);
+    let payload_bytes = match message {
+        Upstream::SendToGroup { payload, .. } | Upstream::Event { payload, .. } => {
+            payload.bytes.len()
+        }
+        _ => 0,
+    };
+    encode(message, payload_bytes)
+}
+
+/// Encodes `value` as an object. `content_bytes` is the expected size of payload and metadata.
+fn encode(value: &impl Properties, content_bytes: usize) -> Bytes {
+    let mut out = Vec::with_capacity(ENVELOPE_BYTES + content_bytes);
+    let mut serializer = serde_json::Serializer::with_formatter(&mut out, WireFormatter);
+    let result = Object(value).serialize(&mut serializer);
+    assert!(result.is_ok(), "writing to a vector can't fail");
+    // A message may stay in outboxes for a long time.
+    out.shrink_to_fit();
+    out.into()
+}
+
+/// A value that is written as the properties of a JSON object.
+trait Properties {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error>;
+}
+
+impl Properties for Message {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("type", "message")?;
+        match &self.sender {
+            Sender::Group { group, user_id } => {
+                object.serialize_entry("from", "group")?;
+                object.serialize_entry("group", group.as_str())?;
+                optional(object, "fromUserId", user_id.as_ref().map(UserId::as_str))?;
             }
-            object.finish()
+            Sender::Server => object.serialize_entry("from", "server")?,
         }
-        Upstream::LeaveGroup { group, ack_id } => ObjectWriter::new("leaveGroup", 0)
-            .string("group", group.as_str())
-            .ack_id(*ack_id)
-            .finish(),
-        Upstream::SendToGroup {
-            group,
-            payload,
-            metadata,
-            ack_id,
-            no_echo,
-            ttl_seconds,
-        } => {
-            let mut object = ObjectWriter::new("sendToGroup", payload.bytes.len());
-            object
-                .string("group", group.as_str())
-                .ack_id(*ack_id)
-                .payload(payload);
-            object
-                .publish_options(*no_echo, *ttl_seconds)
-                .metadata(metadata)
-                .finish()
-        }
-        Upstream::Transaction {
-            messages,
-            sequence_id,
-            settlements,
-            ack_id,
-        } => {
-            let mut object = ObjectWriter::new("transaction", 0);
-            object
-                .ack_id(*ack_id)
-                .array("messages", messages, |item, message| {
-                    item.string("group", message.group.as_str())
-                        .payload(&message.payload);
-                    item.publish_options(message.no_echo, message.ttl_seconds)
-                        .metadata(&message.metadata);
-                });
-            if let Some(sequence_id) = sequence_id {
-                object.integer("sequenceId", *sequence_id);
-            }
-            object.array("settle", settlements, |entry, settle| {
-                _ = entry.settle(settle)
-            });
-            object.finish()
-        }
-        Upstream::Subscribe {
-            subscription,
-            credit,
-            ack_id,
-        } => ObjectWriter::new("subscribe", 0)
-            .string("subscription", subscription)
-            .integer("credit", (*credit).into())
-            .ack_id(*ack_id)
-            .finish(),
-        Upstream::Unsubscribe {
-            subscription,
-            ack_id,
-        } => ObjectWriter::new("unsubscribe", 0)
-            .string("subscription", subscription)
-            .ack_id(*ack_id)
-            .finish(),
-        Upstream::Settle { settle, ack_id } => ObjectWriter::new("settle", 0)
-            .settle(settle)
-            .ack_id(*ack_id)
-            .finish(),
-        Upstream::Event {
-            event,
-            payload,
-            metadata,
-            ack_id,
-        } => ObjectWriter::new("event", payload.bytes.len())
-            .string("event", event.as_str())
-            .ack_id(*ack_id)
-            .payload(payload)
-            .metadata(metadata)
-            .finish(),
-        Upstream::SequenceAck { sequence_id } => ObjectWriter::new("sequenceAck", 0)
-            .integer("sequenceId", *sequence_id)
-            .finish(),
-        Upstream::Ping => ObjectWriter::new("ping", 0).finish(),
-        Upstream::Invoke {
-            invocation_id,
-            event,
-            payload,
-            metadata,
-        } => {
-            let mut object = ObjectWriter::new("invoke", 0);
-            object
-                .string("invocationId", invocation_id)
-                .string("target", "event")
-                .string("event", event.as_str());
-            if let Some(payload) = payload {
-                object.payload(payload);
-            }
-            object.metadata(metadata).finish()
-        }
-        Upstream::CancelInvocation { invocation_id } => ObjectWriter::new("cancelInvocation", 0)
-            .string("invocationId", invocation_id)
-            .finish(),
-        Upstream::Stream {
-            stream_id,
-            action,
-            ack_id,
-        } => stream_request(stream_id, action, *ack_id),
-        Upstream::GroupState { group, ack_id } => ObjectWriter::new("subscribeGroupState", 0)
-            .string("group", group.as_str())
-            .ack_id(*ack_id)
-            .finish(),
+        content(object, self)
     }
 }
 
-fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -> Bytes {
+struct RestMessage<'a> {
+    message: &'a Message,
+    time: &'a str,
+}
+
+impl Properties for RestMessage<'_> {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("time", self.time)?;
+        if let Sender::Group { group, user_id } = &self.message.sender {
+            // A page of history is about one group, whereas a subscription may have many.
+            if self.message.delivery().is_some() {
+                object.serialize_entry("group", group.as_str())?;
+            }
+            optional(object, "fromUserId", user_id.as_ref().map(UserId::as_str))?;
+        }
+        content(object, self.message)
+    }
+}
+
+impl Properties for Downstream {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        match self {
+            Self::Connected {
+                connection_id,
+                user_id,
+                reconnection_token,
+                position,
+            } => {
+                object.serialize_entry("type", "system")?;
+                object.serialize_entry("event", "connected")?;
+                object.serialize_entry("userId", &user_id.as_ref().map(UserId::as_str))?;
+                object.serialize_entry("connectionId", connection_id.as_str())?;
+                if let Some(token) = reconnection_token {
+                    object.serialize_entry("reconnectionToken", &token.0)?;
+                }
+                position_fields(object, position.as_deref())
+            }
+            Self::Disconnected { message } => {
+                object.serialize_entry("type", "system")?;
+                object.serialize_entry("event", "disconnected")?;
+                object.serialize_entry("message", message)
+            }
+            Self::Ack {
+                ack_id,
+                error,
+                position,
+            } => {
+                object.serialize_entry("type", "ack")?;
+                object.serialize_entry("ackId", ack_id)?;
+                object.serialize_entry("success", &error.is_none())?;
+                optional(object, "error", error.as_ref().map(Object))?;
+                position_fields(object, position.as_deref())
+            }
+            Self::Pong => object.serialize_entry("type", "pong"),
+            Self::InvokeResponse(response) => {
+                object.serialize_entry("type", "invokeResponse")?;
+                object.serialize_entry("invocationId", &response.invocation_id)?;
+                object.serialize_entry("success", &true)?;
+                if let Some(payload) = response.wire_payload() {
+                    payload.write(object)?;
+                }
+                flag(object, "duplicate", response.is_duplicate)?;
+                metadata_field(object, &response.metadata)
+            }
+            Self::InvokeFailed {
+                invocation_id,
+                error,
+            } => {
+                object.serialize_entry("type", "invokeResponse")?;
+                object.serialize_entry("invocationId", invocation_id)?;
+                object.serialize_entry("success", &false)?;
+                object.serialize_entry("error", &Object(error))
+            }
+            Self::StreamAck {
+                stream_id,
+                next_number,
+            } => {
+                object.serialize_entry("type", "streamAck")?;
+                stream_id.write(object)?;
+                object.serialize_entry("expectedSequenceId", next_number)
+            }
+            Self::StreamNack {
+                stream_id,
+                next_number,
+                error,
+            } => {
+                object.serialize_entry("type", "streamNack")?;
+                stream_id.write(object)?;
+                object.serialize_entry("expectedSequenceId", next_number)?;
+                error.write(object)
+            }
+            Self::StreamClosed { stream_id, error } => {
+                object.serialize_entry("type", "streamClosed")?;
+                stream_id.write(object)?;
+                optional(object, "error", error.as_ref().map(Object))
+            }
+        }
+    }
+}
+
+impl Properties for Upstream {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        match self {
+            Self::JoinGroup {
+                group,
+                ack_id,
+                rewind,
+            } => {
+                group_request(object, "joinGroup", group, *ack_id)?;
+                optional(object, "rewind", rewind.as_ref())
+            }
+            Self::LeaveGroup { group, ack_id } => {
+                group_request(object, "leaveGroup", group, *ack_id)
+            }
+            Self::SendToGroup {
+                group,
+                payload,
+                metadata,
+                ack_id,
+                no_echo,
+                ttl_seconds,
+            } => {
+                group_request(object, "sendToGroup", group, *ack_id)?;
+                payload.write(object)?;
+                publish_options(object, *no_echo, *ttl_seconds, metadata)
+            }
+            Self::Transaction {
+                messages,
+                sequence_id,
+                settlements,
+                ack_id,
+            } => {
+                object.serialize_entry("type", "transaction")?;
+                optional(object, "ackId", *ack_id)?;
+                array(object, "messages", messages)?;
+                optional(object, "sequenceId", *sequence_id)?;
+                array(object, "settle", settlements)
+            }
+            Self::Subscribe {
+                subscription,
+                credit,
+                ack_id,
+            } => {
+                object.serialize_entry("type", "subscribe")?;
+                object.serialize_entry("subscription", subscription)?;
+                object.serialize_entry("credit", credit)?;
+                optional(object, "ackId", *ack_id)
+            }
+            Self::Unsubscribe {
+                subscription,
+                ack_id,
+            } => {
+                object.serialize_entry("type", "unsubscribe")?;
+                object.serialize_entry("subscription", subscription)?;
+                optional(object, "ackId", *ack_id)
+            }
+            Self::Settle { settle, ack_id } => {
+                object.serialize_entry("type", "settle")?;
+                settle.write(object)?;
+                optional(object, "ackId", *ack_id)
+            }
+            Self::Event {
+                event,
+                payload,
+                metadata,
+                ack_id,
+            } => {
+                object.serialize_entry("type", "event")?;
+                object.serialize_entry("event", event.as_str())?;
+                optional(object, "ackId", *ack_id)?;
+                payload.write(object)?;
+                metadata_field(object, metadata)
+            }
+            Self::SequenceAck { sequence_id } => {
+                object.serialize_entry("type", "sequenceAck")?;
+                object.serialize_entry("sequenceId", sequence_id)
+            }
+            Self::Ping => object.serialize_entry("type", "ping"),
+            Self::Invoke {
+                invocation_id,
+                event,
+                payload,
+                metadata,
+            } => {
+                object.serialize_entry("type", "invoke")?;
+                object.serialize_entry("invocationId", invocation_id)?;
+                object.serialize_entry("target", "event")?;
+                object.serialize_entry("event", event.as_str())?;
+                if let Some(payload) = payload {
+                    payload.write(object)?;
+                }
+                metadata_field(object, metadata)
+            }
+            Self::CancelInvocation { invocation_id } => {
+                object.serialize_entry("type", "cancelInvocation")?;
+                object.serialize_entry("invocationId", invocation_id)
+            }
+            Self::Stream {
+                stream_id,
+                action,
+                ack_id,
+            } => stream_request(object, stream_id, action, *ack_id),
+            Self::GroupState { group, ack_id } => {
+                group_request(object, "subscribeGroupState", group, *ack_id)
+            }
+        }
+    }
+}
+
+fn stream_request<M: SerializeMap>(
+    object: &mut M,
+    id: &StreamId,
+    action: &StreamAction,
+    ack_id: Option<AckId>,
+) -> Result<(), M::Error> {
     match action {
-        StreamAction::Start(options) => ObjectWriter::new("sendToGroup", 0)
-            .string("group", options.group.as_str())
-            .ack_id(ack_id)
-            .publish_options(options.no_echo, options.ttl_seconds)
-            .metadata(&options.metadata)
-            .nested("stream", |stream| match options.idle_timeout_ms {
-                STREAM_IDLE_MS_DEFAULT => stream.stream_id(id),
-                ms => stream.stream_id(id).integer("idleTimeoutMs", ms.into()),
-            })
-            .finish(),
+        StreamAction::Start(options) => {
+            group_request(object, "sendToGroup", &options.group, ack_id)?;
+            publish_options(
+                object,
+                options.no_echo,
+                options.ttl_seconds,
+                &options.metadata,
+            )?;
+            object.serialize_entry("stream", &Object(&StreamStart(id, options)))
+        }
         StreamAction::Part { number, payload } => {
-            ObjectWriter::new("streamData", payload.bytes.len())
-                .stream_id(id)
-                .integer("streamSequenceId", *number)
-                .payload(payload)
-                .finish()
+            object.serialize_entry("type", "streamData")?;
+            id.write(object)?;
+            object.serialize_entry("streamSequenceId", number)?;
+            payload.write(object)
         }
-        StreamAction::KeepAlive => ObjectWriter::new("streamData", 0).stream_id(id).finish(),
-        StreamAction::End(None) => ObjectWriter::new("streamEnd", 0).stream_id(id).finish(),
-        StreamAction::End(Some(error)) => ObjectWriter::new("streamEnd", 0)
-            .stream_id(id)
-            .nested("error", |object| object.stream_error_texts(error))
-            .finish(),
-        StreamAction::UnsupportedStart => ObjectWriter::new("event", 0)
-            .string("event", "stream")
-            .ack_id(ack_id)
-            .nested("stream", |stream| stream.stream_id(id))
-            .finish(),
+        StreamAction::KeepAlive => {
+            object.serialize_entry("type", "streamData")?;
+            id.write(object)
+        }
+        StreamAction::End(error) => {
+            object.serialize_entry("type", "streamEnd")?;
+            id.write(object)?;
+            let texts = error.as_deref().map(StreamErrorTexts);
+            optional(object, "error", texts.as_ref().map(Object))
+        }
+        StreamAction::UnsupportedStart => {
+            object.serialize_entry("type", "event")?;
+            object.serialize_entry("event", "stream")?;
+            optional(object, "ackId", ack_id)?;
+            object.serialize_entry("stream", &Object(id))
+        }
     }
 }
 
-/// Writes a JSON object property by property. Property names are written without escaping. They are
-/// literals or metadata keys, and neither contains a character that needs it.
-struct ObjectWriter {
-    out: Vec<u8>,
-}
-
-impl ObjectWriter {
-    /// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
-    /// messages.
-    const ENVELOPE_BYTES: usize = 128;
-
-    /// Starts an object whose `type` is `kind`. `content_bytes` is the expected size of payload and metadata.
-    fn new(kind: &str, content_bytes: usize) -> Self {
-        let mut object = Self {
-            out: Vec::with_capacity(Self::ENVELOPE_BYTES + content_bytes),
-        };
-        object.out.push(b'{');
-        object.string("type", kind);
-        object
-    }
-
-    /// Closes the object and returns its text. Frees unused capacity, because a message may stay in outboxes
-    /// for a long time.
-    fn finish(&mut self) -> Bytes {
-        let mut out = std::mem::take(&mut self.out);
-        out.push(b'}');
-        out.shrink_to_fit();
-        out.into()
-    }
-
-    /// Writes a property's name and colon, after a comma if needed.
-    fn name(&mut self, name: &str) {
-        if self.out.last() != Some(&b'{') {
-            self.out.push(b',');
-        }
-        self.out.push(b'"');
-        self.out.extend_from_slice(name.as_bytes());
-        self.out.extend_from_slice(b"\":");
-    }
-
-    /// Writes a property whose value is already JSON text.
-    fn json(&mut self, name: &str, text: &[u8]) -> &mut Self {
-        self.name(name);
-        self.out.extend_from_slice(text);
-        self
-    }
-
-    fn string(&mut self, name: &str, value: &str) -> &mut Self {
-        self.name(name);
-        escape(value.as_bytes(), &mut self.out);
-        self
-    }
-
-    fn integer(&mut self, name: &str, value: u64) -> &mut Self {
-        self.json(name, itoa::Buffer::new().format(value).as_bytes())
-    }
-
-    fn boolean(&mut self, name: &str, value: bool) -> &mut Self {
-        self.json(name, if value { b"true" } else { b"false" })
-    }
-
-    /// Writes a property whose value is an object. `content` writes that object's properties.
-    fn nested(&mut self, name: &str, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
-        self.json(name, b"{");
-        content(self).out.push(b'}');
-        self
-    }
-
-    /// Writes an array with one object for each element, or nothing if there are no elements.
-    fn array<T>(
-        &mut self,
-        name: &str,
-        elements: impl IntoIterator<Item = T>,
-        content: impl Fn(&mut Self, T),
-    ) {
-        let mut is_empty = true;
-        for element in elements {
-            if std::mem::take(&mut is_empty) {
-                self.json(name, b"[{");
-            } else {
-                self.out.extend_from_slice(b"},{");
-            }
-            content(self, element);
-        }
-        if !is_empty {
-            self.out.extend_from_slice(b"}]");
-        }
-    }
-
-    /// Writes `noEcho` and `ttlSeconds`, unless they have their default values.
-    fn publish_options(&mut self, no_echo: bool, ttl_seconds: u16) -> &mut Self {
-        if no_echo {
-            self.boolean("noEcho", true);
-        }
-        if ttl_seconds != 0 {
-            self.integer("ttlSeconds", u64::from(ttl_seconds));
-        }
-        self
-    }
-
-    fn ack_id(&mut self, ack_id: Option<AckId>) -> &mut Self {
-        match ack_id {
-            Some(ack_id) => self.integer("ackId", ack_id),
-            None => self,
-        }
-    }
-
-    /// Writes `success`, and `error` if there is one.
-    fn outcome(&mut self, error: Option<&AckError>) -> &mut Self {
-        match error {
-            Some(error) => self.boolean("success", false).error(error),
-            None => self.boolean("success", true),
-        }
-    }
-
-    /// Writes `position`, and also `rewound` and `complete` if `fields` has the outcome of a rewind. Writes
-    /// nothing for `None`.
-    fn position(&mut self, fields: Option<&PositionFields>) -> &mut Self {
-        let Some(PositionFields { position, rewind }) = fields else {
-            return self;
-        };
-        self.string("position", position);
-        let Some(rewind) = rewind else { return self };
-        self.integer("rewound", rewind.rewound.into())
-            .boolean("complete", rewind.is_complete)
-    }
-
-    fn error(&mut self, error: &AckError) -> &mut Self {
-        self.nested("error", |object| {
-            object
-                .string("name", error.name.as_str())
-                .string("message", &error.message)
-        })
-    }
-
-    fn stream_id(&mut self, id: &StreamId) -> &mut Self {
-        self.string("streamId", id.as_str())
-    }
-
-    fn stream_part(&mut self, part: &StreamPart) -> &mut Self {
-        self.stream_id(&part.stream_id)
-            .integer("streamSequenceId", part.number);
-        if part.is_end {
-            self.boolean("endOfStream", true);
-        }
-        let Some(error) = &part.error else {
-            return self;
-        };
-        self.nested("error", |object| {
-            object
-                .string("name", error.name.as_str())
-                .stream_error_texts(error)
-        })
-    }
-
-    /// Writes the error's `message`, and its `userErrorCode` if it has one.
-    fn stream_error_texts(&mut self, error: &StreamError) -> &mut Self {
-        self.string("message", &error.message);
-        error
-            .user_error_code
-            .iter()
-            .fold(self, |object, code| object.string("userErrorCode", code))
-    }
-
-    /// Writes all properties of a message except those of its sender.
-    #[inline]
-    fn content(&mut self, message: &Message) -> &mut Self {
-        if let Some(revision) = message.revision {
-            self.integer("revision", revision);
-        }
-        self.payload(&message.payload).metadata(&message.metadata);
-        match message.detail.as_deref() {
-            None => self,
-            Some(MessageDetail::Stream(part)) => {
-                self.nested("stream", |stream| stream.stream_part(part))
-            }
-            Some(MessageDetail::Delivery(lease)) => {
-                self.nested("delivery", |object| object.delivery(lease))
-            }
-        }
-    }
-
-    fn delivery(
-        &mut self,
-        Delivery {
-            id,
-            subscription,
-            attempt,
-            wait_seconds,
-        }: &Delivery,
-    ) -> &mut Self {
-        self.string("id", id).string("subscription", subscription);
-        self.integer("attempt", (*attempt).into())
-            .integer("waitSeconds", (*wait_seconds).into())
-    }
-
-    fn settle(
-        &mut self,
-        Settle {
-            subscription,
-            delivery,
-            outcome,
-            delay_seconds,
-        }: &Settle,
-    ) -> &mut Self {
-        self.string("subscription", subscription)
-            .string("delivery", delivery);
-        self.string("outcome", outcome.as_str());
-        let Some(seconds) = *delay_seconds else {
-            return self;
-        };
-        self.integer("delaySeconds", seconds.into())
-    }
-
-    fn payload(&mut self, payload: &Payload) -> &mut Self {
-        self.string("dataType", data_type(payload.kind));
-        match payload.kind {
-            PayloadKind::Json => return self.json("data", &payload.bytes),
-            PayloadKind::Text => {
-                self.name("data");
-                escape(&payload.bytes, &mut self.out);
-            }
+impl Properties for Payload {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("dataType", data_type(self.kind))?;
+        match self.kind {
+            PayloadKind::Json => object.serialize_entry("data", &Verbatim(&self.bytes)),
+            // `from_utf8` is several times faster than the lossy conversion.
+            PayloadKind::Text => match std::str::from_utf8(&self.bytes) {
+                Ok(text) => object.serialize_entry("data", text),
+                Err(_) => object.serialize_entry("data", &String::from_utf8_lossy(&self.bytes)),
+            },
             PayloadKind::Binary | PayloadKind::Any => {
-                self.string("data", &STANDARD.encode(&payload.bytes));
+                object.serialize_entry("data", &STANDARD.encode(&self.bytes))
             }
         }
-        self
-    }
-
-    fn metadata(&mut self, metadata: &Metadata) -> &mut Self {
-        if metadata.is_empty() {
-            return self;
-        }
-        self.nested("metadata", |object| {
-            for (key, value) in metadata.iter() {
-                object.string(key, value);
-            }
-            object
-        })
     }
 }
 
-/// Appends UTF-8 text as a JSON string.
-fn escape(text: &[u8], out: &mut Vec<u8>) {
-    const HEX: [u8; 16] = *b"0123456789abcdef";
-    out.push(b'"');
-    let mut flushed_bytes = 0;
-    for (position, &byte) in text.iter().enumerate() {
-        if byte >= b' ' && byte != b'"' && byte != b'\\' {
-            continue;
+impl Properties for Metadata {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        for (key, value) in self.iter() {
+            object.serialize_entry(key, value)?;
         }
-        out.extend_from_slice(&text[flushed_bytes..position]);
-        flushed_bytes = position + 1;
-        match byte {
-            b'"' | b'\\' => out.extend_from_slice(&[b'\\', byte]),
-            b'\n' => out.extend_from_slice(b"\\n"),
-            b'\r' => out.extend_from_slice(b"\\r"),
-            b'\t' => out.extend_from_slice(b"\\t"),
-            _ => {
-                out.extend_from_slice(b"\\u00");
-                out.extend_from_slice(&[HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 0xF)]]);
-            }
-        }
+        Ok(())
     }
-    out.extend_from_slice(&text[flushed_bytes..]);
-    out.push(b'"');
+}
+
+impl Properties for TransactionMessage {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("group", self.group.as_str())?;
+        self.payload.write(object)?;
+        publish_options(object, self.no_echo, self.ttl_seconds, &self.metadata)
+    }
+}
+
+impl Properties for AckError {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("name", self.name.as_str())?;
+        object.serialize_entry("message", &self.message)
+    }
+}
+
+impl Properties for Delivery {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("id", &self.id)?;
+        object.serialize_entry("subscription", &self.subscription)?;
+        object.serialize_entry("attempt", &self.attempt)?;
+        object.serialize_entry("waitSeconds", &self.wait_seconds)
+    }
+}
+
+impl Properties for Settle {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("subscription", &self.subscription)?;
+        object.serialize_entry("delivery", &self.delivery)?;
+        object.serialize_entry("outcome", self.outcome.as_str())?;
+        optional(object, "delaySeconds", self.delay_seconds)
+    }
+}
+
+impl Properties for StreamId {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("streamId", self.as_str())
+    }
+}
+
+struct StreamStart<'a>(&'a StreamId, &'a StreamOptions);
+
+impl Properties for StreamStart<'_> {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        let Self(id, options) = self;
+        id.write(object)?;
+        if options.idle_timeout_ms != STREAM_IDLE_MS_DEFAULT {
+            object.serialize_entry("idleTimeoutMs", &options.idle_timeout_ms)?;
+        }
+        Ok(())
+    }
+}
+
+impl Properties for StreamPart {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        self.stream_id.write(object)?;
+        object.serialize_entry("streamSequenceId", &self.number)?;
+        flag(object, "endOfStream", self.is_end)?;
+        optional(object, "error", self.error.as_ref().map(Object))
+    }
+}
+
+impl Properties for StreamError {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("name", self.name.as_str())?;
+        StreamErrorTexts(self).write(object)
+    }
+}
+
+/// A stream's error without its name, as a publisher sends it.
+struct StreamErrorTexts<'a>(&'a StreamError);
+
+impl Properties for StreamErrorTexts<'_> {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("message", &self.0.message)?;
+        optional(object, "userErrorCode", self.0.user_error_code.as_ref())
+    }
+}
+
+/// Writes all properties of a message except those of its sender.
+fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::Error> {
+    optional(object, "revision", message.revision)?;
+    message.payload.write(object)?;
+    metadata_field(object, &message.metadata)?;
+    match message.detail.as_deref() {
+        None => Ok(()),
+        Some(MessageDetail::Stream(part)) => object.serialize_entry("stream", &Object(part)),
+        Some(MessageDetail::Delivery(lease)) => object.serialize_entry("delivery", &Object(lease)),
+    }
+}
+
+fn group_request<M: SerializeMap>(
+    object: &mut M,
+    kind: &str,
+    group: &GroupName,
+    ack_id: Option<AckId>,
+) -> Result<(), M::Error> {
+    object.serialize_entry("type", kind)?;
+    object.serialize_entry("group", group.as_str())?;
+    optional(object, "ackId", ack_id)
+}
+
+/// Writes `noEcho`, `ttlSeconds` and `metadata`, unless they have their default values.
+fn publish_options<M: SerializeMap>(
+    object: &mut M,
+    no_echo: bool,
+    ttl_seconds: u16,
+    metadata: &Metadata,
+) -> Result<(), M::Error> {
+    flag(object, "noEcho", no_echo)?;
+    optional(object, "ttlSeconds", NonZeroU16::new(ttl_seconds))?;
+    metadata_field(object, metadata)
+}
+
+fn metadata_field<M: SerializeMap>(object: &mut M, metadata: &Metadata) -> Result<(), M::Error> {
+    if metadata.is_empty() {
+        return Ok(());
+    }
+    object.serialize_entry("metadata", &Object(metadata))
+}
+
+fn position_fields<M: SerializeMap>(
+    object: &mut M,
+    fields: Option<&PositionFields>,
+) -> Result<(), M::Error> {
+    let Some(PositionFields { position, rewind }) = fields else {
+        return Ok(());
+    };
+    object.serialize_entry("position", position)?;
+    if let Some(rewind) = rewind {
+        object.serialize_entry("rewound", &rewind.rewound)?;
+        object.serialize_entry("complete", &rewind.is_complete)?;
+    }
+    Ok(())
+}
+
+/// Writes a property, unless its value is `None`.
+fn optional<M: SerializeMap>(
+    object: &mut M,
+    name: &str,
+    value: Option<impl Serialize>,
+) -> Result<(), M::Error> {
+    match value {
+        Some(value) => object.serialize_entry(name, &value),
+        None => Ok(()),
+    }
+}
+
+/// Writes a property, unless its value is false.
+fn flag<M: SerializeMap>(object: &mut M, name: &str, value: bool) -> Result<(), M::Error> {
+    optional(object, name, value.then_some(true))
+}
+
+/// Writes an array of objects, unless it is empty.
+fn array<M: SerializeMap>(
+    object: &mut M,
+    name: &str,
+    elements: &[impl Properties],
+) -> Result<(), M::Error> {
+    if elements.is_empty() {
+        return Ok(());
+    }
+    object.serialize_entry(name, &Vec::from_iter(elements.iter().map(Object)))
+}
+
+/// Serializes as the object with the value's properties.
+struct Object<'a, T>(&'a T);
+
+impl<T: Properties> Serialize for Object<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut object = serializer.serialize_map(None)?;
+        self.0.write(&mut object)?;
+        object.end()
+    }
+}
+
+/// JSON text that [`WireFormatter`] writes unchanged. A `RawValue` would parse it again, and drop the
+/// white space around it.
+struct Verbatim<'a>(&'a [u8]);
+
+impl Serialize for Verbatim<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+/// The compact format, with support for [`Verbatim`], and without the short escapes `\b` and `\f`.
+struct WireFormatter;
+
+impl Formatter for WireFormatter {
+    fn write_byte_array<W: io::Write + ?Sized>(
+        &mut self,
+        out: &mut W,
+        json: &[u8],
+    ) -> io::Result<()> {
+        out.write_all(json)
+    }
+
+    fn write_char_escape<W: io::Write + ?Sized>(
+        &mut self,
+        out: &mut W,
+        escape: CharEscape,
+    ) -> io::Result<()> {
+        let escape = match escape {
+            CharEscape::Backspace => CharEscape::AsciiControl(0x08),
+            CharEscape::FormFeed => CharEscape::AsciiControl(0x0c),
+            other => other,
+        };
+        CompactFormatter.write_char_escape(out, escape)
+    }
 }
