@@ -334,7 +334,9 @@ impl OfflineStore {
             record_bytes: 0,
             file_bytes,
         };
-        segment.contents().visit_batches(base, |first, encoded| {
+        for batch in segment.contents().batches_from(base)? {
+            let (first, encoded) = batch?;
+            let encoded = encoded.value();
             if first != report.end {
                 let detail = format!(
                     "record batch at offset {}: it does not follow the previous one",
@@ -347,7 +349,7 @@ impl OfflineStore {
                 Ok(records) => records,
                 Err(error) => {
                     problems.push(segment::batch_error(&report.file, first, &error).cause);
-                    return Ok(true);
+                    continue;
                 }
             };
             let mut offset = first;
@@ -363,8 +365,7 @@ impl OfflineStore {
             }
             report.end = offset;
             visit(ScanItem::Progress(encoded.len() as u64));
-            Ok(true)
-        })?;
+        }
         visit(ScanItem::Progress(
             file_bytes.saturating_sub(report.record_bytes),
         ));

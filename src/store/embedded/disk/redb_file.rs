@@ -39,13 +39,27 @@ pub struct OpenOptions {
     pub sync_enabled: bool,
 }
 
+/// The reason why a new file could not be populated.
+pub enum FillError {
+    /// An operation of redb failed.
+    Redb(redb::Error),
+    /// The data for the file could not be read, or is damaged.
+    Source(StoreError),
+}
+
+impl<E: Into<redb::Error>> From<E> for FillError {
+    fn from(error: E) -> Self {
+        Self::Redb(error.into())
+    }
+}
+
 impl RedbFile {
     /// Creates a file atomically: writes it under a temporary name, populates it with `fill`, and renames it.
     pub fn create(
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), FillError>,
     ) -> Result<Self> {
         Self::create_with(disk, path, options, fill, false)
     }
@@ -55,7 +69,7 @@ impl RedbFile {
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), FillError>,
     ) -> Result<Self> {
         Self::create_with(disk, path, options, fill, true)
     }
@@ -64,7 +78,7 @@ impl RedbFile {
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), FillError>,
         should_compact: bool,
     ) -> Result<Self> {
         let temp = temp_path(path);
@@ -72,7 +86,7 @@ impl RedbFile {
             let file = disk.create(&temp).with_path(&temp)?;
             let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
             let failure = backend.failure();
-            let initialize = || -> Result<Database, redb::Error> {
+            let initialize = || -> Result<Database, FillError> {
                 let mut database =
                     builder(options.cache_bytes, false).create_with_backend(backend)?;
                 let transaction = database.begin_write()?;
@@ -86,7 +100,11 @@ impl RedbFile {
                 }
                 Ok(database)
             };
-            let database = initialize().map_err(|error| write_error(&temp, &failure, error))?;
+            let database = match initialize() {
+                Ok(database) => database,
+                Err(FillError::Redb(error)) => return Err(write_error(&temp, &failure, error)),
+                Err(FillError::Source(error)) => return Err(error),
+            };
             persist_temp_file(disk, path)?;
             Ok(Self {
                 database,

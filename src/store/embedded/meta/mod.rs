@@ -16,7 +16,8 @@ use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
 use super::disk::redb_file::{
-    OpenOptions, RedbFile, STATE, open_overlay, overlay_from_file, redb_error, write_error,
+    FillError, OpenOptions, RedbFile, STATE, open_overlay, overlay_from_file, redb_error,
+    write_error,
 };
 use super::disk::{Disk, DiskFile};
 use super::errors::{damaged, fatal};
@@ -450,33 +451,27 @@ impl<'a> MetaContents<'a> {
             .database
             .begin_read()
             .map_err(|error| redb_error(self.path, error))?;
-        let mut decode_result = Ok(());
-        let result =
-            RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
-                let mut state = transaction.open_table(STATE)?;
-                state.insert(BACKUP_KEY, &[][..])?;
-                if has_segments {
-                    state.insert(HAS_SEGMENTS_KEY, &[][..])?;
+        RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
+            let mut state = transaction.open_table(STATE)?;
+            state.insert(BACKUP_KEY, &[][..])?;
+            if has_segments {
+                state.insert(HAS_SEGMENTS_KEY, &[][..])?;
+            }
+            let source_state = read_transaction.open_table(STATE)?;
+            for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
+                if let Some(value) = source_state.get(key)? {
+                    state.insert(key, value.value())?;
                 }
-                let source_state = read_transaction.open_table(STATE)?;
-                for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
-                    if let Some(value) = source_state.get(key)? {
-                        state.insert(key, value.value())?;
-                    }
-                }
-                let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
-                for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
-                    let (key, encoded) = entry?;
-                    decode_result = self.decode(key.value(), encoded.value()).map(drop);
-                    if decode_result.is_err() {
-                        break;
-                    }
-                    checkpoints.insert(key.value(), encoded.value())?;
-                }
-                Ok(())
-            });
-        decode_result?;
-        result?;
+            }
+            let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
+            for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
+                let (key, encoded) = entry?;
+                self.decode(key.value(), encoded.value())
+                    .map_err(FillError::Source)?;
+                checkpoints.insert(key.value(), encoded.value())?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 

@@ -1,16 +1,17 @@
 //! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on. redb is
 //! an embedded database, and a *record batch* is a run of consecutive records that is stored as one value.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use oncewire_protocol::log::Offset;
-use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};
+use redb::{Database, OwnedAccessGuard, ReadableDatabase as _, TableDefinition};
 
 use super::record_batch;
 use super::record_batch::BatchError;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::redb_file::{
-    OpenOptions, RedbFile, open_overlay, overlay_from_file, redb_error, write_error,
+    FillError, OpenOptions, RedbFile, open_overlay, overlay_from_file, redb_error, write_error,
 };
 use crate::store::embedded::errors::damaged;
 use crate::store::error::{Result, unknown_version};
@@ -169,8 +170,7 @@ impl SealedSegment {
 pub type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
 /// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches`
-/// is called until it returns an empty list or an error, which is passed on. After such an error, an
-/// incomplete segment file remains, and the caller must remove it.
+/// is called until it returns an empty list or an error, which is passed on.
 pub fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,
@@ -178,24 +178,19 @@ pub fn create_from_batches(
     mut next_batches: impl FnMut() -> Result<EncodedBatches>,
 ) -> Result<()> {
     let path = path(directory, base);
-    let mut read_result = Ok(());
-    let write_result = RedbFile::create_compact(disk, &path, active_options(true), |transaction| {
+    RedbFile::create_compact(disk, &path, active_options(true), |transaction| {
         let mut table = transaction.open_table(LOG)?;
         loop {
-            match next_batches() {
-                Ok(batches) if !batches.is_empty() => {
-                    for (first, encoded) in batches {
-                        table.insert(first.0, encoded.as_slice())?;
-                    }
-                }
-                last_result => {
-                    read_result = last_result.map(drop);
-                    return Ok(());
-                }
+            let batches = next_batches().map_err(FillError::Source)?;
+            if batches.is_empty() {
+                return Ok(());
+            }
+            for (first, encoded) in batches {
+                table.insert(first.0, encoded.as_slice())?;
             }
         }
-    });
-    read_result.and(write_result.map(drop))
+    })?;
+    Ok(())
 }
 
 /// Converts the decoding error of the record batch that starts at `first` in the segment at `path`.
@@ -211,6 +206,9 @@ pub fn batch_error(path: &Path, first: Offset, error: &BatchError) -> StoreError
     }
 }
 
+/// The offset of a record batch's first record, and the batch's bytes in redb's cache.
+pub type StoredBatch = (Offset, OwnedAccessGuard<&'static [u8]>);
+
 /// A read-only view of a segment's record batches.
 pub struct SegmentContents<'a> {
     path: &'a Path,
@@ -220,30 +218,25 @@ pub struct SegmentContents<'a> {
 impl SegmentContents<'_> {
     /// Returns the offset after the last record, or `None` if the segment is empty.
     pub fn end(&self) -> Result<Option<Offset>> {
-        self.with_table(|table| {
-            let Some((key, encoded)) = table.last()? else {
-                return Ok(Ok(None));
-            };
-            let first = Offset(key.value());
-            Ok(match record_batch::record_count(first, encoded.value()) {
-                Ok(count) => Ok(Some(Offset(first.0 + count))),
-                Err(error) => Err(batch_error(self.path, first, &error)),
-            })
-        })?
+        let Some((first, encoded)) = self.batch_at(Offset(u64::MAX))? else {
+            return Ok(None);
+        };
+        let count = record_batch::record_count(first, encoded.value())
+            .map_err(|error| batch_error(self.path, first, &error))?;
+        Ok(Some(Offset(first.0 + count)))
     }
 
     /// Returns true if a record batch starts at `first`.
     pub fn has_batch_at(&self, first: Offset) -> Result<bool> {
-        self.with_table(|table| Ok(table.get(first.0)?.is_some()))
+        let batch = self.batch_at(first)?;
+        Ok(batch.is_some_and(|(start, _)| start == first))
     }
 
     /// Returns the checksum of the record batch that contains `offset`, or of the last batch if `offset` is
     /// past the end. Returns `None` if no batch starts at or before `offset`.
     pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>> {
-        self.with_table(|table| {
-            let entry = table.range(..=offset.0)?.next_back().transpose()?;
-            Ok(entry.and_then(|(_, encoded)| record_batch::checksum(encoded.value())))
-        })
+        let batch = self.batch_at(offset)?;
+        Ok(batch.and_then(|(_, encoded)| record_batch::checksum(encoded.value())))
     }
 
     /// Reads records in `from..end`. Stops after the record batch that reaches `records_max` or `bytes_max`,
@@ -256,14 +249,18 @@ impl SegmentContents<'_> {
         bytes_max: usize,
     ) -> Result<RecordPage> {
         let mut page = RecordPage::new();
-        let mut bytes_left = bytes_max;
-        self.visit_batches(from, |first, bytes| {
-            let mut records = record_batch::decode(first, bytes, from)?;
+        let mut bytes = 0;
+        for batch in self.batches_from(from)? {
+            let (first, encoded) = batch?;
+            let mut records = record_batch::decode(first, encoded.value(), from)
+                .map_err(|error| batch_error(self.path, first, &error))?;
             records.retain(|(offset, _)| *offset < end);
             page.append(&mut records);
-            bytes_left = bytes_left.saturating_sub(bytes.len());
-            Ok(page.len() < records_max && bytes_left > 0 && first < end)
-        })?;
+            bytes += encoded.value().len();
+            if page.len() >= records_max || bytes >= bytes_max || first >= end {
+                break;
+            }
+        }
         Ok(page)
     }
 
@@ -277,48 +274,44 @@ impl SegmentContents<'_> {
     ) -> Result<EncodedBatches> {
         let mut batches = EncodedBatches::new();
         let mut bytes = 0;
-        self.visit_batches(from, |first, encoded| {
-            if first >= from && first < end {
-                bytes += encoded.len();
-                batches.push((first, encoded.to_vec()));
+        for batch in self.batches_from(from)? {
+            let (first, encoded) = batch?;
+            if (from..end).contains(&first) {
+                bytes += encoded.value().len();
+                batches.push((first, encoded.value().to_vec()));
             }
-            Ok(bytes < bytes_max && first < end)
-        })?;
+            if bytes >= bytes_max || first >= end {
+                break;
+            }
+        }
         Ok(batches)
     }
 
-    /// Visits record batches in order, starting with the one that contains `from`, until `visit` returns
-    /// false.
-    pub fn visit_batches(
-        &self,
-        from: Offset,
-        mut visit: impl FnMut(Offset, &[u8]) -> Result<bool, BatchError>,
-    ) -> Result<()> {
-        self.with_table(|table| {
-            let start = table
-                .range(..=from.0)?
-                .next_back()
-                .transpose()?
-                .map_or(0, |(key, _)| key.value());
-            for entry in table.range(start..)? {
-                let (key, encoded) = entry?;
-                let first = Offset(key.value());
-                match visit(first, encoded.value()) {
-                    Ok(true) => {}
-                    Ok(false) => break,
-                    Err(error) => return Ok(Err(batch_error(self.path, first, &error))),
-                }
-            }
-            Ok(Ok(()))
-        })?
+    /// Iterates over the record batches in order, starting with the one that contains `from`.
+    pub fn batches_from(&self, from: Offset) -> Result<impl Iterator<Item = Result<StoredBatch>>> {
+        let start = self.batch_at(from)?.map_or(0, |(first, _)| first.0);
+        self.batches(start..=u64::MAX)
     }
 
-    fn with_table<T>(
+    /// Returns the last record batch that starts at or before `offset`.
+    fn batch_at(&self, offset: Offset) -> Result<Option<StoredBatch>> {
+        self.batches(0..=offset.0)?.next_back().transpose()
+    }
+
+    /// Iterates over the record batches that start in `range`.
+    fn batches(
         &self,
-        read: impl FnOnce(&ReadOnlyTable<u64, &'static [u8]>) -> Result<T, redb::Error>,
-    ) -> Result<T> {
-        let scan = || read(&self.database.begin_read()?.open_table(LOG)?);
-        scan().map_err(|error| redb_error(self.path, error))
+        range: RangeInclusive<u64>,
+    ) -> Result<impl DoubleEndedIterator<Item = Result<StoredBatch>>> {
+        let open = || -> Result<_, redb::Error> {
+            let table = self.database.begin_read()?.open_table(LOG)?;
+            Ok(table.range_owned(range)?)
+        };
+        let entries = open().map_err(|error| redb_error(self.path, error))?;
+        Ok(entries.map(|entry| match entry {
+            Ok((key, encoded)) => Ok((Offset(key.value()), encoded)),
+            Err(error) => Err(redb_error(self.path, error)),
+        }))
     }
 }
 
