@@ -337,8 +337,7 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
         .await;
     let mut publisher = gateway.reliable("publisher").await.unwrap();
     let text = |n: u64| format!("{n} {}", "x".repeat(500));
-    // Each message is published only after the previous one was read, so that reading clients never fall
-    // behind.
+    // The publisher waits for the readers, so that they never fall far behind.
     let (published, hears) = tokio::sync::watch::channel(0);
     let reading = others.into_iter().map(|mut socket| {
         let published = &published;
@@ -353,14 +352,16 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
     let publishing = async {
         let mut hears = hears;
         for n in 1..=MESSAGES {
+            // The gateway waits only 5 s for a close frame to be read, so the others must have no
+            // backlog to compete with that when the outbox overflows.
+            let overflows = n == 201;
+            let lead = if overflows { 1 } else { 51 };
+            let required = n.saturating_sub(lead) as usize * OTHERS;
+            with_timeout(hears.wait_for(|heard| *heard >= required))
+                .await
+                .unwrap();
             publisher.request_ok(publish("g", n, &text(n))).await;
-            with_timeout(
-                hears.wait_for(|heard| *heard >= (n as usize - n.min(50) as usize) * OTHERS),
-            )
-            .await
-            .unwrap();
-            // Soon after the overflow, because the gateway waits only 5 s for its close frame to be read.
-            if n == 210 {
+            if overflows {
                 never.read_connected().await;
                 let received = never.drain_until_close(1008).await;
                 assert!(received.len() <= 200, "{}", received.len());

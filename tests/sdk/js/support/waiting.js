@@ -4,8 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 export { sleep };
 
-/** The default timeout of a wait. */
-export const PATIENCE_MS = 60_000;
+/** The default timeout of a wait. It must be enough for an unoptimised gateway on a busy machine. */
+export const PATIENCE_MS = 180_000;
 
 /** Timeouts are counted in timer ticks, so that a stall of the whole machine does not use them up. */
 const TURN_MS = 100;

@@ -41,7 +41,7 @@ async function start(t, example) {
   });
   /** All its processes share its standard error, so this waits until none is left. */
   const end = async () => {
-    const { code } = await within(`the end of ${command}`, running.ended, 8 * PATIENCE_MS);
+    const { code } = await within(`the end of ${command}`, running.ended, 4 * PATIENCE_MS);
     assert.deepEqual(await readdir(folder), []);
     return code;
   };

@@ -241,11 +241,11 @@ test("a message of 1 MiB is accepted, one byte more ends the session", async (t)
 
 test("an idle client is kept alive by its own pings", async (t) => {
   const gateway = await Gateway.start(t);
-  // Without pongs the client would close after the timeout; it looks every 100 ms.
-  const client = await Client.connect(t, gateway, { keepAliveIntervalInMs: 20, keepAliveTimeoutInMs: 300 });
+  // Without pongs the client would close after the timeout; it checks three times as often.
+  const client = await Client.connect(t, gateway, { keepAliveIntervalInMs: 100, keepAliveTimeoutInMs: 4_500 });
   let closes = 0;
   client.sdk._wsClient._socket.addEventListener("close", () => closes++);
-  await new Promise((resolve) => setTimeout(resolve, 1_500));
+  await new Promise((resolve) => setTimeout(resolve, 7_500));
   assert.equal(closes, 0);
   await client.join("g");
   assert.equal(client.connections.length, 1);

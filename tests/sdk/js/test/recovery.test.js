@@ -165,15 +165,15 @@ test("a request that is stalled and then cut is executed once", async (t) => {
 test("recovery works with an access token that has expired", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const aud = `${proxy.endpoint}/client/hubs/chat`;
-  // Valid for two more seconds, thanks to the skew of 5 minutes.
-  const exp = Math.floor(Date.now() / 1000) - 298;
+  // Valid for ten more seconds, thanks to the skew of 5 minutes.
+  const exp = Math.floor(Date.now() / 1000) - 290;
   const token = jwt.sign({ aud, exp, "webpubsub.group": ["g"] }, ACCESS_KEY, { noTimestamp: true });
   const url = `${aud.replace("http", "ws")}?access_token=${token}`;
   const client = await Client.connect(t, proxy, { url });
   await until("the token's end", async () => {
     const late = Client.create(t, proxy, { url, autoReconnect: false });
     const accepted = await late.sdk.start().then(() => true, () => false);
-    if (accepted) await sleep(100);
+    if (accepted) await sleep(500);
     return !accepted;
   });
   const { accepted } = await proxy.report();
@@ -216,8 +216,7 @@ test("after the retention a recovery is refused: the client opens a new session 
   await proxy.strike("cut_rst");
   await proxy.wait({ refused: 1 });
   await sender.send("kept", "lost with the session");
-  // The client tries once a second; by the third refusal the session is long over.
-  await proxy.wait({ refused: 4 });
+  await until("the end of the session", async () => !(await serviceOf(gateway).connectionExists(client.connectionId)));
   await proxy.refuse(0);
 
   const replacement = await client.connected(2);

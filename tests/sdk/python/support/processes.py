@@ -9,7 +9,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[4]
 
 # Timeout for any wait. It only guards against hangs, so it is generous.
-PATIENCE_SECONDS = 60.0
+PATIENCE_SECONDS = 180.0
 
 
 def binary(name: str) -> str:

@@ -8,11 +8,13 @@ import time
 
 import jwt
 import pytest
+import requests
 from azure.messaging.webpubsubclient.models import OpenClientError
 
 from support.clients import NO_RETRIES, until
 from support.gateway import ACCESS_KEY
 from support.proxy import CUTS
+from support.signing import Signed
 
 IN_G = {"token": {"groups": ["g"]}}
 
@@ -58,7 +60,7 @@ async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_
 async def test_recovery_works_with_an_access_token_that_has_expired(gateway, proxy, create, connect):
     audience = f"{proxy.endpoint}/client/hubs/chat"
     # Valid for some more seconds, thanks to the skew of 5 minutes.
-    claims = {"aud": audience, "exp": int(time.time()) - 297, "webpubsub.group": ["g"]}
+    claims = {"aud": audience, "exp": int(time.time()) - 290, "webpubsub.group": ["g"]}
     url = f"{audience.replace('http', 'ws')}?access_token={jwt.encode(claims, ACCESS_KEY, algorithm='HS256')}"
     client = await connect(proxy, url=url)
     with pytest.raises(OpenClientError):
@@ -66,6 +68,7 @@ async def test_recovery_works_with_an_access_token_that_has_expired(gateway, pro
             late = create(proxy, url=url)
             await late.open()
             await late.close()
+            await asyncio.sleep(0.5)
     accepted = proxy.report()["accepted"]
     proxy.strike("cut_rst")
     await asyncio.to_thread(proxy.wait, accepted=accepted + 1)
@@ -85,8 +88,8 @@ async def test_a_refused_recovery_leads_to_a_new_session(start_gateway, proxies,
     await client.join("g")
     proxy.refuse()
     proxy.strike("cut_rst")
-    # It tries once a second; by the fourth refusal the session is long over.
-    await asyncio.to_thread(proxy.wait, refused=4)
+    connection = f"{gateway.endpoint}/api/hubs/chat/connections/{client.connection_id}"
+    await until("the end of the session", lambda: requests.head(connection, auth=Signed()).status_code == 404)
     proxy.refuse(0)
     assert await client.connected(2) != client.connections[0].connection_id
     assert client.disconnections == 1
