@@ -29,6 +29,7 @@ pub fn check<T: Debug + PartialEq, E: Debug>(
         .join("tests/fixtures")
         .join(file);
     if std::env::var_os("REGENERATE").is_some() {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, &lines).unwrap();
     }
     let stored = fs::read_to_string(path).unwrap();

@@ -492,7 +492,7 @@ mod tests {
 
     /// Computed with the hash's reference implementation, like the values above.
     #[test]
-    fn the_hashes_of_version_3_are_stable() {
+    fn the_hashes_of_extensions_are_stable() {
         let group = || GroupName::new("g").unwrap();
         let metadata = || Metadata::new([("trace", "a1"), ("ID", "m-1")]).unwrap();
         let payload = || Payload {
@@ -584,7 +584,7 @@ mod tests {
                 ..Rules::default()
             }
             .to_hash(),
-            3_866_997_289_508_625_213
+            18_025_248_782_766_839_569
         );
     }
 }
