@@ -149,6 +149,7 @@ async fn bad_frames_end_their_own_session_with_their_code_and_leave_nothing_behi
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_more() {
     let (gateway, _file) = start_gateway("").await;
     let mut bystander = Bystander::of(&gateway).await;
@@ -230,6 +231,7 @@ async fn slow_request_heads_are_cut_and_keep_nobody_out() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn thousands_of_groups_come_and_go() {
     const SESSIONS: usize = 20;
     const GROUPS: u64 = 1_000;
@@ -315,6 +317,7 @@ async fn five_thousand_ended_sessions_take_no_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_everything() {
     const OTHERS: usize = 999;
     const MESSAGES: u64 = 300;

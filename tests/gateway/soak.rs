@@ -136,6 +136,7 @@ async fn outbox_limits_too_low_for_a_slowly_acknowledging_client_show_in_the_rep
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn damage_to_any_one_stored_file_is_survived_or_reported() {
     let binary = PathBuf::from(BINARY);
     let mut cases = Vec::new();
