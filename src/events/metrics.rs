@@ -5,7 +5,7 @@ use std::time::Instant;
 use axum::http::StatusCode;
 
 use super::request::{Event, EventKind};
-use crate::telemetry::{EventFailure, LabelValue as _, Metrics};
+use crate::telemetry::{EventFailure, HandlerLabels, LabelValue as _, Metrics};
 use crate::traces::{self, Span, SpanIds, SpanKind};
 
 /// The start time and span of a handler call in flight.
@@ -55,10 +55,10 @@ impl CallMetrics {
             Ok(_) => Some(EventFailure::Status.as_str()),
             Err(failure) => Some(failure.as_str()),
         };
-        let labels = [
-            ("event", self.event_label),
-            ("result", error.unwrap_or("success")),
-        ];
+        let labels = HandlerLabels {
+            event: self.event_label,
+            result: error.unwrap_or("success"),
+        };
         metrics
             .handler_seconds
             .get_or_create(&labels)

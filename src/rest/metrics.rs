@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::{StatusCode, request};
 
 use super::route::{Call, OperationKind};
-use crate::telemetry::Metrics;
+use crate::telemetry::{Metrics, RestLabels, RestOperationLabel};
 use crate::traces::{self, Span, SpanIds};
 
 /// The operation and trace span of a request in progress.
@@ -35,14 +35,15 @@ impl RequestMetrics {
 
     /// Counts the request, records its duration, and ends its span.
     pub(super) fn finish(self, metrics: &Metrics, status: StatusCode, elapsed: Duration) {
-        let labels = [("operation", self.kind.map_or("unknown", operation_name))];
-        metrics
-            .rest_requests
-            .get_or_create(&(labels, [("status", status.as_u16())]))
-            .inc();
+        let operation = self.kind.map_or("unknown", operation_name);
+        let labels = RestLabels {
+            operation,
+            status: status.as_u16(),
+        };
+        metrics.rest_requests.get_or_create(&labels).inc();
         metrics
             .rest_seconds
-            .get_or_create(&labels)
+            .get_or_create(&RestOperationLabel { operation })
             .observe(elapsed.as_secs_f64());
         if let Some(mut span) = self.span {
             span.set_attribute("http.response.status_code", i64::from(status.as_u16()));

@@ -79,7 +79,8 @@ impl AuditEntry {
 
     /// Logs that the change failed with `error`.
     pub fn failed(mut self, error: impl Display) {
-        (self.outcome, self.error) = ("failure", Some(truncate_field(error)));
+        self.outcome = "failure";
+        self.error = Some(truncate_field(error));
     }
 }
 

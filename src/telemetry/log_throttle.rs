@@ -62,7 +62,10 @@ impl LogThrottle {
         let mut state = self.0.lock();
         let Occurrence { is_first, ended } = state.tracker.record(now);
         let ended = ended.map(|ended| EpisodeReport::new(&state, ended));
-        let should_register = is_first && !std::mem::replace(&mut state.is_registered, true);
+        let should_register = is_first && !state.is_registered;
+        if should_register {
+            state.is_registered = true;
+        }
         drop(state);
         if should_register {
             ACTIVE_THROTTLES.lock().push(Arc::clone(&self.0));
@@ -122,16 +125,16 @@ impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
 
 /// Logs a summary of each episode that has ended by `now`.
 pub(super) fn log_ended_episodes(now: Instant) {
-    take_reports(|tracker| tracker.end_if_quiet(now))
-        .iter()
-        .for_each(|report| report.log(ENDED));
+    for report in take_reports(|tracker| tracker.end_if_quiet(now)) {
+        report.log(ENDED);
+    }
 }
 
 /// Ends all active episodes and logs their summaries. Called at shutdown.
 pub(super) fn log_all_episodes() {
-    take_reports(EpisodeTracker::stop)
-        .iter()
-        .for_each(|report| report.log("summary at shutdown"));
+    for report in take_reports(EpisodeTracker::stop) {
+        report.log("summary at shutdown");
+    }
 }
 
 /// Calls `try_end` on each active episode, and returns the reports of those that it ended. Removes their
@@ -142,8 +145,9 @@ fn take_reports(
     let mut reports = Vec::new();
     ACTIVE_THROTTLES.lock().retain(|state| {
         let mut state = state.lock();
-        let ended = try_end(&mut state.tracker);
-        reports.extend(ended.map(|ended| EpisodeReport::new(&state, ended)));
+        if let Some(ended) = try_end(&mut state.tracker) {
+            reports.push(EpisodeReport::new(&state, ended));
+        }
         state.is_registered = state.tracker.0.is_some();
         state.is_registered
     });
@@ -229,14 +233,11 @@ impl EpisodeTracker {
 
     /// Ends the episode and returns its summary, if it has been quiet for `QUIET_PERIOD`.
     fn end_if_quiet(&mut self, now: Instant) -> Option<Summary> {
-        let is_quiet = |episode: &ActiveEpisode| {
-            now.saturating_duration_since(episode.last_at) >= QUIET_PERIOD
-        };
-        if self.0.as_ref().is_some_and(is_quiet) {
-            self.stop()
-        } else {
-            None
+        let episode = self.0.as_ref()?;
+        if now.saturating_duration_since(episode.last_at) < QUIET_PERIOD {
+            return None;
         }
+        self.stop()
     }
 
     /// Ends the episode, if there is one, and returns its summary.

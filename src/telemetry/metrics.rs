@@ -1,6 +1,7 @@
 //! Prometheus counters, gauges and histograms for traffic and latency. Users' dashboards and alerts depend on
 //! the exported names. All label values come from fixed sets, so no client can add a series.
 
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -12,12 +13,30 @@ const DURATION_BUCKETS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0,
 ];
 
-/// A label's name and value.
-type Label = (&'static str, &'static str);
-/// A family of duration histograms. `LABELS` is the number of labels.
-type DurationFamily<const LABELS: usize> = Family<[Label; LABELS], Histogram>;
-/// The operation and the status of a REST request.
-type RestLabels = ([Label; 1], [(&'static str, u16); 1]);
+/// The labels of an event handler call.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct HandlerLabels {
+    /// The name of a system or presence event, or `user`.
+    pub event: &'static str,
+    /// `success`, `refused`, or the reason for a failure.
+    pub result: &'static str,
+}
+
+/// The labels of a completed REST request.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct RestLabels {
+    /// The operation, such as `send`.
+    pub operation: &'static str,
+    /// The HTTP status of the response.
+    pub status: u16,
+}
+
+/// The label of a REST request's duration.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct RestOperationLabel {
+    /// The operation, such as `send`.
+    pub operation: &'static str,
+}
 
 /// Returns an empty histogram for durations in seconds.
 pub fn duration_histogram() -> Histogram {
@@ -115,9 +134,9 @@ metrics! {
     /// Bytes of old records that were read from logs for REST pages of history.
     history_scanned_bytes: Counter = Counter::default() => "history_scanned_bytes",
     /// Duration of each event handler call, including retries.
-    handler_seconds: DurationFamily<2> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
+    handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.
     rest_requests: Family<RestLabels, Counter> = Family::default() => "rest_requests",
     /// Time from receiving a REST request's headers until its response.
-    rest_seconds: DurationFamily<1> = Family::new_with_constructor(duration_histogram) => "rest_request_duration_seconds",
+    rest_seconds: Family<RestOperationLabel, Histogram> = Family::new_with_constructor(duration_histogram) => "rest_request_duration_seconds",
 }

@@ -33,7 +33,7 @@ pub use counters::{
 pub use log_throttle::{KeyedLogThrottle, LogThrottle};
 pub use log_writer::LOG_BYTES_MAX;
 use log_writer::LossyWriter;
-pub use metrics::{Metrics, duration_histogram};
+pub use metrics::{HandlerLabels, Metrics, RestLabels, RestOperationLabel, duration_histogram};
 pub use terminal::progress_bar;
 
 /// The longest time that `flush` and `shutdown` wait for the buffered lines to be written to standard error.
@@ -137,16 +137,13 @@ impl LogFilter {
 /// target. `EnvFilter` would take a misspelt level for the name of a target, and would then log only that
 /// target, which turns logging off.
 fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
-    let words = filter
-        .split(',')
-        .map(str::trim)
-        .filter(|word| !word.is_empty());
-    let mut bare_words = words.filter(|word| !word.contains(['=', '[']));
-    let is_valid = |word: &str| word.parse::<LevelFilter>().is_ok() || word.starts_with("oncewire");
-    match bare_words.find(|word| !is_valid(word)) {
-        Some(word) => Err(TelemetryError::UnknownLevel(word.to_owned())),
-        None => Ok(()),
+    for word in filter.split(',').map(str::trim) {
+        let is_bare = !word.is_empty() && !word.contains(['=', '[']);
+        if is_bare && word.parse::<LevelFilter>().is_err() && !word.starts_with("oncewire") {
+            return Err(TelemetryError::UnknownLevel(word.to_owned()));
+        }
     }
+    Ok(())
 }
 
 /// Logs the summaries of warnings that are still being throttled, and waits up to a second for all lines to

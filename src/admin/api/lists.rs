@@ -56,13 +56,13 @@ pub(super) async fn connections(
             let visit = |session: SessionSummary| {
                 let user = display_user(&session);
                 if query.matches_session(&session.connection_id, user.as_deref()) {
-                    let fill_level = Reverse(
-                        query
-                            .is_sorted_by_outbox
-                            .then_some(session.outbox_millionths),
-                    );
+                    let fill_level = if query.is_sorted_by_outbox {
+                        session.outbox_millionths
+                    } else {
+                        0
+                    };
                     let sort_key = (
-                        fill_level,
+                        Reverse(fill_level),
                         user.is_none(),
                         user,
                         session.connection_id.clone(),
@@ -141,14 +141,11 @@ pub(super) async fn audits(
     let _throttle = lists.throttle.lock().await;
     let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
-        let names = lists
-            .engine
-            .hub_counts()
-            .into_iter()
-            .map(|counts| counts.hub);
-        for name in
-            names.filter(|name| query.matches_hub(name) && query.matches_search(name.as_str()))
-        {
+        for counts in lists.engine.hub_counts() {
+            let name = counts.hub;
+            if !query.matches_hub(&name) || !query.matches_search(name.as_str()) {
+                continue;
+            }
             let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else {
                 continue;
             };
@@ -209,15 +206,16 @@ impl Lists {
     /// Returns the hubs that match the query's `hub` filter, are running and have sessions. Other hubs are
     /// skipped, because listing must not start a hub or keep an idle one running.
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
-        let hubs = self.engine.hub_counts().into_iter();
-        hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))
-            .filter_map(|counts| {
-                self.engine
-                    .try_get_hub(&counts.hub)
-                    .ok()?
-                    .map(|hub| (counts.hub, hub))
-            })
-            .collect()
+        let mut hubs = Vec::new();
+        for counts in self.engine.hub_counts() {
+            if counts.sessions > 0
+                && query.matches_hub(&counts.hub)
+                && let Ok(Some(hub)) = self.engine.try_get_hub(&counts.hub)
+            {
+                hubs.push((counts.hub, hub));
+            }
+        }
+        hubs
     }
 }
 
@@ -251,31 +249,29 @@ impl<S: Sync> FromRequestParts<S> for ListQuery {
             match (&*name, list) {
                 ("hub", _) => query.hub = Some(parse_hub_name(&value)?),
                 ("search", _) => query.search = value.to_lowercase(),
-                ("limit", _) => {
-                    let limit = value.parse().ok().filter(|limit| *limit <= ROWS_MAX);
-                    query.limit = limit.ok_or_else(|| {
-                        bad_parameter(&format!("must be a number from 0 to {ROWS_MAX}"))
-                    })?;
-                }
-                ("group", "connections") => {
-                    query.group = Some(
-                        GroupName::new(&value)
-                            .map_err(|_| bad_parameter("must be a valid group name"))?,
-                    );
-                }
-                ("order", "connections") if value == "user" || value == "outbox" => {
-                    query.is_sorted_by_outbox = value == "outbox"
-                }
-                ("order", "connections") => return Err(bad_parameter("must be user or outbox")),
-                ("reason", "ended-sessions") => {
-                    let reason = SessionEnd::ALL
-                        .iter()
-                        .find(|reason| reason.as_str() == value);
-                    query.reason =
-                        Some(*reason.ok_or_else(|| {
-                            bad_parameter("must be a reason such as outbox_full")
-                        })?);
-                }
+                ("limit", _) => match value.parse() {
+                    Ok(limit) if limit <= ROWS_MAX => query.limit = limit,
+                    _ => {
+                        let rule = format!("must be a number from 0 to {ROWS_MAX}");
+                        return Err(bad_parameter(&rule));
+                    }
+                },
+                ("group", "connections") => match GroupName::new(&value) {
+                    Ok(group) => query.group = Some(group),
+                    Err(_) => return Err(bad_parameter("must be a valid group name")),
+                },
+                ("order", "connections") => match &*value {
+                    "user" => query.is_sorted_by_outbox = false,
+                    "outbox" => query.is_sorted_by_outbox = true,
+                    _ => return Err(bad_parameter("must be user or outbox")),
+                },
+                ("reason", "ended-sessions") => match SessionEnd::ALL
+                    .iter()
+                    .find(|reason| reason.as_str() == value)
+                {
+                    Some(reason) => query.reason = Some(*reason),
+                    None => return Err(bad_parameter("must be a reason such as outbox_full")),
+                },
                 _ => return Err(bad_parameter(UNKNOWN_PARAMETER)),
             }
         }
@@ -322,10 +318,10 @@ impl<Key: Ord, Item> TopRows<Key, Item> {
     fn offer(&mut self, key: Key, hub: &HubName, item: Item) {
         self.total += 1;
         if self.items.len() == self.limit {
-            let Some(last) = self.items.last_entry().filter(|last| key < last.key().0) else {
-                return;
+            match self.items.last_entry() {
+                Some(last) if key < last.key().0 => last.remove(),
+                _ => return,
             };
-            last.remove();
         }
         self.items.insert((key, hub.clone()), item);
     }

@@ -50,14 +50,8 @@ impl Sampler {
     pub(super) async fn run(self: Arc<Self>) {
         let mut meter = ThroughputMeter::default();
         loop {
-            if self
-                .health
-                .engine
-                .current_config()
-                .get()
-                .admin_key
-                .is_some()
-            {
+            let config = self.health.engine.current_config();
+            if config.get().admin_key.is_some() {
                 self.take_sample(&mut meter);
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -80,16 +74,10 @@ impl Sampler {
             .push_front(self.cluster_sample(&hubs, local_throughput));
         let mut by_hub = self.by_hub.lock();
         let previous = std::mem::take(&mut *by_hub);
-        for HubCounts {
-            hub,
-            messages_in,
-            messages_out,
-            ..
-        } in hubs
-        {
-            let (mut meter, _) = previous.get(&hub).copied().unwrap_or_default();
-            let throughput = meter.update(now, messages_in, messages_out);
-            by_hub.insert(hub, (meter, throughput));
+        for counts in hubs {
+            let (mut meter, _) = previous.get(&counts.hub).copied().unwrap_or_default();
+            let throughput = meter.update(now, counts.messages_in, counts.messages_out);
+            by_hub.insert(counts.hub, (meter, throughput));
         }
     }
 
@@ -101,10 +89,10 @@ impl Sampler {
             local_throughput,
         );
         let local_name = self.node_name();
-        for other_node in self
-            .nodes()
-            .filter(|node| Some(&node.name) != local_name.as_ref())
-        {
+        for other_node in self.nodes() {
+            if Some(&other_node.name) == local_name.as_ref() {
+                continue;
+            }
             sum.sockets += other_node.current.sockets;
             sum.in_per_second += other_node.current.in_per_second;
             sum.out_per_second += other_node.current.out_per_second;
@@ -178,14 +166,13 @@ impl Sampler {
 
 /// Converts the last status that a gateway has reported to a row of the overview. For a gateway whose
 /// heartbeats have ceased, all counts are 0.
-fn node_row(
-    NodeReport {
+fn node_row(report: NodeReport) -> Node {
+    let NodeReport {
         name,
         status,
         throughput,
         is_silent,
-    }: NodeReport,
-) -> Node {
+    } = report;
     let name = name.to_string();
     let version = status.version;
     if is_silent {
@@ -212,16 +199,10 @@ fn node_row(
     }
 }
 
-fn sample(
-    sockets: u64,
-    Throughput {
-        messages_in,
-        messages_out,
-    }: Throughput,
-) -> Sample {
+fn sample(sockets: u64, throughput: Throughput) -> Sample {
     Sample {
         sockets,
-        in_per_second: messages_in.round(),
-        out_per_second: messages_out.round(),
+        in_per_second: throughput.messages_in.round(),
+        out_per_second: throughput.messages_out.round(),
     }
 }

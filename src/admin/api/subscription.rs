@@ -22,12 +22,11 @@ pub(super) async fn show(
     let name = SubscriptionName::new(&name).map_err(|_| AdminError::NoSuchSubscription)?;
     let hub = engine
         .try_get_hub(&hub_name)
-        .map_err(|_| AdminError::Unavailable)?;
+        .map_err(|_| AdminError::Unavailable)?
+        .ok_or(AdminError::NoSuchSubscription)?;
     let details = hub
-        .ok_or(AdminError::NoSuchSubscription)?
         .subscription_details(name)
-        .await;
-    let details = details
+        .await
         .map_err(|_| AdminError::Unavailable)?
         .ok_or(AdminError::NoSuchSubscription)?;
     let now = wall_clock();
@@ -84,11 +83,9 @@ fn message_row(message: &OpenMessage, now: Time) -> OutstandingMessage {
     // A delivery id is `EPOCH.REVISION.PART.LEASE`. Leave out `LEASE`, because anyone who knows the whole id
     // could settle the message in place of its worker.
     let delivery = message.delivery.to_string();
+    let (id, _lease) = delivery.rsplit_once('.').unwrap_or_default();
     OutstandingMessage {
-        id: delivery
-            .rsplit_once('.')
-            .map(|(key, _lease)| key.to_owned())
-            .unwrap_or_default(),
+        id: id.to_owned(),
         state: state.to_owned(),
         attempts: message.attempts,
         age_seconds: now.0.saturating_sub(message.published_at.0) / 1000,

@@ -24,7 +24,8 @@ impl<T> CachedMetric<T> {
         }
         let task = self.task.get_or_insert_with(spawn_task);
         if let Ok(value) = tokio::time::timeout(COLLECT_TIMEOUT, task).await {
-            (self.last_value, self.task) = (value.ok(), None);
+            self.last_value = value.ok();
+            self.task = None;
         }
         self.last_value.as_ref()
     }

@@ -22,6 +22,7 @@ use axum::routing::get;
 use bytes::Bytes;
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -106,11 +107,9 @@ impl Exporter {
         let registry = self.collect().await;
         let mut text = String::new();
         encode(&mut text, &registry)?;
-        Ok(self
-            .cached_response
-            .insert((Instant::now(), text.into()))
-            .1
-            .clone())
+        let text = Bytes::from(text);
+        self.cached_response = Some((Instant::now(), text.clone()));
+        Ok(text)
     }
 
     async fn collect(&mut self) -> Registry {
@@ -187,8 +186,12 @@ async fn scrape(State(exporter): State<Arc<Mutex<Exporter>>>) -> Response {
     }
 }
 
-/// A metric family with the label `hub`.
-type HubFamily<M> = Family<[(&'static str, String); 1], M>;
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct HubLabel {
+    hub: String,
+}
+
+type HubFamily<M> = Family<HubLabel, M>;
 
 fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[HubName]) {
     registry.register(
@@ -269,8 +272,9 @@ fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules
 fn counter_per_hub(hubs: &[HubCounts], value: fn(&HubCounts) -> u64) -> HubFamily<Counter> {
     let family = HubFamily::<Counter>::default();
     for counts in hubs {
+        let hub = counts.hub.to_string();
         family
-            .get_or_create(&[("hub", counts.hub.to_string())])
+            .get_or_create(&HubLabel { hub })
             .inc_by(value(counts));
     }
     family
@@ -279,9 +283,8 @@ fn counter_per_hub(hubs: &[HubCounts], value: fn(&HubCounts) -> u64) -> HubFamil
 fn gauge_per_hub<'a>(values: impl Iterator<Item = (&'a HubName, usize)>) -> HubFamily<Gauge> {
     let family = HubFamily::<Gauge>::default();
     for (hub, value) in values {
-        family
-            .get_or_create(&[("hub", hub.to_string())])
-            .set(value as i64);
+        let hub = hub.to_string();
+        family.get_or_create(&HubLabel { hub }).set(value as i64);
     }
     family
 }

@@ -5,6 +5,7 @@
 
 use oncewire_protocol::hub::{ClientState, SessionSummary};
 use oncewire_protocol::wire::Subprotocol;
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
@@ -18,20 +19,41 @@ const STATES: [ClientState; 4] = [
     ClientState::Remote,
     ClientState::Ending,
 ];
-const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
-    (Subprotocol::Json, "json"),
-    (Subprotocol::JsonReliable, "json_reliable"),
-    (Subprotocol::Protobuf, "protobuf"),
-    (Subprotocol::ProtobufReliable, "protobuf_reliable"),
-    (Subprotocol::Raw, "raw"),
+const SUBPROTOCOLS: [Subprotocol; 5] = [
+    Subprotocol::Json,
+    Subprotocol::JsonReliable,
+    Subprotocol::Protobuf,
+    Subprotocol::ProtobufReliable,
+    Subprotocol::Raw,
 ];
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    state: &'static str,
+    subprotocol: &'static str,
+}
+
+impl Labels {
+    fn new(state: ClientState, subprotocol: Subprotocol) -> Self {
+        let subprotocol = match subprotocol {
+            Subprotocol::Json => "json",
+            Subprotocol::JsonReliable => "json_reliable",
+            Subprotocol::Protobuf => "protobuf",
+            Subprotocol::ProtobufReliable => "protobuf_reliable",
+            Subprotocol::Raw => "raw",
+        };
+        Self {
+            state: client_state_name(state),
+            subprotocol,
+        }
+    }
+}
 
 /// The totals over the sessions of all running hubs.
 #[derive(Debug, Default)]
 pub(super) struct SessionCounts {
-    /// The number of sessions for each state and subprotocol. The outer index is into `STATES`, and the inner
-    /// one into `SUBPROTOCOLS`.
-    sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
+    /// The number of sessions for each state and subprotocol.
+    sessions: Family<Labels, Gauge>,
     outbox_messages: usize,
     outbox_bytes: usize,
     /// The fill level of the fullest outbox, in millionths of its configured limit. After a crash, outbox
@@ -45,12 +67,10 @@ impl SessionCounts {
     pub(super) async fn collect(engine: Engine) -> Self {
         let mut totals = Self::default();
         let mut throttle = ScanThrottle::default();
-        for counts in engine
-            .hub_counts()
-            .into_iter()
-            .filter(|counts| counts.sessions > 0)
-        {
-            if let Ok(Some(hub)) = engine.try_get_hub(&counts.hub) {
+        for counts in engine.hub_counts() {
+            if counts.sessions > 0
+                && let Ok(Some(hub)) = engine.try_get_hub(&counts.hub)
+            {
                 // A hub that has stopped in the meantime has no sessions to count.
                 let _ = hub
                     .list_sessions(&mut throttle, None, |session| totals.add_session(&session))
@@ -61,15 +81,8 @@ impl SessionCounts {
     }
 
     fn add_session(&mut self, session: &SessionSummary) {
-        let state = STATES
-            .iter()
-            .position(|state| *state == session.client_state);
-        let subprotocol = SUBPROTOCOLS
-            .iter()
-            .position(|(subprotocol, _)| *subprotocol == session.subprotocol);
-        if let Some((state, subprotocol)) = state.zip(subprotocol) {
-            self.sessions[state][subprotocol] += 1;
-        }
+        let labels = Labels::new(session.client_state, session.subprotocol);
+        self.sessions.get_or_create(&labels).inc();
         if session.client_state != ClientState::Remote {
             self.outbox_messages += session.outbox_messages;
             self.outbox_bytes += session.outbox_bytes;
@@ -80,18 +93,19 @@ impl SessionCounts {
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        let sessions = Family::<[(&str, &str); 2], Gauge>::default();
-        for (state, counts) in STATES.map(client_state_name).into_iter().zip(self.sessions) {
-            for ((_, subprotocol), count) in SUBPROTOCOLS.into_iter().zip(counts) {
-                sessions
-                    .get_or_create(&[("state", state), ("subprotocol", subprotocol)])
-                    .set(count);
+        // Export the series without sessions too.
+        for state in STATES {
+            for subprotocol in SUBPROTOCOLS {
+                drop(
+                    self.sessions
+                        .get_or_create(&Labels::new(state, subprotocol)),
+                );
             }
         }
         registry.register(
             "clients",
             "Sessions of all hubs, by client state and subprotocol",
-            sessions,
+            self.sessions.clone(),
         );
         let help = "Messages waiting to be sent or acknowledged, counted once per recipient";
         registry.register(

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use oncewire_protocol::hub::SubscriptionStatus;
 use oncewire_protocol::wire::HubName;
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -17,8 +18,11 @@ use crate::engine::Engine;
 /// Maximum number of subscriptions, of all hubs together, that have their own series.
 const LABELLED_SUBSCRIPTIONS_MAX: usize = 1000;
 
-/// A metric family with the labels `hub` and `subscription`.
-type SubscriptionFamily<M> = Family<[(&'static str, String); 2], M>;
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    hub: String,
+    subscription: String,
+}
 
 /// The subscriptions of the running hubs.
 #[derive(Debug, Default)]
@@ -31,11 +35,13 @@ pub(super) struct SubscriptionMetrics {
 
 impl SubscriptionMetrics {
     pub(super) async fn collect(engine: Engine) -> Self {
-        let hubs = engine.subscriptions().await.into_iter();
-        Self::select(
-            hubs.flat_map(|(hub, _, all)| all.into_iter().map(move |status| (hub.clone(), status)))
-                .collect(),
-        )
+        let mut all = Vec::new();
+        for (hub, _, statuses) in engine.subscriptions().await {
+            for status in statuses {
+                all.push((hub.clone(), status));
+            }
+        }
+        Self::select(all)
     }
 
     /// Keeps up to `LABELLED_SUBSCRIPTIONS_MAX` subscriptions, preferring those that alerts are most likely
@@ -63,21 +69,18 @@ impl SubscriptionMetrics {
             ConstGauge::new(self.total),
         );
         let registry = registry.sub_registry_with_prefix("subscription");
-        let labelled = || {
-            self.labelled.iter().map(|(hub, status)| {
-                (
-                    [
-                        ("hub", hub.to_string()),
-                        ("subscription", status.name.to_string()),
-                    ],
-                    status,
-                )
-            })
-        };
+        let mut labelled = Vec::new();
+        for (hub, status) in &self.labelled {
+            let labels = Labels {
+                hub: hub.to_string(),
+                subscription: status.name.to_string(),
+            };
+            labelled.push((labels, status));
+        }
         let mut gauge = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> f64| {
-            let family = SubscriptionFamily::<Gauge<f64, AtomicU64>>::default();
-            for (labels, status) in labelled() {
-                family.get_or_create(&labels).set(value(status));
+            let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+            for (labels, status) in &labelled {
+                family.get_or_create(labels).set(value(status));
             }
             registry.register(name, help, family);
         };
@@ -109,9 +112,9 @@ impl SubscriptionMetrics {
         gauge("backlog_fill_ratio", help, backlog_fill_ratio);
 
         let mut counter = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> u64| {
-            let family = SubscriptionFamily::<Counter>::default();
-            for (labels, status) in labelled() {
-                family.get_or_create(&labels).inc_by(value(status));
+            let family = Family::<Labels, Counter>::default();
+            for (labels, status) in &labelled {
+                family.get_or_create(labels).inc_by(value(status));
             }
             registry.register(name, help, family);
         };

@@ -56,21 +56,19 @@ impl SystemMetrics {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces, so
         // splitting starts after its closing parenthesis, at field 3.
-        let field = |number: usize| {
-            stat.rsplit_once(')')?
-                .1
-                .split_whitespace()
-                .nth(number - 3)?
-                .parse::<u64>()
-                .ok()
-        };
+        let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
+        let fields: Vec<_> = fields.split_whitespace().collect();
+        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         let ticks_per_second = clock_ticks_per_second();
-        self.cpu_seconds = field(14)
-            .zip(field(15))
-            .map(|(user, system)| (user + system) as f64 / ticks_per_second as f64);
-        let started_at = boot_time()
-            .zip(field(22))
-            .map(|(boot, since_boot)| boot + since_boot / ticks_per_second);
+        if let Some(user) = field(14)
+            && let Some(system) = field(15)
+        {
+            self.cpu_seconds = Some((user + system) as f64 / ticks_per_second as f64);
+        }
+        let started_at = match (boot_time(), field(22)) {
+            (Some(boot), Some(since_boot)) => Some(boot + since_boot / ticks_per_second),
+            _ => None,
+        };
         self.add_gauge(
             "process_start_time_seconds",
             "Start time since the Unix epoch",
@@ -111,8 +109,8 @@ impl SystemMetrics {
         let Ok(disk) = rustix::fs::statvfs(data_dir) else {
             return;
         };
-        let [size, free] =
-            [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.checked_mul(disk.f_frsize));
+        let size = disk.f_blocks.checked_mul(disk.f_frsize);
+        let free = disk.f_bavail.checked_mul(disk.f_frsize);
         self.add_gauge(
             "oncewire_disk_size_bytes",
             "Size of the data directory's file system",
@@ -126,7 +124,9 @@ impl SystemMetrics {
     }
 
     fn add_gauge(&mut self, name: &'static str, help: &'static str, value: Option<u64>) {
-        self.gauges.extend(value.map(|value| (name, help, value)));
+        if let Some(value) = value {
+            self.gauges.push((name, help, value));
+        }
     }
 }
 

@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     let (code, message) = failure.into_code_and_message();
     // If the buffered log lines could not be written in time, nobody is reading standard error. Skip the
     // message then, because writing it would block.
-    if let Some(message) = message.filter(|_| is_stderr_drained) {
+    if is_stderr_drained && let Some(message) = message {
         let prefix = console::style("oncewire:").for_stderr().red().bold();
         let _ = writeln!(std::io::stderr(), "{prefix} {message}");
     }

@@ -77,15 +77,16 @@ impl Drop for PolledBar {
 /// Returns the number of 512-byte blocks used by the files under `directory`. Does not follow symbolic links,
 /// and skips entries that can't be read, such as files that have just been deleted.
 fn disk_blocks(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| {
-            let metadata = entry.metadata().ok()?;
-            Some(if metadata.is_dir() {
-                disk_blocks(&entry.path())
-            } else {
-                metadata.blocks()
-            })
-        })
-        .sum()
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return 0;
+    };
+    let mut blocks = 0;
+    for entry in entries.flatten() {
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => blocks += disk_blocks(&entry.path()),
+            Ok(metadata) => blocks += metadata.blocks(),
+            Err(_) => {}
+        }
+    }
+    blocks
 }

@@ -1,6 +1,6 @@
 //! `oncewire health`: a health check for container images that have no curl.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -73,11 +73,8 @@ async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
     }
-    let [ipv4, ipv6] = [
-        IpAddr::from(Ipv4Addr::LOCALHOST),
-        Ipv6Addr::LOCALHOST.into(),
-    ]
-    .map(|ip| SocketAddr::new(ip, listen.port()));
+    let ipv4 = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
+    let ipv6 = SocketAddr::from((Ipv6Addr::LOCALHOST, listen.port()));
     let accepts = async |address| {
         matches!(
             timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await,

@@ -76,11 +76,9 @@ pub struct TokenArgs {
 
 /// Prints a client URL with a token built from the flags, the environment and the configuration file.
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
-    let access_key = args.access_key.clone();
-    let public_urls = args.endpoint.clone();
     let overrides = Overrides {
-        access_key,
-        public_urls,
+        access_key: args.access_key.clone(),
+        public_urls: args.endpoint.clone(),
         ..Overrides::default()
     };
     let config =
@@ -102,17 +100,17 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     if args.roles.iter().any(|role| role.trim().is_empty()) {
         return Err(usage_failure("--role is empty"));
     }
-    let (producers, permissions): (Vec<_>, Vec<_>) = args
-        .roles
-        .iter()
-        .partition(|role| role.starts_with(ProducerEpoch::ROLE_PREFIX));
-    if !producers
-        .iter()
-        .all(|role| ProducerEpoch::is_well_formed(&role[ProducerEpoch::ROLE_PREFIX.len()..]))
-    {
-        return Err(usage_failure(
-            "--role: write oncewire.producer.NAME@POSITION, with the text that :fence returns",
-        ));
+    let mut unknown_roles = Vec::new();
+    for role in &args.roles {
+        match role.strip_prefix(ProducerEpoch::ROLE_PREFIX) {
+            Some(epoch) if !ProducerEpoch::is_well_formed(epoch) => {
+                return Err(usage_failure(
+                    "--role: write oncewire.producer.NAME@POSITION, with the text that :fence returns",
+                ));
+            }
+            None if !Permissions::is_role(role) => unknown_roles.push(role),
+            _ => {}
+        }
     }
     let grant = ClientGrant {
         endpoint: &endpoint(&config)?,
@@ -125,10 +123,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     let url = keys
         .client_url(&grant, engine::wall_clock().unix_seconds())
         .map_err(usage_failure)?;
-    for role in permissions
-        .iter()
-        .filter(|role| !Permissions::is_role(role))
-    {
+    for role in unknown_roles {
         // An unknown role gets only a warning, because the application may give it its own meaning.
         let _ = writeln!(
             std::io::stderr(),
@@ -142,13 +137,11 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
 
 /// Returns the URL at which clients reach a gateway with this configuration.
 fn endpoint(config: &Config) -> Result<Url, Failure> {
-    let http = config
-        .http_address()
-        .map(|local_address| (Scheme::Http, local_address));
-    let https = config
-        .https_address()
-        .map(|local_address| (Scheme::Https, local_address));
     // Prefer https, as a running gateway does when it prints its endpoint.
-    let (scheme, local_address) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
-    Ok(config.endpoint(scheme, local_address).parse()?)
+    let endpoint = match (config.https_address(), config.http_address()) {
+        (Some(address), _) => config.endpoint(Scheme::Https, address),
+        (None, Some(address)) => config.endpoint(Scheme::Http, address),
+        (None, None) => config.endpoint(Scheme::Https, config.tls_listen),
+    };
+    Ok(endpoint.parse()?)
 }

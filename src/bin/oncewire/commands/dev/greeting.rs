@@ -69,14 +69,10 @@ pub fn format_greeting(
         }
         _ => String::new(),
     };
-    let [listen, send, kill] = [
-        format!("{program} listen lobby{connect_flag}"),
-        format!(
-            "for n in $(seq 1000); do echo $n; sleep 0.5; done | {program} send lobby{connect_flag}"
-        ),
-        format!("kill -9 {}", std::process::id()),
-    ]
-    .map(|command| style(command).bold());
+    let listen = style(format!("{program} listen lobby{connect_flag}")).bold();
+    let numbers = "for n in $(seq 1000); do echo $n; sleep 0.5; done";
+    let send = style(format!("{numbers} | {program} send lobby{connect_flag}")).bold();
+    let kill = style(format!("kill -9 {}", std::process::id())).bold();
     let kill_effect = describe_kill_effect(config.store, config.hub(DEVELOPMENT_HUB).durability);
     let _ = write!(
         greeting,
@@ -118,7 +114,9 @@ fn describe_kill_effect(store: Store, durability: Durability) -> &'static str {
 
 /// Returns the path of the self-signed certificate that clients must trust, if it is stored on disk.
 fn certificate_path(config: &Config) -> Option<PathBuf> {
-    let is_on_disk = config.tls_self_signed && config.store == Store::Disk;
-    let file = is_on_disk.then(|| config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE))?;
+    if !config.tls_self_signed || config.store != Store::Disk {
+        return None;
+    }
+    let file = config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE);
     Some(std::path::absolute(&file).unwrap_or(file))
 }

@@ -49,7 +49,9 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
     let mut hubs = store.hubs().await?;
     let mut results = Vec::new();
     hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
-    if let Some(hub) = hub_filter.filter(|_| hubs.is_empty()) {
+    if let Some(hub) = hub_filter
+        && hubs.is_empty()
+    {
         return Err(usage_failure(format!("there is no hub {hub} in NATS")));
     }
     for hub in &hubs {

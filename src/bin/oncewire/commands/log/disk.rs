@@ -193,9 +193,10 @@ fn scan_hubs(
         damage_count += problems.len();
         progress.suspend(|| {
             print(&summary)?;
-            problems
-                .iter()
-                .try_for_each(|damage| print(&format!("  damaged: {damage}")))
+            for damage in &problems {
+                print(&format!("  damaged: {damage}"))?;
+            }
+            Ok::<_, Failure>(())
         })?;
     }
     progress.finish_and_clear();
@@ -207,14 +208,12 @@ fn scan_hubs(
 
 /// Describes a hub's epoch, checkpoints, records and segments.
 fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
-    let mut text = format!(
-        "hub {hub}: {}",
-        if report.problems.is_empty() {
-            "ok"
-        } else {
-            "damaged"
-        }
-    );
+    let verdict = if report.problems.is_empty() {
+        "ok"
+    } else {
+        "damaged"
+    };
+    let mut text = format!("hub {hub}: {verdict}");
     // Writing to a `String` cannot fail.
     if let Some(epoch) = report.epoch {
         let _ = write!(text, "\n  epoch {:032x}", epoch.0);

@@ -21,13 +21,14 @@ impl KindCounts {
 
 impl fmt::Display for KindCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(kind, (count, bytes))| {
+        for (kind, &(count, bytes)) in &self.0 {
             write!(
                 f,
                 "\n    {kind}: {}, {} bytes",
-                HumanCount(*count),
-                HumanCount(*bytes)
-            )
-        })
+                HumanCount(count),
+                HumanCount(bytes)
+            )?;
+        }
+        Ok(())
     }
 }

@@ -160,13 +160,12 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
     })
 }
 
-async fn create(
-    CreateArgs {
+async fn create(args: &CreateArgs) -> Result<(), Failure> {
+    let CreateArgs {
         settings,
         from,
         subscription,
-    }: &CreateArgs,
-) -> Result<(), Failure> {
+    } = args;
     let ShowArgs { name, json, .. } = subscription;
     let client = RestClient::new(&subscription.rest)?;
     let body = serde_json::to_string(&CreateBody {
@@ -193,15 +192,12 @@ async fn create(
 
 async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
     let client = RestClient::new(rest)?;
-    let body = client
-        .call(Method::GET, &["subscriptions"], String::new())
-        .await?
-        .into_body();
+    let body = client.get(&["subscriptions"]).await?;
     if *json {
-        return parse::<List<&RawValue>>(&body)?
-            .value
-            .into_iter()
-            .try_for_each(print_json);
+        for subscription in parse::<List<&RawValue>>(&body)?.value {
+            print_json(subscription)?;
+        }
+        return Ok(());
     }
     let subscriptions = parse::<List<Subscription>>(&body)?.value;
     if subscriptions.is_empty() {
@@ -275,10 +271,7 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
         .iter()
         .filter_map(|text| GroupPattern::parse(text))
         .collect();
-    let body = client
-        .call(Method::GET, &["subscriptions"], String::new())
-        .await?
-        .into_body();
+    let body = client.get(&["subscriptions"]).await?;
     let others = parse::<List<Subscription>>(&body)?.value.into_iter();
     let dead_letter_groups: Vec<_> = others
         .filter_map(|other| other.settings.dead_letter_group)
@@ -306,14 +299,7 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
 
 /// Requests a subscription's settings and counters as JSON. Fails if the subscription does not exist.
 async fn fetch(client: &RestClient, name: &SubscriptionName) -> Result<bytes::Bytes, Failure> {
-    Ok(client
-        .call(
-            Method::GET,
-            &["subscriptions", name.as_str()],
-            String::new(),
-        )
-        .await?
-        .into_body())
+    client.get(&["subscriptions", name.as_str()]).await
 }
 
 fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {

@@ -133,10 +133,16 @@ pub(super) async fn run(
         .into());
     }
     let mut replayed = 0;
-    let mut outcome = Ok(true);
-    while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
-        outcome = replay_next(client, args).await;
-        replayed += u64::from(matches!(outcome, Ok(true)));
+    let mut outcome = Ok(());
+    while replayed < args.count.unwrap_or(backlog) {
+        match replay_next(client, args).await {
+            Ok(true) => replayed += 1,
+            Ok(false) => break,
+            Err(failure) => {
+                outcome = Err(failure);
+                break;
+            }
+        }
     }
     print(&format!("replayed dead letters: {replayed}"))?;
     if has_extra_attempt && outcome.is_ok() {
@@ -144,7 +150,8 @@ pub(super) async fn run(
     } else if has_extra_attempt {
         print("raised deliveries-max by 1, to keep the message that was not replayed")?;
     }
-    if !outcome? && replayed < backlog {
+    outcome?;
+    if replayed < backlog && args.count.is_none_or(|count| replayed < count) {
         let left = backlog - replayed;
         return Err(
             anyhow!("dead letters that are leased or in backoff: {left}. Try again later").into(),
@@ -192,18 +199,18 @@ async fn change_attempts(
     change: i32,
 ) -> Result<bool, Failure> {
     let path = ["subscriptions", args.name.as_str()];
-    let response = client.call(Method::GET, &path, String::new()).await?;
-    let mut settings: Settings = serde_json::from_slice(response.body())?;
-    let attempts = settings
-        .deliveries_max
-        .and_then(|attempts| attempts.checked_add_signed(change));
-    settings.deliveries_max = attempts.filter(|attempts| (1..=DELIVERIES_MAX).contains(attempts));
-    if settings.deliveries_max.is_some() {
-        client
-            .call(Method::PUT, &path, serde_json::to_string(&settings)?)
-            .await?;
+    let mut settings: Settings = serde_json::from_slice(&client.get(&path).await?)?;
+    let Some(attempts) = settings.deliveries_max else {
+        return Ok(false);
+    };
+    let attempts = attempts.saturating_add_signed(change);
+    if !(1..=DELIVERIES_MAX).contains(&attempts) {
+        return Ok(false);
     }
-    Ok(settings.deliveries_max.is_some())
+    settings.deliveries_max = Some(attempts);
+    let body = serde_json::to_string(&settings)?;
+    client.call(Method::PUT, &path, body).await?;
+    Ok(true)
 }
 
 /// Publishes and completes a dead letter in one transaction. Retries up to `RETRIES_MAX` times while a

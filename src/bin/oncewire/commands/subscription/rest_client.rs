@@ -94,6 +94,12 @@ impl RestClient {
         })
     }
 
+    /// Returns the body of a successful `GET`.
+    pub async fn get(&self, path: &[&str]) -> Result<Bytes, Failure> {
+        let response = self.call(Method::GET, path, String::new()).await?;
+        Ok(response.into_body())
+    }
+
     /// Like [`send`](Self::send), but fails unless the status is 2xx.
     pub async fn call(
         &self,
