@@ -1,14 +1,20 @@
 //! Middleware that limits the number and the duration of concurrent HTTP requests.
+//!
+//! tower's concurrency limit does not fit, because it is fixed and counts a request until its
+//! response. The API's limit leaves out pulls, and requests that wait for their body.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::Router;
+use axum::error_handling::HandleErrorLayer;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use axum::{BoxError, Router};
+use tower::ServiceBuilder;
 
 use crate::edge::listener::watch_body;
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
@@ -27,7 +33,6 @@ pub fn with_limits(
 ) -> Router {
     let limiter = Limiter {
         requests_max: Box::new(requests_max),
-        timeout,
         label,
         in_flight: Arc::default(),
         counters: Arc::clone(counters),
@@ -37,14 +42,21 @@ pub fn with_limits(
         ),
         timeout_throttle: LogThrottle::new("HTTP requests are timing out", label.as_str()),
     };
-    router.layer(from_fn_with_state(Arc::new(limiter), enforce_limits))
+    let limiter = Arc::new(limiter);
+    let concurrency_limit = from_fn_with_state(Arc::clone(&limiter), limit_concurrency);
+    // Routes can't fail, so every error is the timeout's.
+    let on_timeout = move |_: BoxError| ready(limiter.reject_timed_out());
+    let layers = ServiceBuilder::new()
+        .layer(concurrency_limit)
+        .layer(HandleErrorLayer::new(on_timeout))
+        .timeout(timeout);
+    router.layer(layers)
 }
 
 /// The limits and the state of one group of routes.
 struct Limiter {
     /// Returns the current concurrency limit.
     requests_max: Box<dyn Fn() -> usize + Send + Sync>,
-    timeout: Duration,
     /// Identifies the group of routes in metrics and logs.
     label: RequestAbort,
     /// The number of requests that count against `requests_max`.
@@ -56,7 +68,7 @@ struct Limiter {
     timeout_throttle: LogThrottle,
 }
 
-async fn enforce_limits(
+async fn limit_concurrency(
     State(limiter): State<Arc<Limiter>>,
     mut request: Request,
     next: Next,
@@ -72,9 +84,7 @@ async fn enforce_limits(
     if matches!(limiter.label, RequestAbort::Api) {
         request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
     }
-    tokio::time::timeout(limiter.timeout, next.run(request))
-        .await
-        .map_err(|_| limiter.reject_timed_out())
+    Ok(next.run(request).await)
 }
 
 impl Limiter {
