@@ -167,25 +167,22 @@ impl MessageTracer {
 impl Observer for MessageTracer {
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>> {
         let hash = self.hash(&record.key.append);
-        let (parent, _publish) = match self.records.lock().peek_mut(&hash) {
+        let mut publish = None;
+        let parent = match self.records.lock().peek_mut(&hash) {
             Some(traced) => {
                 take_span(&mut traced.append, None);
-                (
-                    traced.parent,
-                    if is_own {
-                        take_span(&mut traced.publish, None)
-                    } else {
-                        None
-                    },
-                )
+                if is_own {
+                    publish = take_span(&mut traced.publish, None);
+                }
+                traced.parent
             }
-            None => (self.sample_publish(record, hash)?, None),
+            None => self.sample_publish(record, hash)?,
         };
         let span = self.tracer.child_span(parent, "fold");
         Some(Box::new(FoldSpan {
             tracer: self.tracer,
             span,
-            _publish,
+            _publish: publish,
         }))
     }
 }

@@ -102,7 +102,9 @@ fn only_a_valid_and_sampled_traceparent_is_continued() {
 fn a_stalled_collector_does_not_block_and_dropped_spans_are_counted() {
     let (tracer, exported, counters) = tracer(1.0);
     let exporter_lock = exported.0.lock();
-    (0..=QUEUED_SPANS_MAX).for_each(|_| drop(tracer.child_span(PARENT, "early")));
+    for _ in 0..=QUEUED_SPANS_MAX {
+        drop(tracer.child_span(PARENT, "early"));
+    }
     drop(exporter_lock);
     tracer.flush();
     drop(tracer.child_span(PARENT, "late"));
@@ -157,9 +159,9 @@ fn the_oldest_traced_record_is_evicted_at_the_limit() {
         .take(RECORDS_MAX + 1)
         .map(|boot| Hub::booted_record(BootId(boot), Time(0), false))
         .collect();
-    records
-        .iter()
-        .for_each(|record| traces.link_request(&record.key.append, PARENT));
+    for record in &records {
+        traces.link_request(&record.key.append, PARENT);
+    }
     assert!(traces.on_apply(&records[0], true).is_none());
     assert!(traces.on_apply(&records[1], true).is_some());
 }

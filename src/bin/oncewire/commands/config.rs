@@ -80,12 +80,13 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
         ("nats_tls_cert", &config.nats_tls_cert),
         ("nats_tls_key", &config.nats_tls_key),
     ] {
-        let Some(path) = path.as_ref().filter(|_| config.store == Store::Nats) else {
-            continue;
-        };
-        File::open(path).map_err(|error| {
-            Failure::Usage(format!("{key}: can't read {}: {error}", path.display()))
-        })?;
+        if config.store == Store::Nats
+            && let Some(path) = path
+            && let Err(error) = File::open(path)
+        {
+            let path = path.display();
+            return Err(Failure::Usage(format!("{key}: can't read {path}: {error}")));
+        }
     }
     let warnings = serve::warnings(&config);
     // Check the trace settings, and build a gateway without starting it. This reads the files that a real
@@ -151,7 +152,8 @@ fn override_sources() -> BTreeMap<String, String> {
     while let Some((name, subcommand_matches)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)
     {
-        (command, matches) = (subcommand, subcommand_matches);
+        command = subcommand;
+        matches = subcommand_matches;
     }
     let key_and_source = |argument: &clap::Arg| {
         let key = argument.get_id().as_str();
