@@ -7,17 +7,19 @@ pub mod api;
 pub mod control;
 pub mod metrics;
 
+use std::num::NonZero;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::Router;
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Json, body::Body};
 use oncewire_protocol::hub::{ClientState, SubscriptionStatus};
+use oncewire_protocol::log::HealthStatus;
 use oncewire_protocol::wire::HubName;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 
 use crate::engine::{Engine, MembershipState};
@@ -104,57 +106,33 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns the name of the health status, such as `ready` or `damaged`.
-    pub fn status(&self) -> &'static str {
-        self.check().1.map_or("ready", |report| report.status)
+    /// Returns the status that the health check reports.
+    pub fn status(&self) -> HealthStatus {
+        self.check().status
     }
 
-    /// Returns the HTTP status and the body of the health check. There is no body if nothing is wrong.
-    fn check(&self) -> (StatusCode, Option<HealthReport>) {
-        let Self {
-            readiness,
-            engine,
-            start_with_damaged_hubs,
-        } = self;
-        let stage = *readiness.0.borrow();
-        let damaged = engine.damaged_hubs();
-        let (code, report) = evaluate_health(
+    fn check(&self) -> HealthReport {
+        let engine = &self.engine;
+        let stage = *self.readiness.0.borrow();
+        let mut report = evaluate_health(
             stage,
             engine.membership(),
-            &damaged,
-            *start_with_damaged_hubs,
+            &engine.damaged_hubs(),
+            self.start_with_damaged_hubs,
         );
-        let is_damaged = report
-            .as_ref()
-            .is_some_and(|report| report.status == "damaged");
-        if is_damaged && engine.is_damage_cluster_wide() {
-            // Every gateway of the cluster has the same damage, so return 200. With 503, all gateways would
-            // fail their checks together, and the load balancer would take the healthy hubs offline too.
-            return (StatusCode::OK, report);
-        }
-        if code == StatusCode::OK && engine.is_storage_full() {
-            // Return 200 although storage is full. A load balancer must let clients resume, because their
+        if report.status == HealthStatus::Damaged && engine.is_damage_cluster_wide() {
+            // With 503, all gateways would fail their checks together, and the load balancer would
+            // take the healthy hubs offline too.
+            report.code = StatusCode::OK;
+        } else if report.status == HealthStatus::Ready && engine.is_storage_full() {
+            // The check still passes. A load balancer must let clients resume, because their
             // sequence acks allow the logs to be trimmed, which frees space.
-            return (
-                code,
-                Some(HealthReport {
-                    status: "full",
-                    ..report.unwrap_or_default()
-                }),
-            );
+            report.status = HealthStatus::Full;
+        } else if report.status != HealthStatus::Ready && engine.is_isolated_by_full_storage() {
+            // NATS has no space for the heartbeats. Report that cause rather than the isolation.
+            report.status = HealthStatus::Full;
         }
-        // A gateway counts as isolated when it does not read its own heartbeats back. If that is because NATS
-        // has no space to store them, report the cause (`full`) rather than `isolated`.
-        if engine.is_isolated_by_full_storage() {
-            return (
-                code,
-                report.map(|report| HealthReport {
-                    status: "full",
-                    ..report
-                }),
-            );
-        }
-        (code, report)
+        report
     }
 }
 
@@ -182,51 +160,53 @@ pub fn router(health: Health) -> Router {
 pub fn starting_router() -> Router {
     Router::new()
         .route(LIVE_PATH, get(get_liveness))
-        .fallback(async || respond(evaluate_health(Stage::Starting, None, &[], false)))
+        .fallback(async || evaluate_health(Stage::Starting, None, &[], false))
 }
 
 async fn get_liveness() -> Response {
     ([(header::CACHE_CONTROL, "no-store")], "ok\n").into_response()
 }
 
-async fn get_health(State(health): State<Health>) -> Response {
-    respond(health.check())
+async fn get_health(State(health): State<Health>) -> HealthReport {
+    health.check()
 }
 
-fn respond((status, report): (StatusCode, Option<HealthReport>)) -> Response {
-    let headers = [
-        (
-            header::HeaderName::from_static("api-supported-versions"),
-            API_SUPPORTED_VERSIONS,
-        ),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
-    let body = report.map_or_else(
-        || Body::empty().into_response(),
-        |report| Json(report).into_response(),
-    );
-    (
-        status,
-        headers.map(|(name, value)| (name, HeaderValue::from_static(value))),
-        body,
-    )
-        .into_response()
-}
-
-/// The JSON body of a health response.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+/// The response of the health check.
+#[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct HealthReport {
-    /// One of `ready`, `starting`, `stopping`, `isolated`, `clock-skew`, `damaged` and `full`.
-    status: &'static str,
+    #[serde(skip)]
+    code: StatusCode,
+    #[serde(serialize_with = "serialize_status")]
+    status: HealthStatus,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     damaged_hubs: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    damaged_hub_count: Option<usize>,
+    damaged_hub_count: Option<NonZero<usize>>,
 }
 
-/// Returns the HTTP status and body of the health check, before `Health::check` adjusts them for full storage
-/// and for damage that affects the whole cluster.
+fn serialize_status<S: Serializer>(
+    status: &HealthStatus,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(status.as_str())
+}
+
+impl IntoResponse for HealthReport {
+    fn into_response(self) -> Response {
+        let headers = [
+            ("api-supported-versions", API_SUPPORTED_VERSIONS),
+            ("cache-control", "no-store"),
+        ];
+        if self.status == HealthStatus::Ready && self.damaged_hubs.is_empty() {
+            return (self.code, headers).into_response();
+        }
+        (self.code, headers, Json(self)).into_response()
+    }
+}
+
+/// Returns the result of the health check, before `Health::check` adjusts it for full storage and
+/// for damage that affects the whole cluster.
 ///
 /// `membership` is `None` if the gateway is not in a cluster. If `allows_damaged_hubs` is set, the `damaged`
 /// hubs are named in the body, but do not fail the check.
@@ -235,35 +215,27 @@ fn evaluate_health(
     membership: Option<MembershipState>,
     damaged: &[HubName],
     allows_damaged_hubs: bool,
-) -> (StatusCode, Option<HealthReport>) {
-    let status = match stage {
-        Stage::Starting => "starting",
-        Stage::Stopping => "stopping",
-        Stage::Ready if membership == Some(MembershipState::Isolated) => "isolated",
-        Stage::Ready if membership == Some(MembershipState::ClockSkewed) => "clock-skew",
-        Stage::Ready if damaged.is_empty() => return (StatusCode::OK, None),
-        Stage::Ready if allows_damaged_hubs => "ready",
-        Stage::Ready => "damaged",
+) -> HealthReport {
+    let status = match (stage, membership) {
+        (Stage::Starting, _) => HealthStatus::Starting,
+        (Stage::Stopping, _) => HealthStatus::Stopping,
+        (Stage::Ready, Some(MembershipState::Isolated)) => HealthStatus::Isolated,
+        (Stage::Ready, Some(MembershipState::ClockSkewed)) => HealthStatus::ClockSkew,
+        (Stage::Ready, _) if damaged.is_empty() || allows_damaged_hubs => HealthStatus::Ready,
+        (Stage::Ready, _) => HealthStatus::Damaged,
     };
-    let code = if status == "ready" {
+    let code = if status == HealthStatus::Ready {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
-    let damaged_hub_count = Some(damaged.len()).filter(|count| *count > 0);
-    let damaged_hubs = damaged
-        .iter()
-        .take(DAMAGED_NAMED_MAX)
-        .map(HubName::to_string)
-        .collect();
-    (
+    let named_hubs = damaged.iter().take(DAMAGED_NAMED_MAX);
+    HealthReport {
         code,
-        Some(HealthReport {
-            status,
-            damaged_hubs,
-            damaged_hub_count,
-        }),
-    )
+        status,
+        damaged_hubs: named_hubs.map(HubName::to_string).collect(),
+        damaged_hub_count: NonZero::new(damaged.len()),
+    }
 }
 
 /// Returns the name of a client state in metrics and in the admin API.
@@ -283,6 +255,7 @@ fn backlog_fill_ratio(status: &SubscriptionStatus) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::Body;
     use axum::http::{Method, Request};
     use http_body_util::BodyExt;
     use oncewire_protocol::log::BootId;
@@ -350,30 +323,30 @@ mod tests {
         let hubs: Vec<_> = (100..250)
             .map(|n| HubName::new(&format!("hub{n}")).unwrap())
             .collect();
-        let json = |report: Option<HealthReport>| serde_json::to_string(&report.unwrap()).unwrap();
-        let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..2], false);
-        assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
+        let json = |report: HealthReport| serde_json::to_string(&report).unwrap();
+        let report = evaluate_health(Stage::Ready, None, &hubs[..2], false);
+        assert_eq!(report.code, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(
             json(report),
             r#"{"status":"damaged","damagedHubs":["hub100","hub101"],"damagedHubCount":2}"#
         );
-        let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..1], true);
-        assert_eq!(code, StatusCode::OK);
+        let report = evaluate_health(Stage::Ready, None, &hubs[..1], true);
+        assert_eq!(report.code, StatusCode::OK);
         assert_eq!(
             json(report),
             r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#
         );
-        let (code, report) = evaluate_health(Stage::Starting, None, &hubs[..1], true);
+        let report = evaluate_health(Stage::Starting, None, &hubs[..1], true);
         assert_eq!(
-            code,
+            report.code,
             StatusCode::SERVICE_UNAVAILABLE,
             "other hubs may still be loading"
         );
-        assert_eq!(report.unwrap().status, "starting");
-        let report = evaluate_health(Stage::Ready, None, &hubs, false).1.unwrap();
+        assert_eq!(report.status, HealthStatus::Starting);
+        let report = evaluate_health(Stage::Ready, None, &hubs, false);
         assert_eq!(
             (report.damaged_hubs.len(), report.damaged_hub_count),
-            (DAMAGED_NAMED_MAX, Some(150))
+            (DAMAGED_NAMED_MAX, NonZero::new(150))
         );
     }
 

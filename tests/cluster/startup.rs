@@ -7,7 +7,7 @@ use oncewire::engine::{Action, Engine, EngineOptions};
 use oncewire::gateway::nats_settings;
 use oncewire::store::NatsStore;
 use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{Audience, BootId, RECORD_VERSION, Selection};
+use oncewire_protocol::log::{Audience, BootId, HealthStatus, RECORD_VERSION, Selection};
 use oncewire_protocol::wire::{HubName, UserId};
 use oncewire_test_nats::Nats;
 use serde_json::Value;
@@ -177,7 +177,7 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
         ..CheckpointConfig::default()
     };
     let leader = engine_in_this_process(&cluster, often).await;
-    tokio::spawn(leader.clone().run_cluster_task(0, || "ready"));
+    tokio::spawn(leader.clone().run_cluster_task(0, || HealthStatus::Ready));
     let hub = with_timeout(leader.get_or_create_hub(&HubName::new(HUB).unwrap()))
         .await
         .unwrap();
@@ -288,7 +288,7 @@ async fn a_start_that_came_too_late_is_retried() {
         let a = cluster.node("a").await;
         a.reliable("ann").await;
         a.stop().await;
-        tokio::spawn(late.clone().run_cluster_task(0, || "ready"));
+        tokio::spawn(late.clone().run_cluster_task(0, || HealthStatus::Ready));
     });
     assert_eq!(
         hub.unwrap()
@@ -315,7 +315,7 @@ async fn creating_a_token_needs_no_nats_password() {
 async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
     let cluster = Cluster::start();
     let engine = engine_in_this_process(&cluster, CheckpointConfig::default()).await;
-    tokio::spawn(engine.clone().run_cluster_task(0, || "ready"));
+    tokio::spawn(engine.clone().run_cluster_task(0, || HealthStatus::Ready));
     let [known, invented] = [HUB, "invented"].map(|name| HubName::new(name).unwrap());
     engine.get_or_create_hub(&known).await.unwrap();
     // No lookup completes until this task yields.

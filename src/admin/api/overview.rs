@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
-use oncewire_protocol::log::Time;
+use oncewire_protocol::log::{HealthStatus, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
@@ -108,7 +108,7 @@ impl Sampler {
         Overview {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.node_name(),
-            health: self.health.status().to_owned(),
+            health: self.health.status().as_str(),
             uptime_seconds: self.started_at.elapsed().as_secs(),
             memory_bytes: engine.memory_budget().used_bytes() as u64,
             memory_bytes_max: engine.current_config().get().message_memory_bytes_max,
@@ -176,7 +176,7 @@ fn node_row(report: NodeReport) -> Node {
     let name = name.to_string();
     let version = status.version;
     if is_silent {
-        let health = if status.health == "stopping" {
+        let health = if status.health == HealthStatus::Stopping {
             "stopped"
         } else {
             "unresponsive"
@@ -184,14 +184,14 @@ fn node_row(report: NodeReport) -> Node {
         return Node {
             name,
             version,
-            health: health.to_owned(),
+            health,
             ..Node::default()
         };
     }
     Node {
         name,
         version,
-        health: status.health,
+        health: status.health.as_str(),
         sessions: status.held_sessions,
         current: sample(status.sockets, throughput),
         lag_records: status.lag_records,

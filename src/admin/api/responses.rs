@@ -16,7 +16,7 @@ pub struct Overview {
     /// The name of the responding gateway, if it is in a cluster.
     pub node: Option<String>,
     /// The gateway's health status, such as `ready` or `starting`.
-    pub health: String,
+    pub health: &'static str,
     /// The time since the gateway started, in seconds.
     pub uptime_seconds: u64,
     /// The memory that messages, outboxes and pending requests use on the responding gateway, in bytes.
@@ -85,7 +85,7 @@ pub struct Node {
     pub name: String,
     /// The gateway's health status. If its heartbeats have ceased: `stopped` if it last reported `stopping`,
     /// else `unresponsive`.
-    pub health: String,
+    pub health: &'static str,
     /// The gateway's version.
     pub version: String,
     /// The number of sessions that the gateway holds. 0 if its heartbeats have ceased.

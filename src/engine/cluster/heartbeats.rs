@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
-use oncewire_protocol::log::{Body, BootId, Heartbeat, NodeStatus, Proposer, Record, Time};
+use oncewire_protocol::log::{
+    Body, BootId, HealthStatus, Heartbeat, NodeStatus, Proposer, Record, Time,
+};
 use oncewire_protocol::wire::HubName;
 use tokio::time::{sleep, timeout};
 
@@ -40,7 +42,7 @@ impl Engine {
     pub async fn run_cluster_task(
         self,
         secret_fingerprint: u64,
-        health: impl Fn() -> &'static str,
+        health: impl Fn() -> HealthStatus,
     ) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
@@ -65,7 +67,7 @@ struct ClusterTask<'a> {
 impl ClusterTask<'_> {
     /// Runs all the loops of the task until one fails. Heartbeats are read from the current end of the
     /// *cluster log*, the log that holds the heartbeats of all gateways and belongs to no hub.
-    async fn run(self, health: impl Fn() -> &'static str) -> Result<Infallible, FatalError> {
+    async fn run(self, health: impl Fn() -> HealthStatus) -> Result<Infallible, FatalError> {
         let log = self.node.cluster.log();
         let end = loop {
             match log.fetch_end().await {
@@ -86,7 +88,7 @@ impl ClusterTask<'_> {
         }
     }
 
-    async fn write_heartbeats(self, health: impl Fn() -> &'static str) -> Infallible {
+    async fn write_heartbeats(self, health: impl Fn() -> HealthStatus) -> Infallible {
         let Node {
             name,
             cluster,
@@ -348,9 +350,8 @@ fn rules_differences(engine: &Engine) -> Vec<String> {
 }
 
 /// Sums the statistics of all hubs into the status for a heartbeat.
-fn node_status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
+fn node_status(hubs: &[HubCounts], health: HealthStatus, clock_skew_ms: i64) -> NodeStatus {
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    let health = health.to_owned();
     let mut status = NodeStatus {
         version,
         health,

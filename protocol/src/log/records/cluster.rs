@@ -104,6 +104,49 @@ pub struct Heartbeat {
     pub status: NodeStatus,
 }
 
+/// The result of a gateway's health check.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum HealthStatus {
+    /// The gateway is joining its cluster, or restoring its hubs.
+    #[default]
+    #[n(0)]
+    Starting,
+    /// The gateway serves clients.
+    #[n(1)]
+    Ready,
+    /// The gateway is shutting down.
+    #[n(2)]
+    Stopping,
+    /// The gateway is cut off from its cluster.
+    #[n(3)]
+    Isolated,
+    /// The gateway's clock differs too much from the store's.
+    #[n(4)]
+    ClockSkew,
+    /// A hub can't start, because its stored data is damaged.
+    #[n(5)]
+    Damaged,
+    /// Storage is full, so publishes are refused.
+    #[n(6)]
+    Full,
+}
+
+impl HealthStatus {
+    /// Returns the name that the health check and the admin API show.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::Stopping => "stopping",
+            Self::Isolated => "isolated",
+            Self::ClockSkew => "clock-skew",
+            Self::Damaged => "damaged",
+            Self::Full => "full",
+        }
+    }
+}
+
 /// A gateway's self-reported status, summed over its hubs. No fold depends on it, so adding a field needs no
 /// new record version.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -113,7 +156,7 @@ pub struct NodeStatus {
     pub version: String,
     /// The status reported by the gateway's health check.
     #[n(1)]
-    pub health: String,
+    pub health: HealthStatus,
     /// The number of hubs that the gateway serves.
     #[n(2)]
     pub hubs: u64,

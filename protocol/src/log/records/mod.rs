@@ -40,7 +40,9 @@ mod webhook;
 
 pub use ack_floor::AckFloor;
 pub(super) use cluster::decode_record_version;
-pub use cluster::{Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, Release};
+pub use cluster::{
+    HealthStatus, Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, Release,
+};
 pub use fingerprint::Fingerprint;
 pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;

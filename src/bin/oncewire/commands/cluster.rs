@@ -12,7 +12,7 @@ use oncewire::engine::CLOCK_SKEW_MS_WARNING;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{ClusterReport, Log, NatsStore, Store, StoreError, StreamReport};
 use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
-use oncewire_protocol::log::{Body, NodeName, NodeStatus};
+use oncewire_protocol::log::{Body, HealthStatus, NodeName, NodeStatus};
 
 use super::table::format_table;
 use crate::args::ClusterArgs;
@@ -37,11 +37,8 @@ pub enum ClusterCommand {
 pub fn run(ClusterCommand::Status(args): &ClusterCommand) -> Result<(), Failure> {
     let config = args.load_config().map_err(usage_failure)?;
     let (gateways, report) = block_on(fetch_status(&config))?;
-    let problems = [
-        report.problems.clone(),
-        find_problems(&gateways, report.full_reason.as_deref()),
-    ]
-    .concat();
+    let mut problems = report.problems.clone();
+    problems.extend(find_problems(&gateways, report.full_reason.as_deref()));
     print(&format_status(
         &config.nats_prefix,
         &gateways,
@@ -89,18 +86,16 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
 /// storage limit that was reached, if any, which is reported as a problem too.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
-    let is_full_reported = gateways.values().any(|status| status.health == "full");
-    if let Some(limit) =
-        exceeded_limit.or(is_full_reported.then_some("the gateways' logs name the limit"))
-    {
+    let any_gateway_is = |health| gateways.values().any(|status| status.health == health);
+    if exceeded_limit.is_some() || any_gateway_is(HealthStatus::Full) {
+        let limit = exceeded_limit.unwrap_or("the gateways' logs name the limit");
         problems.push(format!(
             "storage is full, and publishes are refused until the logs are trimmed: {limit}"
         ));
-    } else if !gateways
-        .values()
-        .any(|status| ["ready", "damaged"].contains(&status.health.as_str()))
-    {
-        problems.push("no gateway is ready: start one, or check the logs of the running ones. Heartbeats also stop without a quorum of NATS servers".to_owned());
+    } else if !any_gateway_is(HealthStatus::Ready) && !any_gateway_is(HealthStatus::Damaged) {
+        let problem = "no gateway is ready: start one, or check the logs of the running ones. \
+                       Heartbeats also stop without a quorum of NATS servers";
+        problems.push(problem.to_owned());
     }
     let unresponsive_gateways: BTreeSet<_> = gateways
         .values()
@@ -112,14 +107,11 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         ));
     }
     let mut gateways_by_secret = BTreeMap::<_, Vec<_>>::new();
-    for (name, status) in gateways
-        .iter()
-        .filter(|(_, status)| status.secret_fingerprint.is_some())
-    {
-        gateways_by_secret
-            .entry(status.secret_fingerprint)
-            .or_default()
-            .push(name.as_str());
+    for (name, status) in gateways {
+        if let Some(fingerprint) = status.secret_fingerprint {
+            let names = gateways_by_secret.entry(fingerprint).or_default();
+            names.push(name.as_str());
+        }
     }
     if gateways_by_secret.len() > 1 {
         let mut gateway_groups: Vec<_> = gateways_by_secret
@@ -139,7 +131,7 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
                 format_clock_skew(status)
             ));
         }
-        if status.health == "damaged" {
+        if status.health == HealthStatus::Damaged {
             problems.push(format!(
                 "gateway {name} can't start a hub: see its log for details"
             ));
@@ -197,7 +189,7 @@ fn gateway_row((name, status): (&NodeName, &NodeStatus)) -> [String; 9] {
     let count = |count| HumanCount(count).to_string();
     [
         name.to_string(),
-        status.health.clone(),
+        status.health.as_str().to_owned(),
         status.version.clone(),
         format!("{} of {}", status.hubs_led, status.hubs),
         count(status.sockets),
@@ -213,29 +205,30 @@ fn format_clock_skew(status: &NodeStatus) -> String {
 }
 
 fn stream_row(stream: &StreamReport) -> [String; 5] {
-    let followers =
-        stream
-            .replicas
-            .iter()
-            .map(|replica| match (replica.is_offline, replica.is_current) {
-                (true, _) => format!("{} (down)", replica.name),
-                (false, false) => format!("{} (behind)", replica.name),
-                (false, true) => replica.name.clone(),
-            });
-    let limit_suffix = stream
-        .bytes_max
-        .map(|bytes| format!(" of {}", HumanBytes(bytes)))
-        .unwrap_or_default();
+    let mut followers = Vec::new();
+    for replica in &stream.replicas {
+        let note = if replica.is_offline {
+            " (down)"
+        } else if !replica.is_current {
+            " (behind)"
+        } else {
+            ""
+        };
+        followers.push(format!("{}{note}", replica.name));
+    }
+    if followers.is_empty() {
+        followers.push("none".to_owned());
+    }
+    let size = match stream.bytes_max {
+        Some(bytes_max) => format!("{} of {}", HumanBytes(stream.bytes), HumanBytes(bytes_max)),
+        None => HumanBytes(stream.bytes).to_string(),
+    };
     [
         stream.name.clone(),
-        stream.leader.clone().unwrap_or_else(|| "none".to_owned()),
-        if stream.replicas.is_empty() {
-            "none".to_owned()
-        } else {
-            Vec::from_iter(followers).join(", ")
-        },
+        stream.leader.as_deref().unwrap_or("none").to_owned(),
+        followers.join(", "),
         HumanCount(stream.messages).to_string(),
-        format!("{}{limit_suffix}", HumanBytes(stream.bytes)),
+        size,
     ]
 }
 
@@ -245,45 +238,48 @@ mod tests {
 
     #[test]
     fn each_gateway_fault_is_one_problem_and_a_rolling_restart_is_no_problem() {
-        let with_health = |health: &str| NodeStatus {
-            health: health.to_owned(),
+        let with_health = |health| NodeStatus {
+            health,
             ..NodeStatus::default()
         };
         for (status, expected) in [
-            (with_health("stopping"), None),
-            (with_health("full"), Some("storage is full")),
-            (with_health("damaged"), Some("b can't start a hub")),
+            (with_health(HealthStatus::Stopping), None),
+            (with_health(HealthStatus::Full), Some("storage is full")),
+            (
+                with_health(HealthStatus::Damaged),
+                Some("b can't start a hub"),
+            ),
             (
                 NodeStatus {
                     clock_skew_ms: -2_000,
                     lag_records: LAG_RECORDS_MAX,
-                    ..with_health("starting")
+                    ..with_health(HealthStatus::Starting)
                 },
                 None,
             ),
             (
                 NodeStatus {
                     clock_skew_ms: -2_100,
-                    ..with_health("ready")
+                    ..with_health(HealthStatus::Ready)
                 },
                 Some("b is -2.1 s off"),
             ),
             (
                 NodeStatus {
                     lag_records: LAG_RECORDS_MAX + 1,
-                    ..with_health("ready")
+                    ..with_health(HealthStatus::Ready)
                 },
                 Some("b is falling behind"),
             ),
             (
                 NodeStatus {
                     silent_peers: vec!["c".to_owned()],
-                    ..with_health("ready")
+                    ..with_health(HealthStatus::Ready)
                 },
                 Some("c has stopped sending heartbeats"),
             ),
         ] {
-            let gateways = [("a", with_health("ready")), ("b", status)]
+            let gateways = [("a", with_health(HealthStatus::Ready)), ("b", status)]
                 .map(|(name, status)| (NodeName::new(name).unwrap(), status));
             let problems = find_problems(&gateways.into(), None);
             assert_eq!(problems.len(), expected.iter().len(), "{problems:?}");

@@ -419,7 +419,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
     };
     let status = crate::log::NodeStatus {
         version: "1".to_owned(),
-        health: "ready".to_owned(),
+        health: crate::log::HealthStatus::Ready,
         hubs: 3,
         hubs_led: 2,
         sockets: 5,

@@ -181,7 +181,8 @@ async fn read_to_end(
             .ok()
             .flatten();
         for (offset, record) in batch.ok_or_else(|| anyhow!("NATS stopped responding"))?? {
-            (next_offset, record_count) = (Offset(offset.0 + 1), record_count + 1);
+            next_offset = Offset(offset.0 + 1);
+            record_count += 1;
             on_record(offset, record);
         }
     }
