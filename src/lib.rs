@@ -8,7 +8,7 @@
 //!
 //! # Design
 //!
-//! A *hub* is an independent namespace of clients and groups. A *session* is the state of one client, which
+//! A hub is an independent namespace of clients and groups. A session is the state of one client, which
 //! can outlive its connection. **Each hub is one ordered log, and a session is a fold over that log**: a
 //! change is first appended as a record, and the session's state results from applying the records in order.
 //!
@@ -61,7 +61,7 @@
 //! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
 //!    before that (R3). The hub then reads the record back in log order.
 //! 6. `hub::apply::state` validates the record. A duplicate left by a retried append is ignored (R8).
-//! 7. `hub::apply` adds the message to the *outbox* (the queue of outgoing messages) of each group member.
+//! 7. `hub::apply` adds the message to the outbox (the queue of outgoing messages) of each group member.
 //!    The members share one copy, and each outbox assigns its session's next sequence id.
 //! 8. `hub::sessions::requests` sends the ack to the publisher.
 //! 9. `edge::socket::writer` and `driver::socket::writer` write each outbox to its socket. A reliable session

@@ -26,20 +26,20 @@
 //!
 //! # Terms
 //!
-//! * A *hub* is a namespace of sessions and groups, with its own log.
-//! * The *fold* computes state by applying the log's records in order. A *checkpoint* is a stored snapshot of
+//! * A hub is a namespace of sessions and groups, with its own log.
+//! * The fold computes state by applying the log's records in order. A checkpoint is a stored snapshot of
 //!   that state.
-//! * A *session* is the server-side state of one client. A reliable session outlives its socket: the client
-//!   can *resume* it on a new socket with a reconnection token, within the session's *retention* period.
-//! * A *sequence id* numbers a message within the session that receives it. The client confirms receipt with
-//!   a *sequence ack*. Until then the message stays in the session's *outbox*.
-//! * An append is *resolved* once its outcome is known: its records were read back, or were definitely not
+//! * A session is the server-side state of one client. A reliable session outlives its socket: the client
+//!   can resume it on a new socket with a reconnection token, within the session's retention period.
+//! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
+//!   a sequence ack. Until then the message stays in the session's outbox.
+//! * An append is resolved once its outcome is known: its records were read back, or were definitely not
 //!   stored.
-//! * A *boot* is one run of a gateway process. In a cluster, several gateways write one *shared log*. A boot
-//!   is *gone* once that log records its end. The *leader* is the live boot that joined the log first.
-//! * A session's *holder* is the gateway that has its socket, or waits for its client to resume. Its *owner*
+//! * A boot is one run of a gateway process. In a cluster, several gateways write one shared log. A boot
+//!   is gone once that log records its end. The leader is the live boot that joined the log first.
+//! * A session's holder is the gateway that has its socket, or waits for its client to resume. Its owner
 //!   is the gateway that may append its requests. The two differ only while the session moves between
-//!   gateways. A session whose holder is gone is an *orphan*.
+//!   gateways. A session whose holder is gone is an orphan.
 //!
 //! # Rules
 //!
@@ -128,12 +128,12 @@
 //! individual message to make space.
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
-//! charged to a *principal*: the session's user, or else the client's address. Above the budget, the
+//! charged to a principal: the session's user, or else the client's address. Above the budget, the
 //! principal that uses the most is refused and evicted first, across all hubs. Hub-wide state and the history
-//! of groups have shares on top of the budget, so they never cause an eviction. A *share* is a separate
+//! of groups have shares on top of the budget, so they never cause an eviction. A share is a separate
 //! allowance of memory for one kind of state.
 //!
-//! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, and the append is
+//! A session whose `Ended` record cannot be appended is doomed. Its socket is closed, and the append is
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),
 //! unless its client caused the end.
 //!
@@ -153,12 +153,12 @@
 //!
 //! ## R12: Lost history is detected
 //!
-//! Each log has an *epoch*, a random id, and each reconnection token is bound to that epoch. When the log may
+//! Each log has an epoch, a random id, and each reconnection token is bound to that epoch. When the log may
 //! have lost records, the epoch changes, and old tokens are refused with close code 1008. A session also ends
 //! with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence id that the
 //! log never assigned.
 //!
-//! A *position*, from which a client asks for a group's earlier messages, contains the epoch too. A join that
+//! A position, from which a client asks for a group's earlier messages, contains the epoch too. A join that
 //! asks for the messages after a position is refused as `Compacted` if the position's epoch is not the log's,
 //! or if those messages are no longer kept. If they are pruned while the join is being appended, the join
 //! takes effect and is reported as incomplete.
@@ -168,14 +168,14 @@
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
 //! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
 //! stores the messages that groups keep for late joiners. A hub with log retention or a subscription has a
-//! *log start*, which only a record can raise, and its log is never trimmed past that. The log start never
+//! log start, which only a record can raise, and its log is never trimmed past that. The log start never
 //! passes a message that a subscription still needs. A subscription drops a message only by a record, which
 //! counts the message as dropped.
 //!
 //! ## R14: Stored positions advance only through records
 //!
 //! A stored position records how far a consumer, such as a client, has got through its messages. It is
-//! unrelated to the *position* of R12. If consuming a message changes the hub's state, one record both makes
+//! unrelated to the position of R12. If consuming a message changes the hub's state, one record both makes
 //! that change and advances the position. If the effect is outside the hub, the position advances only after
 //! the effect. A record that replaces a stored value, such as the hub's rules, also names the old one, and is
 //! ignored if that differs.
@@ -183,7 +183,7 @@
 //! Each of the leader's records for a subscription names the one before it in this way, so the subscription's
 //! cursor skips and repeats nothing, whichever appends fail.
 //!
-//! A client's stored position is its *ack floor*: the sequence id up to which the log records that it has
+//! A client's stored position is its ack floor: the sequence id up to which the log records that it has
 //! acknowledged everything. An ack floor is appended at most one second after the sequence ack, or
 //! immediately once the session has acknowledged a quarter of its outbox limit. All ack floors are appended
 //! when the gateway stops.

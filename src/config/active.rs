@@ -1,6 +1,6 @@
 //! The active configuration, and how a reload changes it.
 //!
-//! A *reload* rereads the configuration while the gateway runs. It changes only the *reloadable* keys, which
+//! A reload rereads the configuration while the gateway runs. It changes only the reloadable keys, which
 //! are marked as such in their declarations. All other keys need a restart.
 
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //! | boot clock | the wall clock at process start, monotonic from there | the base of hub time |
 //! | hub time | the boot clock plus the log's lead | retention, time-to-live, idempotency, checkpoints |
 //!
-//! A log's *lead* is the amount by which its latest timestamp is ahead of the boot clock. Adding it keeps hub
+//! A log's lead is the amount by which its latest timestamp is ahead of the boot clock. Adding it keeps hub
 //! time from going backwards after a restart; see [`HubTime`]. Hub time does not advance while the machine is
 //! suspended.
 //!

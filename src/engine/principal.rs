@@ -1,4 +1,4 @@
-//! The *principal*: the party whose share of the limits a socket or an open hub counts against.
+//! The principal: the party whose share of the limits a socket or an open hub counts against.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Queries about durable subscriptions, and *pulls*: requests that wait for a subscription's messages.
+//! Queries about durable subscriptions, and pulls: requests that wait for a subscription's messages.
 //!
 //! The hub runs the pulls and their timers. When a pull's wait ends, a record that leases messages to it may
 //! still be in flight. So the hub answers only once the log shows whether the pull got messages, and no

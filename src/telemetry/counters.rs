@@ -165,7 +165,7 @@ label_values! {
         InternalServerError = "internal_server_error",
     }
 
-    /// The result of an attempt to resume a session. The metrics call a resume a *recovery*, as Azure does.
+    /// The result of an attempt to resume a session. The metrics call a resume a recovery, as Azure does.
     RecoveryResult by "result" {
         /// The session was resumed.
         Recovered = "recovered",

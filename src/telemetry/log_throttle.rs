@@ -1,4 +1,4 @@
-//! Log throttling for repeated failures. An *episode* is a run of occurrences of one failure. It ends after a
+//! Log throttling for repeated failures. An episode is a run of occurrences of one failure. It ends after a
 //! minute without an occurrence.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //! further ones:     only counted
 //! a quiet minute:   a warning with the count and the duration
 //! ```
-//! The warning with the count and the duration is the episode's *summary*. The thread that writes the log
+//! The warning with the count and the duration is the episode's summary. The thread that writes the log
 //! lines checks about once a second for episodes that have ended, and logs their summaries. It can't do so
 //! while it is blocked in a write to standard error. At shutdown, a summary is also logged for each episode
 //! that is still active.

@@ -133,7 +133,7 @@ impl LogFilter {
     }
 }
 
-/// Rejects *bare words*, the filter's items without `=` or `[`, that are neither a level nor an `oncewire`
+/// Rejects bare words, the filter's items without `=` or `[`, that are neither a level nor an `oncewire`
 /// target. `EnvFilter` would take a misspelt level for the name of a target, and would then log only that
 /// target, which turns logging off.
 fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {

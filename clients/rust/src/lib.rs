@@ -30,7 +30,7 @@
 //! * A request is executed at most once, and is resent in its original order until it has an outcome. With a
 //!   [`Store`], it is saved before it is sent, so the next process resends it.
 //! * Messages arrive in order. With [`Acknowledge::Processed`] and a store, a restarted process gets those
-//!   that it had not processed. To process each *exactly* once, save its [`Watermark`] together with its
+//!   that it had not processed. To process each exactly once, save its [`Watermark`] together with its
 //!   effect, or make the effect a [`Transaction`].
 //!
 //! If the session is lost, [`Event::SessionLost`] lists the requests whose outcome is unknown. Work that must
@@ -38,7 +38,7 @@
 //!
 //! # Structure
 //!
-//! One task, the *driver*, owns the socket and the state of the session. [`Client`] and the values that it
+//! One task, the driver, owns the socket and the state of the session. [`Client`] and the values that it
 //! returns send commands to that task, which runs until all of them are dropped or the client stops.
 
 mod builder;

@@ -1,7 +1,7 @@
 //! A hub's clock, which measures retention, time-to-live, and how long request ids are remembered.
 //!
-//! The *boot's clock* reads the wall clock once, at process start, and is monotonic from there. When a hub is
-//! opened, the latest timestamp in its log may be ahead of that clock. The *hub's time* is the boot's clock
+//! The boot's clock reads the wall clock once, at process start, and is monotonic from there. When a hub is
+//! opened, the latest timestamp in its log may be ahead of that clock. The hub's time is the boot's clock
 //! plus the amount by which the log was ahead, if it was. While the hub is open, its time therefore never
 //! jumps, never goes backwards, and is never earlier than the timestamps that the log held when it was
 //! opened.

@@ -6,8 +6,8 @@ use super::{BootId, Offset};
 
 /// The ownership of a session, according to the log.
 ///
-/// The *holder* has the session's socket, or waits for the client to resume. It sends the session's messages.
-/// Only the *owner* may append the session's requests (R7). Both are identified by boot. In the diagram, A
+/// The holder has the session's socket, or waits for the client to resume. It sends the session's messages.
+/// Only the owner may append the session's requests (R7). Both are identified by boot. In the diagram, A
 /// and B are boots, and the arrows are calls of this type's methods.
 ///
 /// ```text
@@ -22,11 +22,11 @@ use super::{BootId, Offset};
 /// In a log that is not shared, holder and owner are always the same boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Ownership {
-    /// The holder, or `None` if the holder is *gone*: the log has recorded the end of its boot. Such a
-    /// session is an *orphan*.
+    /// The holder, or `None` if the holder is gone: the log has recorded the end of its boot. Such a
+    /// session is an orphan.
     #[n(0)]
     pub holder: Option<BootId>,
-    /// The offset of the latest *attachment*: the `Opened`, `Booted` or `Attached` record that last set the
+    /// The offset of the latest attachment: the `Opened`, `Booted` or `Attached` record that last set the
     /// holder.
     #[n(1)]
     pub attach_offset: Offset,

@@ -8,7 +8,7 @@ use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
 pub struct Proposer {
     boot: BootId,
     next_counter: u64,
-    /// The key counters of *unresolved* records: those that have not been read back from the log, and whose
+    /// The key counters of unresolved records: those that have not been read back from the log, and whose
     /// append has not definitely failed.
     unresolved: CounterSet,
     last_time: Time,

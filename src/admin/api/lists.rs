@@ -1,6 +1,6 @@
 //! The admin API's lists of connections, groups, subscriptions, delivery audits and ended sessions.
 //!
-//! Ended sessions come from a list in memory. The other lists need a *scan*, which here means querying the
+//! Ended sessions come from a list in memory. The other lists need a scan, which here means querying the
 //! hubs one after another, not reading the log. Only one such scan runs at a time, however many requests
 //! there are. A scan keeps only the rows that sort first, and has a timeout.
 
@@ -132,7 +132,7 @@ pub(super) async fn subscriptions(
 
 /// Handles `GET /admin/api/audits`. Runs the delivery audit of each running hub, and returns a row per hub.
 ///
-/// Rows are sorted by *imbalance*, the number of messages that the audit can't account for, and then by the
+/// Rows are sorted by imbalance, the number of messages that the audit can't account for, and then by the
 /// number of messages delivered. The largest comes first.
 pub(super) async fn audits(
     State(lists): State<Arc<Lists>>,

@@ -45,7 +45,7 @@ impl SubscriptionMetrics {
     }
 
     /// Keeps up to `LABELLED_SUBSCRIPTIONS_MAX` subscriptions, preferring those that alerts are most likely
-    /// to be about: the fullest backlogs, then those that have dropped (*skipped*) messages, then those with
+    /// to be about: the fullest backlogs, then those that have dropped (skipped) messages, then those with
     /// dead letters. Fill levels are compared in steps of 5% and the sort is stable, so that small changes of
     /// a backlog do not make series come and go between scrapes.
     fn select(mut labelled: Vec<(HubName, SubscriptionStatus)>) -> Self {

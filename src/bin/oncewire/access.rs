@@ -1,5 +1,5 @@
-//! Validates access keys, and formats connection strings and client URLs. An *access key* is the secret that
-//! signs access tokens. A *connection string* gives a server SDK the gateway's URL and that key.
+//! Validates access keys, and formats connection strings and client URLs. An access key is the secret that
+//! signs access tokens. A connection string gives a server SDK the gateway's URL and that key.
 
 use std::net::SocketAddr;
 

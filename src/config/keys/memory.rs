@@ -1,4 +1,4 @@
-//! The default for `message_memory_bytes_max`, the *budget* that limits the memory of all sessions together.
+//! The default for `message_memory_bytes_max`, the budget that limits the memory of all sessions together.
 //! It is derived from the memory that the process may use.
 
 use std::fs;

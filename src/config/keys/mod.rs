@@ -1,7 +1,7 @@
 //! The declarations of all configuration keys.
 //!
-//! A key at the top level of the file is called *general*. Some general keys can be overridden for one hub,
-//! in its `[hubs."name"]` section. A key that is a *hub rule* is stored in each hub's log, so that all
+//! A key at the top level of the file is called general. Some general keys can be overridden for one hub,
+//! in its `[hubs."name"]` section. A key that is a hub rule is stored in each hub's log, so that all
 //! gateways apply the same value. If a change of a hub rule would delete data, the operator must confirm it
 //! with `oncewire rules apply`.
 //!

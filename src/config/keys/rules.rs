@@ -1,5 +1,5 @@
-//! Derives each hub's *rules*, the settings that all gateways must apply alike, from the configuration. They
-//! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
+//! Derives each hub's rules, the settings that all gateways must apply alike, from the configuration. They
+//! take effect only once they are written to the hub's log. The general rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
 use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
@@ -64,7 +64,7 @@ impl Config {
         rules
     }
 
-    /// Returns the hubs that get the *demo rules*: history and presence in all groups, without a setting in
+    /// Returns the hubs that get the demo rules: history and presence in all groups, without a setting in
     /// the configuration file. These are the hubs named by `oncewire dev --history`, and `DEMO_HUB` if the
     /// demo is on.
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {

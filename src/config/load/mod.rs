@@ -1,4 +1,4 @@
-//! Loads the configuration from a file and from *overrides*: the settings in flags and environment variables.
+//! Loads the configuration from a file and from overrides: the settings in flags and environment variables.
 //!
 //! A secret may be configured as a reference to a file or an environment variable, so reading it can fail.
 //! The gateway needs all secrets. The `load_for_*` functions are for command-line tools, which need only

@@ -1,6 +1,6 @@
 //! A string type that keeps secrets out of logs and other output.
 //!
-//! A secret is configured either literally or as a *reference* to the place where it is stored:
+//! A secret is configured either literally or as a reference to the place where it is stored:
 //! `{file:PATH}`, `{env:NAME}`, or `{credential:NAME}` for a systemd credential.
 
 mod redaction;

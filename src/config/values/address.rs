@@ -1,4 +1,4 @@
-//! Parses listen addresses, and *public URLs*: the URLs at which clients reach the gateway.
+//! Parses listen addresses, and public URLs: the URLs at which clients reach the gateway.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 

@@ -14,7 +14,7 @@ use crate::config::secrets::{BadSecret, MASK, Masked, SecretReference};
 /// An absolute `http` or `https` URL with placeholders.
 ///
 /// `{hub}` stands for the hub name and `{event}` for the event name. `{file:PATH}`, `{env:NAME}` and
-/// `{credential:NAME}` are *secret references*. Each stands for a secret in a file, an environment variable
+/// `{credential:NAME}` are secret references. Each stands for a secret in a file, an environment variable
 /// or a systemd credential, which is read when the template is parsed.
 ///
 /// `Display`, `Debug` and `Serialize` show neither the secrets nor the query. `Display` and `Debug` are for

@@ -1,6 +1,6 @@
-//! Cluster membership. The *store* is NATS, which holds the logs of all gateways.
+//! Cluster membership. The store is NATS, which holds the logs of all gateways.
 //! [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide heartbeats, probes and
-//! timers. A *probe* is a request, sent through the store, that a running gateway answers. The *cluster log*
+//! timers. A probe is a request, sent through the store, that a running gateway answers. The cluster log
 //! holds the heartbeats of all gateways and belongs to no hub.
 //!
 //! - `heartbeats.rs` writes and reads heartbeats, and passes them to `Liveness`, which decides which
@@ -69,7 +69,7 @@ pub struct LocalNodeStatus {
     pub clock_skew_ms: i64,
 }
 
-/// This gateway as a member (a *node*) of its cluster. Shared by the cluster tasks.
+/// This gateway as a member (a node) of its cluster. Shared by the cluster tasks.
 pub(super) struct Node {
     pub(super) name: NodeName,
     /// The store's cluster operations: the cluster log, probes and the clock skew.

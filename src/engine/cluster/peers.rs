@@ -1,6 +1,6 @@
 //! Per-hub cluster tasks: detecting failed peers, notifying the hub of isolation, and leaving the hub.
 //!
-//! A *peer* is another gateway of the hub. It is *absent* if NATS has no connection from it. A *probe* is a
+//! A peer is another gateway of the hub. It is absent if NATS has no connection from it. A probe is a
 //! request, sent through NATS, that a running gateway answers.
 
 use std::time::Duration;

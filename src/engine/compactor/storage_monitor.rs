@@ -1,8 +1,8 @@
 //! Detects that storage is full, reports it, and makes the hubs trim their logs early.
 //!
 //! Full storage is detected from writes that were refused for lack of space, and from
-//! [`Store::check_space`](crate::store::Store::check_space). The hubs are told the *storage pressure*:
-//! normal, low on space, or full. Each hub has a *compactor*, which writes its checkpoints and trims its log.
+//! [`Store::check_space`](crate::store::Store::check_space). The hubs are told the storage pressure:
+//! normal, low on space, or full. Each hub has a compactor, which writes its checkpoints and trims its log.
 //! Under pressure, it does both sooner.
 
 use std::ptr;

@@ -3,7 +3,7 @@
 //! There are two limits: `hubs_max`, on the hubs that exist, and one on the hubs that are open, which is
 //! derived from memory and file descriptors. Hubs are evicted only for the second, and never in a cluster.
 //!
-//! Both limits are shared fairly. A hub is *charged* to the principals that use it, and a principal with many
+//! Both limits are shared fairly. A hub is charged to the principals that use it, and a principal with many
 //! hubs must leave some capacity free for the others.
 
 use std::sync::Arc;

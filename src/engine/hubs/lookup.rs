@@ -38,7 +38,7 @@ impl Engine {
             .ok_or(HubUnavailable::Starting)
     }
 
-    /// Like [`Engine::get_or_create_hub`], and *charges* the hub to `principal`: it counts towards that
+    /// Like [`Engine::get_or_create_hub`], and charges the hub to `principal`: it counts towards that
     /// principal's fair share of the limits on hubs. Call `ensure_hub_capacity` just before, which checks
     /// that share.
     ///

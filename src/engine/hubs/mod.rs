@@ -1,5 +1,5 @@
 //! The hub registry and lifecycle: hubs start on first use, close when idle, and are eventually removed. Here
-//! a hub is *live* while it is in service, and *busy* while it is being started, closed or removed.
+//! a hub is live while it is in service, and busy while it is being started, closed or removed.
 //!
 //! ```text
 //! state         event                           state after being busy
@@ -14,7 +14,7 @@
 //! handle to it and it then reports no sessions and nothing in flight. Everything acknowledged is therefore
 //! in its log, and a session that arrives meanwhile starts after the close.
 //!
-//! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
+//! A hub has lasting state if it has producers or subscriptions, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. In two cases it is not
 //! closed or evicted either:
 //!

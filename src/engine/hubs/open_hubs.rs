@@ -1,7 +1,7 @@
 //! Limits the number of open hubs, tracks the principals that use each, and selects a hub to close at the
 //! limit.
 //!
-//! Each open hub takes one *slot*, and is *charged* to the principals that use it, which are said to *hold*
+//! Each open hub takes one slot, and is charged to the principals that use it, which are said to hold
 //! it. A principal may take a free slot only if the free slots outnumber an eighth of the hubs that it holds
 //! ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually find a
 //! slot without waiting.

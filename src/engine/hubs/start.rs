@@ -1,4 +1,4 @@
-//! Starts hubs in the background, and records the outcome in the *registry*, the engine's table of all known
+//! Starts hubs in the background, and records the outcome in the registry, the engine's table of all known
 //! hubs. Each hub that is already in the store has had one attempt to start before the gateway is ready.
 
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Limits the hubs that one principal starts at the same time.
 //!
 //! Starting a hub takes milliseconds of CPU and several disk syncs. A hundred starts at once would stall
-//! every other client. So a client needs a *permit* from its principal's semaphore to start a hub.
+//! every other client. So a client needs a permit from its principal's semaphore to start a hub.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -1,10 +1,10 @@
-//! A hub's calls to the application's event handlers, and its queues of *notifications*: `disconnected`
+//! A hub's calls to the application's event handlers, and its queues of notifications: `disconnected`
 //! events, and presence events.
 //!
 //! Each call runs in its own task, so that no handler blocks the hub.
 //!
 //! A notification that must be retried moves to the back of its queue, so that it does not block others. No
-//! further notification of that queue is then started until a delay, the *backoff*, has passed. The backoff
+//! further notification of that queue is then started until a delay, the backoff, has passed. The backoff
 //! ends early if the handler configuration changes, or if another notification of that queue, which was
 //! already in flight, succeeds or fails permanently.
 

@@ -1,4 +1,4 @@
-//! Publishes a hub's metrics and traces. Updates happen once per *turn* (an iteration of the hub task's
+//! Publishes a hub's metrics and traces. Updates happen once per turn (an iteration of the hub task's
 //! loop), per command, per append or per page of records read, never per delivery.
 
 use std::sync::Arc;

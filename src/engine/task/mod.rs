@@ -5,9 +5,9 @@
 //!                    ^---- failed appends, timers ----'
 //! ```
 //! Both `Hub` boxes are the same: it proposes records, and applies them once it has read them back from the
-//! log. The *writers* are the tasks that write to the sockets.
+//! log. The writers are the tasks that write to the sockets.
 //!
-//! A *turn* is one iteration of the task's loop. If an append completes without waiting, and the hub is
+//! A turn is one iteration of the task's loop. If an append completes without waiting, and the hub is
 //! ready for more records, the appended records are folded in the same turn.
 
 pub(super) mod handler_calls;
@@ -602,7 +602,7 @@ impl HubTask {
     /// driver. An error from this function means that the log can't be read.
     ///
     /// While the hub runs without its rules (`awaits_rules`), the append fails at once, unless all its
-    /// records are *essential*: they free space or keep the hub running, like those that a full log still
+    /// records are essential: they free space or keep the hub running, like those that a full log still
     /// accepts.
     fn append(
         &mut self,

@@ -45,7 +45,7 @@ pub enum ReadEnd {
 
 /// The point at which the hub is notified that a socket has ended.
 ///
-/// If the client may still be sending, the reader *drains* the connection: it reads and discards the
+/// If the client may still be sending, the reader drains the connection: it reads and discards the
 /// remaining input until the writer finishes. Closing a connection with unread bytes would reset it, and the
 /// client could lose the close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The checkpoint parts that hold sessions. A checkpoint is stored in *parts*, and each chunk is one of them.
+//! The checkpoint parts that hold sessions. A checkpoint is stored in parts, and each chunk is one of them.
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -106,7 +106,7 @@ pub struct SessionCheckpoint {
     /// the body if there is one.
     #[n(20)]
     pub responses: Vec<(u64, Option<MessageRef>)>,
-    /// For each unacknowledged message, true if it is sent with a *revision*, the offset of its record. Empty
+    /// For each unacknowledged message, true if it is sent with a revision, the offset of its record. Empty
     /// if no message is. A restore can't derive these flags: they depend on the hub's history rules at the
     /// time of delivery, which may have changed since.
     #[n(21)]
@@ -167,7 +167,7 @@ impl SessionCheckpoint {
 /// The groups for which a session has one permission, such as that to publish. Unrelated to the hub's rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PermissionRulesCheckpoint {
-    /// True if one of the session's *roles*, the permissions that it was opened with, allows all groups.
+    /// True if one of the session's roles, the permissions that it was opened with, allows all groups.
     #[n(0)]
     pub allows_all: bool,
     /// The wildcard patterns for group names that the session's roles allow.
@@ -187,7 +187,7 @@ pub struct SequenceIdsCheckpoint {
     /// The last sequence id assigned, or 0 if there is none.
     #[n(0)]
     pub last: SequenceId,
-    /// The number of deliveries since the last *jump*. A jump is a deliberate gap in the sequence ids that
+    /// The number of deliveries since the last jump. A jump is a deliberate gap in the sequence ids that
     /// prompts the client to acknowledge.
     #[n(1)]
     pub deliveries: u32,

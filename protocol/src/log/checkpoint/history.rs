@@ -1,7 +1,7 @@
-//! The stored form of a hub's *history*: the last messages of its groups, which are kept for clients that
+//! The stored form of a hub's history: the last messages of its groups, which are kept for clients that
 //! join later.
 //!
-//! The messages of all groups are stored in order of publication, in parts called *history pages*. A stored
+//! The messages of all groups are stored in order of publication, in parts called history pages. A stored
 //! page never changes. The hub part lists the pages in use, and the items that have been removed from each.
 
 use std::sync::Arc;

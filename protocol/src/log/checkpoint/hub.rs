@@ -87,7 +87,7 @@ impl HubCheckpoint {
 }
 
 /// Tracks which records of one boot have been applied, so that the fold can detect duplicates. A boot numbers
-/// its records with a *counter*, which is part of their keys (R8).
+/// its records with a counter, which is part of their keys (R8).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct AppliedAppends {
     /// The boot.

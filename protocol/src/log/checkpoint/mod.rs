@@ -10,7 +10,7 @@
 //!                            both numbers are decimal, the offset with 20 digits
 //! ```
 //!
-//! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk.
+//! A part covers an offset if it reflects all records up to that offset. A session never changes its chunk.
 //! A chunk refers to its sessions' unacknowledged messages by record offset and index within the record. The
 //! messages themselves stay in the log. A message that a session still needs is copied to a `message/` key
 //! before its record is trimmed.

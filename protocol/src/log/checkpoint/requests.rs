@@ -1,5 +1,5 @@
 //! The checkpoint parts that hold pages of remembered application requests, which are used to detect retries.
-//! A *page* is a run of consecutive requests that is stored as one part.
+//! A page is a run of consecutive requests that is stored as one part.
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -20,7 +20,7 @@ pub struct RememberedRequest {
     #[n(1)]
     pub time: Time,
     /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
-    /// *plain* request, one that is not repeatable. See
+    /// plain request, one that is not repeatable. See
     /// [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
     #[n(2)]
     pub first_sent_at: Option<u64>,

@@ -22,7 +22,7 @@ pub struct SubscriptionCheckpoint {
     /// leader's next record is ignored unless it names this offset (R14).
     #[n(3)]
     pub previous: Offset,
-    /// The place in the log from which the subscription's messages are *waiting*, that is, have not been
+    /// The place in the log from which the subscription's messages are waiting, that is, have not been
     /// delivered to any worker. Its messages before this place are in `open` or have ended.
     #[n(4)]
     pub cursor: MessageRef,
@@ -45,7 +45,7 @@ pub struct SubscriptionCheckpoint {
     pub workers: Vec<Worker>,
 }
 
-/// A message that has been delivered to a worker, and has not *ended*: it has not been completed, published
+/// A message that has been delivered to a worker, and has not ended: it has not been completed, published
 /// as a dead letter, or skipped (dropped without a dead letter).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct OpenMessage {

@@ -1,11 +1,11 @@
 //! Selects the sessions to end when the process is over its memory budget, across all hubs.
 //!
 //! To keep deliveries cheap, message memory is not tracked per principal as it changes. Instead, a hub that
-//! finds the budget exceeded starts a *round*, in which every hub counts the memory of its sessions in a
+//! finds the budget exceeded starts a round, in which every hub counts the memory of its sessions in a
 //! [`UsageReport`]:
 //!
 //! 1. Every hub submits its report.
-//! 2. The hub that reports last selects the *victims*, the sessions to end, from all reports.
+//! 2. The hub that reports last selects the victims, the sessions to end, from all reports.
 //! 3. Each hub ends the victims among its own sessions.
 //!
 //! The selection uses only memory that a report has attributed to sessions that are not ending. Memory about
@@ -24,7 +24,7 @@ use crate::session::AckFloorQueue;
 
 /// The maximum number of sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
-/// A round stops selecting once the *session state* of its victims (groups, permissions and executed ack ids)
+/// A round stops selecting once the session state of its victims (groups, permissions and executed ack ids)
 /// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
 /// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
@@ -43,7 +43,7 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` is the memory in use, without
+    /// Returns the pressure: the bytes to compare with the budget. `bytes` is the memory in use, without
     /// `partial_bytes`, and `state_bytes` the part of it that is session state. The pressure is `bytes` plus
     /// `partial_bytes`, minus the session state up to a quarter of the budget.
     ///
@@ -54,7 +54,7 @@ impl Thresholds {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
-    /// Returns the *hard limit*, 1.5 times the budget. Above it:
+    /// Returns the hard limit, 1.5 times the budget. Above it:
     ///
     /// * No memory can be reserved for new session state.
     /// * In a cluster, a gateway evicts its own sessions even if other gateways' sessions are larger. It
@@ -154,7 +154,7 @@ pub(super) struct Coordinator {
     ///
     /// * `usize::MAX` during a round, so that no second one starts.
     /// * After a round without victims, that round's initial pressure plus `Thresholds::pause_growth_bytes`.
-    ///   The rounds are then *paused*, because another one at the same pressure would probably find no
+    ///   The rounds are then paused, because another one at the same pressure would probably find no
     ///   victims either.
     /// * 0 at all other times.
     start_threshold: AtomicUsize,
@@ -362,7 +362,7 @@ impl Drop for EvictionParticipant {
 /// Returns the victims as pairs of participant id and session key, or none if the reported pressure is within
 /// the budget. Sessions that only another gateway may end are never returned.
 ///
-/// Repeatedly takes the largest session of the *account* (a principal in one hub) that must give memory back
+/// Repeatedly takes the largest session of the account (a principal in one hub) that must give memory back
 /// next, as [`Ledger::largest`] decides. Stops in these cases:
 ///
 /// * Ending the sessions taken so far would lower the pressure to `Thresholds::target`.
@@ -413,7 +413,7 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
 /// The sessions in the reports of all hubs, in the order of eviction.
 #[derive(Default)]
 struct CandidateQueue {
-    /// Ranks the *accounts*, each a principal in one hub, by the memory of their remaining sessions.
+    /// Ranks the accounts, each a principal in one hub, by the memory of their remaining sessions.
     ledger: Ledger,
     /// Each account's remaining sessions, with their participant ids.
     by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,

@@ -2,14 +2,14 @@
 //!
 //! Three kinds of memory count against the budget:
 //!
-//! * Messages: each body once, plus outbox entries, pending requests, and *replies* (queued control messages,
+//! * Messages: each body once, plus outbox entries, pending requests, and replies (queued control messages,
 //!   such as acks).
-//! * *Session state*: groups, permissions and executed ack ids.
-//! * *Partial messages*: WebSocket messages and request bodies that are still being received.
+//! * Session state: groups, permissions and executed ack ids.
+//! * Partial messages: WebSocket messages and request bodies that are still being received.
 //!
-//! Memory is charged to an *account*: a principal, or the application, in one hub. One account may use the
+//! Memory is charged to an account: a principal, or the application, in one hub. One account may use the
 //! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
-//! sessions are refused, its partial messages are *aborted* (dropped before they are complete), and its
+//! sessions are refused, its partial messages are aborted (dropped before they are complete), and its
 //! sessions are evicted. The notifications that the application has yet to receive, history, and other
 //! hub-wide state have separate limits, on top of the budget.
 //!
@@ -73,7 +73,7 @@ pub fn history_share_bytes(budget_bytes: usize) -> usize {
 }
 
 /// The memory budget that all hubs of a process share, or one hub's part of it. Each hub charges its own
-/// part, and every charge also counts towards the process-wide budget, the *root*.
+/// part, and every charge also counts towards the process-wide budget, the root.
 #[derive(Debug)]
 pub struct MemoryBudget {
     /// The bytes of messages, outbox entries, replies and pending requests.
@@ -313,7 +313,7 @@ impl MemoryBudget {
 
     /// Implements `can_reserve`, with the accounts already locked. The first case that applies decides:
     ///
-    /// * The memory in use, all reservations and `bytes` together exceed the *hard limit*, 1.5 times the
+    /// * The memory in use, all reservations and `bytes` together exceed the hard limit, 1.5 times the
     ///   budget: returns false.
     /// * Session state, all reservations and `bytes` together fit into the budget: returns true.
     /// * Otherwise, returns true only if enough space would remain below the hard limit: twice the account's
@@ -348,7 +348,7 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a hub take part in *eviction rounds*, in which the hubs report their usage and sessions are
+    /// Makes a hub take part in eviction rounds, in which the hubs report their usage and sessions are
     /// chosen for eviction. `wakeup` wakes the hub when a round has work for it.
     pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)

@@ -1,5 +1,5 @@
 //! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on. redb is
-//! an embedded database, and a *record batch* is a run of consecutive records that is stored as one value.
+//! an embedded database, and a record batch is a run of consecutive records that is stored as one value.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};

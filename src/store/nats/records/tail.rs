@@ -1,7 +1,7 @@
-//! A reader of a log. It takes record batches from the buffer of the *fetcher*, the task that follows the end
+//! A reader of a log. It takes record batches from the buffer of the fetcher, the task that follows the end
 //! of the log's NATS stream. While it lags beyond that buffer, it reads from the stream itself.
 //!
-//! A *record batch* is the records in one NATS message. A batch that was resent can be stored twice. Such
+//! A record batch is the records in one NATS message. A batch that was resent can be stored twice. Such
 //! duplicates are passed on: every gateway must see the same records, and the fold ignores duplicates (R8).
 
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
 use crate::store::{RecordPage, StoreErrorCause, Tail};
 
-/// A reader returns records in *pages*. It stops adding record batches to a page at this number of records.
+/// A reader returns records in pages. It stops adding record batches to a page at this number of records.
 const PAGE_RECORDS: usize = 1024;
 
 /// The state of one tail or scan.
@@ -27,7 +27,7 @@ pub struct Reader {
     fetcher: Arc<Fetcher>,
     /// The offset at which the tail starts. Earlier records are skipped.
     from: Offset,
-    /// The number (*sequence*) of the stream's message that holds the next record batch. The fetcher reads it
+    /// The number (sequence) of the stream's message that holds the next record batch. The fetcher reads it
     /// to decide what to keep buffered.
     next_sequence: Arc<AtomicU64>,
     /// Detects record batches that are missing from the stream.

@@ -67,7 +67,7 @@ pub fn fold_record(hub: &mut Hub, offset: Offset, record: &Arc<Record>) {
 /// Restores a hub from its checkpoints. `end` is the offset after the log's last record.
 ///
 /// For most messages in a session's outbox, a checkpoint stores only the place in the log. So this works in
-/// two steps: a *loader* collects the checkpoints, and then becomes a *resolver*, which picks those messages
+/// two steps: a loader collects the checkpoints, and then becomes a resolver, which picks those messages
 /// out of the log's records.
 fn restore(
     store: &OfflineStore,

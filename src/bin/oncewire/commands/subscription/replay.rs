@@ -1,5 +1,5 @@
 //! `oncewire subscription replay`: takes dead letters from the subscription that collects them, and publishes
-//! them again. In that *collecting subscription*, a dead letter is a message like any other: it is pulled,
+//! them again. In that collecting subscription, a dead letter is a message like any other: it is pulled,
 //! leased and settled, and has a limited number of delivery attempts.
 //!
 //! One transaction publishes a dead letter again and completes it. So no matter when the command fails or is
