@@ -12,15 +12,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::hub::{
-    AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome,
-    ConnectedEvent, Hub, Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded,
-    Stats, UserEvent,
-};
-use crate::log::{
-    Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record,
-    ReserveClass, Time,
-};
+use crate::hub::{AppendId, CheckpointStep, Hub, Input, Output, Stats};
+use crate::log::{Body, CheckpointChange, FailureCertainty, Offset, Record, ReserveClass, Time};
 use crate::session::APPEND_BYTES_MAX;
 
 /// Owns a hub and orders its inputs, appends, checkpoint steps, startup and shutdown.
@@ -34,8 +27,9 @@ pub struct HubDriver {
     had_pending_records: bool,
     /// Appends collected in this turn and not yet handed to the caller.
     merged_appends: VecDeque<MergedAppend>,
-    /// The number of appends in flight.
-    appends_in_flight: usize,
+    /// For each append in flight, oldest first, the ids of the hub's appends that were merged into it. The
+    /// first of them identifies it to the caller.
+    appends_in_flight: VecDeque<Vec<AppendId>>,
     /// True if the checkpoint that is being written needs more work from this hub.
     has_checkpoint_work: bool,
     /// True while a checkpoint write of this hub is in flight.
@@ -58,104 +52,15 @@ struct MergedAppend {
     bytes: usize,
 }
 
-/// Startup progress. The hub first replays the existing log, and becomes live when it applies this boot's
-/// start record.
-#[derive(Debug)]
-struct Startup {
-    /// The offset of the first record to replay.
-    replay_start: Offset,
-    /// The offset after the last record to replay.
-    replay_end: Offset,
-    /// True once `HubOutput::Replayed` has been returned.
-    is_replayed: bool,
-    /// True once `HubOutput::Live` has been returned.
-    is_live: bool,
-}
-
-impl Startup {
-    /// Returns the next startup milestone that the hub has reached, each only once.
-    fn poll(&mut self, hub: &Hub) -> Option<HubOutput> {
-        if !self.is_replayed {
-            let next = hub
-                .applied_offset()
-                .map_or(self.replay_start, |applied| Offset(applied.0 + 1));
-            self.is_replayed = next >= self.replay_end;
-            let summary = ReplaySummary {
-                time: hub.time(),
-                pending_notifications: hub.pending_notifications(),
-            };
-            return self.is_replayed.then_some(HubOutput::Replayed(summary));
-        }
-        if !self.is_live && hub.is_live() {
-            self.is_live = true;
-            return Some(HubOutput::Live);
-        }
-        None
-    }
-}
-
-/// A handle for an append in flight.
-#[derive(Debug)]
-pub struct AppendHandle(Vec<AppendId>);
-
-impl AppendHandle {
-    /// Returns the ids of the hub's appends that were merged into this one.
-    pub fn ids(&self) -> &[AppendId] {
-        &self.0
-    }
-}
-
-/// The result of replaying the existing log at startup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplaySummary {
-    /// The latest timestamp in the log.
-    pub time: Time,
-    /// The number of ended sessions whose `disconnected` notification is pending.
-    pub pending_notifications: usize,
-}
-
-/// An action or event for the code that runs a hub.
-#[derive(Debug)]
-pub enum HubOutput {
-    /// The existing log has been replayed. The caller now starts the hub's clock, no earlier than
-    /// `ReplaySummary::time`, and appends this boot's start record.
-    Replayed(ReplaySummary),
-    /// The hub now accepts sockets.
+/// The progress of a hub's start.
+#[derive(Debug, Clone, Copy)]
+enum Startup {
+    /// The hub is replaying the existing records, which are in `start..end`.
+    Replaying { start: Offset, end: Offset },
+    /// The hub waits for this boot's start record.
+    Replayed,
+    /// The hub has applied the start record.
     Live,
-    /// Append these records in order, after all earlier ones, and report the result with
-    /// [`HubDriver::append_done`].
-    Append(AppendHandle, Vec<Arc<Record>>),
-    /// The result of attaching a socket to a session. If it succeeded, but the task that serves the socket
-    /// has ended meanwhile, the caller must report the socket to the hub as lost.
-    Opened(OpenId, Result<Attachment, OpenError>),
-    /// The result of a command.
-    CommandDone(CommandId, Result<CommandOutcome, CommandError>),
-    /// The result of a pull: an HTTP request for a subscription's next messages.
-    Pulled(CommandId, PullResult),
-    /// Read the log starting at [`LogScan::start`], and pass each record to [`LogScan::read`]. Then return
-    /// the scan with [`Input::Scanned`], even if the log could not be read.
-    Scan(Box<LogScan>),
-    /// Send a user event to its handler, and report the result with [`Input::CallDone`].
-    Call(CallId, Box<UserEvent>),
-    /// Abort an invocation's call. Its result is no longer wanted.
-    AbortCall(CallId),
-    /// Notify the application that a session has started.
-    Connected(Box<ConnectedEvent>),
-    /// Notify the application that a session has ended, and eventually confirm with [`Input::Notified`].
-    Disconnected(Box<Disconnected>),
-    /// Notify the application that a session has joined or left a group, and eventually confirm with
-    /// [`Input::PresenceEventsDone`].
-    PresenceEvent(Box<PresenceNotification>),
-    /// Report the end of a session to logs and metrics.
-    Ended(Box<SessionEnded>),
-    /// This boot's `NodeStarted` record had no effect, because it was out of date. The record contains
-    /// `observed_end`, the end of the log as this boot saw it before the append. The fold ignores the record
-    /// if, after that offset, a boot with the same gateway name joined the log or was declared gone.
-    ///
-    /// The caller must append a new start record with an up-to-date `observed_end`.
-    StartRecordStale,
-    /// The log has declared this boot gone. The process must exit immediately and send no more responses.
-    DeclaredGone,
 }
 
 impl HubDriver {
@@ -170,16 +75,14 @@ impl HubDriver {
     ) -> Self {
         Self {
             hub,
-            startup: Startup {
-                replay_start,
-                replay_end,
-                is_replayed: false,
-                is_live: false,
+            startup: Startup::Replaying {
+                start: replay_start,
+                end: replay_end,
             },
             is_log_persistent,
             had_pending_records: false,
             merged_appends: VecDeque::new(),
-            appends_in_flight: 0,
+            appends_in_flight: VecDeque::new(),
             has_checkpoint_work: false,
             is_writing_checkpoint: false,
             is_draining: false,
@@ -215,17 +118,24 @@ impl HubDriver {
         self.hub.poll_wakeup(context)
     }
 
-    /// Reports the result of an append. Success needs no action, because the records are read back from the
-    /// log.
+    /// Reports the result of an [`Output::Append`]. Success needs no action, because the records are read
+    /// back from the log.
     pub fn append_done(
         &mut self,
         now: Time,
-        handle: AppendHandle,
+        append: AppendId,
         outcome: Result<(), FailureCertainty>,
     ) {
-        self.appends_in_flight -= 1;
+        let position = self
+            .appends_in_flight
+            .iter()
+            .position(|ids| ids[0] == append);
+        let Some(ids) = position.and_then(|position| self.appends_in_flight.remove(position))
+        else {
+            return;
+        };
         let Err(certainty) = outcome else { return };
-        for append in handle.0 {
+        for append in ids {
             self.hub
                 .handle(now, Input::AppendFailed { append, certainty });
         }
@@ -267,34 +177,41 @@ impl HubDriver {
     /// Returns the next output. Appends come after the hub's other outputs, and only `Replayed` and `Live`
     /// come later still. Keep calling this until it returns `None`, also after the appends: if one completes
     /// immediately, handling its result may produce further outputs.
-    pub fn poll_output(&mut self) -> Option<HubOutput> {
+    pub fn poll_output(&mut self) -> Option<Output> {
         while let Some(output) = self.hub.poll_output() {
-            return Some(match output {
-                Output::Append { append, records } => {
-                    self.merge_append(append, records);
-                    continue;
-                }
-                Output::Opened { open_id, outcome } => HubOutput::Opened(open_id, outcome),
-                Output::CommandDone { command, outcome } => {
-                    HubOutput::CommandDone(command, outcome)
-                }
-                Output::Pulled { pull, outcome } => HubOutput::Pulled(pull, outcome),
-                Output::Scan(scan) => HubOutput::Scan(scan),
-                Output::Call { call, event } => HubOutput::Call(call, event),
-                Output::AbortCall(call) => HubOutput::AbortCall(call),
-                Output::Connected(connected) => HubOutput::Connected(connected),
-                Output::Disconnected(disconnected) => HubOutput::Disconnected(disconnected),
-                Output::PresenceEvent(event) => HubOutput::PresenceEvent(event),
-                Output::Ended(ended) => HubOutput::Ended(ended),
-                Output::StartRecordStale => HubOutput::StartRecordStale,
-                Output::DeclaredGone => HubOutput::DeclaredGone,
-            });
+            match output {
+                Output::Append { append, records } => self.merge_append(append, records),
+                other => return Some(other),
+            }
         }
         if let Some(MergedAppend { ids, records, .. }) = self.merged_appends.pop_front() {
-            self.appends_in_flight += 1;
-            return Some(HubOutput::Append(AppendHandle(ids), records));
+            let append = ids[0];
+            self.appends_in_flight.push_back(ids);
+            return Some(Output::Append { append, records });
         }
-        self.startup.poll(&self.hub)
+        self.poll_startup()
+    }
+
+    /// Advances `startup` if the hub has reached the next stage, and returns the output that reports it.
+    fn poll_startup(&mut self) -> Option<Output> {
+        match self.startup {
+            Startup::Replaying { start, end } => {
+                let next = match self.hub.applied_offset() {
+                    Some(applied) => Offset(applied.0 + 1),
+                    None => start,
+                };
+                if next < end {
+                    return None;
+                }
+                self.startup = Startup::Replayed;
+                Some(Output::Replayed)
+            }
+            Startup::Replayed if self.hub.is_live() => {
+                self.startup = Startup::Live;
+                Some(Output::Live)
+            }
+            Startup::Replayed | Startup::Live => None,
+        }
     }
 
     /// Merges the records of one of the hub's appends into the last `MergedAppend` of this turn, or starts
@@ -314,43 +231,37 @@ impl HubDriver {
                 Body::Published(_) | Body::Joined { .. } | Body::Left { .. }
             )
         };
-        let is_mergeable = !self.hub.is_shared() || records.iter().all(is_request);
-        let class = ReserveClass::of_all(&records);
-        let bytes = if self.hub.is_shared() {
-            records.iter().map(|record| record.encoded_bytes()).sum()
-        } else {
-            0
-        };
-        let can_merge = |last: &&mut MergedAppend| {
-            last.is_mergeable
-                && is_mergeable
-                && last.class == class
-                && last.bytes + bytes <= APPEND_BYTES_MAX
-        };
-        match self.merged_appends.back_mut().filter(can_merge) {
-            Some(last) => {
-                last.ids.push(append);
-                last.records.extend(records);
-                last.bytes += bytes;
-            }
-            None => {
-                let ids = vec![append];
-                self.merged_appends.push_back(MergedAppend {
-                    ids,
-                    records,
-                    is_mergeable,
-                    class,
-                    bytes,
-                });
-            }
+        let mut is_mergeable = true;
+        let mut bytes = 0;
+        if self.hub.is_shared() {
+            is_mergeable = records.iter().all(is_request);
+            bytes = records.iter().map(|record| record.encoded_bytes()).sum();
         }
+        let class = ReserveClass::of_all(&records);
+        if let Some(last) = self.merged_appends.back_mut()
+            && last.is_mergeable
+            && is_mergeable
+            && last.class == class
+            && last.bytes + bytes <= APPEND_BYTES_MAX
+        {
+            last.ids.push(append);
+            last.records.extend(records);
+            last.bytes += bytes;
+            return;
+        }
+        self.merged_appends.push_back(MergedAppend {
+            ids: vec![append],
+            records,
+            is_mergeable,
+            class,
+            bytes,
+        });
     }
 
     /// Returns true if the hub is live and has applied the log at least up to `min_offset`. If `min_offset`
     /// is `None`, the hub only has to be live.
     pub fn has_applied(&self, min_offset: Option<Offset>) -> bool {
-        let applied = self.hub.applied_offset().filter(|_| self.hub.is_live());
-        applied.is_some() && applied >= min_offset
+        self.hub.is_live() && self.hub.applied_offset() >= min_offset
     }
 
     /// Ends the turn by waking, once each, the socket writers that have new data. Call it after handling the
@@ -397,8 +308,11 @@ impl HubDriver {
     /// Returns the time of the next turn if no input arrives. `checkpoint_deadline` is the time of the next
     /// checkpoint step, and is ignored while draining.
     pub fn poll_timeout(&self, checkpoint_deadline: Option<Time>) -> Option<Time> {
-        let checkpoint_deadline = checkpoint_deadline.filter(|_| !self.is_draining);
-        [self.hub.poll_timeout(), checkpoint_deadline]
+        let hub_deadline = self.hub.poll_timeout();
+        if self.is_draining {
+            return hub_deadline;
+        }
+        [hub_deadline, checkpoint_deadline]
             .into_iter()
             .flatten()
             .min()
@@ -411,7 +325,7 @@ impl HubDriver {
         let pending_events = self.hub.pending_notifications() + self.hub.pending_presence_events();
         let are_notifications_done = self.is_log_persistent || pending_events == 0;
         self.is_draining
-            && self.appends_in_flight == 0
+            && self.appends_in_flight.is_empty()
             && !self.hub.has_pending_records()
             && self.hub.are_ack_floors_flushed()
             && are_notifications_done
@@ -421,7 +335,7 @@ impl HubDriver {
     /// work in flight. The hub may then be closed.
     pub fn is_idle(&self) -> bool {
         self.hub.is_idle()
-            && self.appends_in_flight == 0
+            && self.appends_in_flight.is_empty()
             && !self.is_writing_checkpoint
             && !self.has_checkpoint_work
     }

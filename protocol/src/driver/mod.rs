@@ -6,4 +6,4 @@
 mod hub;
 pub mod socket;
 
-pub use hub::{AppendHandle, HubDriver, HubOutput, ReplaySummary};
+pub use hub::HubDriver;

@@ -19,14 +19,21 @@ use crate::wire::{
 /// An action or event for the driver.
 #[derive(Debug)]
 pub enum Output {
+    /// The existing log has been replayed. The caller now starts the hub's clock, no earlier than
+    /// [`Hub::time`](super::Hub::time), and appends this boot's start record. It comes from the
+    /// [driver](crate::driver::HubDriver), which knows where the existing log ends.
+    Replayed,
+    /// The hub now accepts sockets. It comes from the driver, after `Replayed`.
+    Live,
     /// Append these records, in this order, after the records of all earlier `Append` outputs.
     Append {
-        /// The id to report in [`Input::AppendFailed`](super::Input::AppendFailed).
+        /// The id with which to report the result.
         append: AppendId,
         /// The records. Not empty.
         records: Vec<Arc<Record>>,
     },
-    /// The result of attaching a socket.
+    /// The result of attaching a socket. If it succeeded, but the task that serves the socket has ended
+    /// meanwhile, the socket must be reported as lost.
     Opened {
         /// The id that the driver assigned to the socket.
         open_id: OpenId,

@@ -122,9 +122,9 @@ impl Engine {
         };
         let end = log.fetch_end().await?;
         let mut task = HubTask::spawn(self, name, log, clock, restored, from..end);
-        let (summary, nodes) = loop {
-            if let StartEvent::Replayed(summary, nodes) = task.next_start_event().await? {
-                break (summary, nodes);
+        let summary = loop {
+            if let StartEvent::Replayed(summary) = task.next_start_event().await? {
+                break summary;
             }
         };
         let notify_disconnected = self.0.event_handlers.has_disconnected_handler(name)
@@ -138,7 +138,7 @@ impl Engine {
             task,
             end,
             last_log_time: summary.time,
-            nodes,
+            nodes: summary.nodes,
             notify_disconnected,
         })
     }

@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
-use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput, ReplaySummary};
+use oncewire_protocol::driver::HubDriver;
 use oncewire_protocol::hub::{
-    self, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, LogScan, OpenError,
-    OpenId, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
+    self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, LogScan,
+    OpenError, OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -114,17 +114,26 @@ pub(super) struct Query {
 
 /// A step in the start of a hub, which its task reports to the task that launches it.
 pub(super) enum StartEvent {
-    /// The existing log is folded. The list has the gateways that have joined it, including those that are
-    /// gone.
-    Replayed(ReplaySummary, Vec<NodeCheckpoint>),
+    /// The existing log is folded.
+    Replayed(ReplaySummary),
     /// The fold has ignored this boot's `NodeStarted` record. Another one must be appended with this offset.
     StartRecordStale { observed_end: Offset },
     /// The hub accepts sockets. No further event follows.
     Live,
 }
 
-/// A finished append: the handle by which the `HubDriver` knows it, its timing and its result.
-type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
+/// The state of a hub at the end of its existing log.
+pub(super) struct ReplaySummary {
+    /// The latest timestamp in the log.
+    pub time: Time,
+    /// The number of ended sessions whose `disconnected` event is pending.
+    pub pending_notifications: usize,
+    /// The gateways that have joined the log, including those that are gone.
+    pub nodes: Vec<NodeCheckpoint>,
+}
+
+/// A finished append: its id, its timing and its result.
+type AppendDone = (AppendId, TimedAppend, Result<(), StoreError>);
 
 /// The ways to reach a hub's task.
 pub(super) struct SpawnedTask {
@@ -514,34 +523,42 @@ impl HubTask {
                 return Ok(());
             };
             match output {
-                HubOutput::Replayed(summary) => {
-                    self.report_start(StartEvent::Replayed(summary, self.driver.hub().nodes()));
+                Output::Replayed => {
+                    let hub = self.driver.hub();
+                    self.report_start(StartEvent::Replayed(ReplaySummary {
+                        time: hub.time(),
+                        pending_notifications: hub.pending_notifications(),
+                        nodes: hub.nodes(),
+                    }));
                 }
-                HubOutput::Live => {
+                Output::Live => {
                     self.report_start(StartEvent::Live);
                     self.start_events = None;
                 }
-                HubOutput::Append(append_handle, records) => self.append(append_handle, records)?,
-                HubOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
-                HubOutput::Call(call, event) => self.calls.send_user_event(call, *event),
-                HubOutput::AbortCall(call) => self.calls.abort(call),
-                HubOutput::Connected(connected) => self.calls.notify_connected(*connected),
-                HubOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
-                HubOutput::PresenceEvent(event) => self.calls.queue_presence_event(*event),
-                HubOutput::Ended(ended) => self.session_ends.report(&ended),
-                HubOutput::CommandDone(command, outcome) => {
+                Output::Append {
+                    append: append_id,
+                    records,
+                } => self.append(append_id, records)?,
+                Output::Opened { open_id, outcome } => self.on_opened(open_id, outcome),
+                Output::Call { call, event } => self.calls.send_user_event(call, *event),
+                Output::AbortCall(call) => self.calls.abort(call),
+                Output::Connected(connected) => self.calls.notify_connected(*connected),
+                Output::Disconnected(disconnected) => self.on_disconnected(*disconnected),
+                Output::PresenceEvent(event) => self.calls.queue_presence_event(*event),
+                Output::Ended(ended) => self.session_ends.report(&ended),
+                Output::CommandDone { command, outcome } => {
                     if let Some(reply) = self.pending_commands.remove(&command) {
                         let _ = reply.send(outcome);
                     }
                 }
-                HubOutput::Pulled(pull, outcome) => {
+                Output::Pulled { pull, outcome } => {
                     if let Some(reply) = self.pending_pulls.remove(&pull) {
                         let _ = reply.send(outcome);
                     }
                 }
-                HubOutput::Scan(scan) => self.spawn_scan(scan),
-                HubOutput::StartRecordStale => self.on_stale_start(),
-                HubOutput::DeclaredGone => self.on_declared_gone(),
+                Output::Scan(scan) => self.spawn_scan(scan),
+                Output::StartRecordStale => self.on_stale_start(),
+                Output::DeclaredGone => self.on_declared_gone(),
             }
         }
     }
@@ -604,22 +621,15 @@ impl HubTask {
     /// While the hub runs without its rules (`awaits_rules`), the append fails at once, unless all its
     /// records are essential: they free space or keep the hub running, like those that a full log still
     /// accepts.
-    fn append(
-        &mut self,
-        append_handle: AppendHandle,
-        records: Vec<Arc<Record>>,
-    ) -> Result<(), StoreError> {
+    fn append(&mut self, append_id: AppendId, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         if self.awaits_rules.load(Ordering::Acquire)
             && !records.iter().all(|r| r.body.is_essential())
         {
             // The hub was started without its rules, usually because storage was too full to append them.
             // Fail the append even if there is space again: without the rules, a publish would not be checked
             // for a duplicate message id.
-            self.driver.append_done(
-                self.clock.now(),
-                append_handle,
-                Err(FailureCertainty::Definite),
-            );
+            self.driver
+                .append_done(self.clock.now(), append_id, Err(FailureCertainty::Definite));
             return Ok(());
         }
         let timing = self.metrics.on_append_start(&records);
@@ -627,10 +637,10 @@ impl HubTask {
         let outcome = append.as_mut().now_or_never();
         let now = self.clock.now();
         match outcome {
-            Some(outcome) => self.on_append_done(now, (append_handle, timing, outcome)),
+            Some(outcome) => self.on_append_done(now, (append_id, timing, outcome)),
             None => self.appends.push(
                 append
-                    .map(move |outcome| (append_handle, timing, outcome))
+                    .map(move |outcome| (append_id, timing, outcome))
                     .boxed(),
             ),
         }
@@ -678,13 +688,13 @@ impl HubTask {
         }
     }
 
-    fn on_append_done(&mut self, now: Time, (append_handle, timing, outcome): AppendDone) {
+    fn on_append_done(&mut self, now: Time, (append_id, timing, outcome): AppendDone) {
         if let Err(error) = &outcome {
             self.report_append_failure(error);
         }
         let outcome = outcome.map_err(|error| error.certainty);
         self.metrics.on_append_end(timing, outcome);
-        self.driver.append_done(now, append_handle, outcome);
+        self.driver.append_done(now, append_id, outcome);
     }
 
     /// Logs a failed append, and reports it to the compactor. If the error is fatal, raises it, so that the

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::AppendId;
 use oncewire_protocol::log::{Body, EndReason, FailureCertainty, Offset, Record};
 
 use crate::coverage::Path;
@@ -18,15 +17,17 @@ impl World {
         records: Vec<Arc<Record>>,
     ) {
         let append_outcome = self.draw_outcome(records.len());
-        if let Appender::Hub(appending) = &appender {
+        if let Appender::Hub(_) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
-            let is_in_doubt = |append: &AppendId| doubts.contains(append);
+            let mut counters = records.iter().map(|record| record.key.append.counter);
             match append_outcome.failure() {
-                Some(FailureCertainty::Definite) if appending.ids().iter().any(is_in_doubt) => {
+                Some(FailureCertainty::Definite)
+                    if counters.any(|counter| doubts.contains(&counter)) =>
+                {
                     self.cover(Path::RetryRefused)
                 }
                 Some(FailureCertainty::Indefinite) => {
-                    doubts.extend(appending.ids());
+                    doubts.extend(counters);
                 }
                 _ => {}
             }
@@ -107,7 +108,7 @@ impl World {
                 self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Hub(appending) => self.on_append_finished(at, appending, outcome),
+            Appender::Hub(append) => self.on_append_finished(at, append, outcome),
         }
     }
 

@@ -5,7 +5,7 @@ use std::task::Waker;
 use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{
     Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
-    SessionKey, SocketEnd,
+    SocketEnd,
 };
 use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::CloseRequest;
@@ -213,24 +213,17 @@ impl World {
         self.reply(conn, UpgradeResponse::Switched);
     }
 
-    /// Returns the key of a session, if it is attached to a socket at this gateway.
-    pub(crate) fn attached_session(
-        &self,
-        at: HubLocation,
-        connection_id: &ConnectionId,
-    ) -> Option<SessionKey> {
-        self.conns
-            .values()
-            .filter(|state| state.at == at)
-            .find_map(|state| {
-                let GatewayEnd::Serving(serving) = &state.gateway else {
-                    return None;
-                };
-                let Attachment { session, outbox } = &serving.attachment;
-                let is_it = serving.connection_id == *connection_id
-                    && outbox.lock().is_current(session.attach_id);
-                is_it.then_some(session.key)
-            })
+    /// Returns true if a session is attached to a socket at this gateway.
+    pub(crate) fn is_attached(&self, at: HubLocation, connection_id: &ConnectionId) -> bool {
+        self.conns.values().any(|state| {
+            let GatewayEnd::Serving(serving) = &state.gateway else {
+                return false;
+            };
+            let Attachment { session, outbox } = &serving.attachment;
+            state.at == at
+                && serving.connection_id == *connection_id
+                && outbox.lock().is_current(session.attach_id)
+        })
     }
 
     /// Handles the gateway detecting that a socket is dead.

@@ -1,10 +1,10 @@
 //! Coverage counting for hub inputs and their results.
 
-use oncewire_protocol::hub::{AppendId, Attachment, Input, OpenError};
+use oncewire_protocol::hub::{Attachment, Input, OpenError};
+use oncewire_protocol::log::Record;
 use oncewire_protocol::session::SharedOutbox;
 
 use crate::coverage::Path;
-use crate::log::{Append, Appender};
 use crate::node::HubLocation;
 use crate::world::World;
 
@@ -51,16 +51,19 @@ impl World {
                 self.cover(Path::StaleClose)
             }
             Input::Resume(resuming) => {
-                let Some(key) = self.attached_session(at, &resuming.connection_id) else {
+                if !self.is_attached(at, &resuming.connection_id) {
                     return;
-                };
+                }
                 self.cover(Path::Takeover);
-                let is_its = |id: &AppendId| matches!(id, AppendId::Batch { session, .. } if *session == key);
-                let has_its = |append: &Append| match &append.appender {
-                    Appender::Boot => false,
-                    Appender::Hub(appending) => appending.ids().iter().any(is_its),
+                let is_its_request = |record: &Record| {
+                    record.key.ack.is_some()
+                        && record.body.connection_id() == Some(&resuming.connection_id)
                 };
-                if self.nodes[at].appends.iter().any(has_its) {
+                let mut in_flight = self.nodes[at]
+                    .appends
+                    .iter()
+                    .flat_map(|append| &append.records);
+                if in_flight.any(|record| is_its_request(record)) {
                     self.cover(Path::TakeoverWithRequests);
                 }
             }

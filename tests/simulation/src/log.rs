@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::driver::AppendHandle;
+use oncewire_protocol::hub::AppendId;
 use oncewire_protocol::log::{
     Body, CheckpointChange, FailureCertainty, LogEpoch, Offset, Record, RecordError,
 };
@@ -19,7 +19,7 @@ pub enum Appender {
     /// The process itself, for its `Booted` record.
     Boot,
     /// The hub.
-    Hub(AppendHandle),
+    Hub(AppendId),
 }
 
 /// The outcome of an append.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{AppendId, Hub};
+use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{BootId, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -79,8 +79,8 @@ pub struct HubNode {
     pub appends: VecDeque<Append>,
     /// The time at which the newest append completes.
     pub last_append_us: u64,
-    /// Appends of which some attempt was in doubt.
-    pub in_doubt: BTreeSet<AppendId>,
+    /// The counters of the records of which some attempt to append was in doubt.
+    pub in_doubt: BTreeSet<u64>,
 }
 
 impl HubLocation {

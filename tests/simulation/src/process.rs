@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use oncewire_protocol::driver::{AppendHandle, HubDriver, HubOutput};
-use oncewire_protocol::hub::{CallKind, Checkpointer, CommandId, Hub, HubConfig, Input, OpenId};
+use oncewire_protocol::driver::HubDriver;
+use oncewire_protocol::hub::{
+    AppendId, CallKind, Checkpointer, CommandId, Hub, HubConfig, Input, OpenId, Output,
+};
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
 use oncewire_protocol::wire::ConnectionId;
@@ -35,7 +37,7 @@ pub struct HubTask {
     /// Records that have been read but not yet passed to the driver.
     pub(crate) batch: Vec<(Offset, Arc<Record>)>,
     /// Completed appends that have not been reported to the driver.
-    finished_appends: VecDeque<(AppendHandle, Result<(), FailureCertainty>)>,
+    finished_appends: VecDeque<(AppendId, Result<(), FailureCertainty>)>,
     /// Sockets that wait to resume, each with its session and the offset that was applied when it arrived.
     resuming: BTreeMap<u64, (ConnectionId, Option<Offset>)>,
     timer: Option<Time>,
@@ -240,13 +242,13 @@ impl World {
     pub(crate) fn on_append_finished(
         &mut self,
         at: HubLocation,
-        appending: AppendHandle,
+        append: AppendId,
         outcome: Result<(), FailureCertainty>,
     ) {
         self.nodes[at]
             .task_mut()
             .finished_appends
-            .push_back((appending, outcome));
+            .push_back((append, outcome));
         self.schedule_run(at);
     }
 
@@ -279,8 +281,8 @@ impl World {
             node.driver.handle(now, Input::Records(batch));
         }
         let node = self.nodes[at].task_mut();
-        if let Some((appending, outcome)) = node.finished_appends.pop_front() {
-            node.driver.append_done(now, appending, outcome);
+        if let Some((append, outcome)) = node.finished_appends.pop_front() {
+            node.driver.append_done(now, append, outcome);
         }
         for _ in 0..self.random.within((1, self.profile.turn_inputs)) {
             let Some(item) = self.nodes[at].task_mut().inbox.pop_front() else {
@@ -334,13 +336,16 @@ impl World {
     fn run_driver_outputs(&mut self, at: HubLocation) {
         while let Some(output) = self.nodes[at].task_mut().driver.poll_output() {
             match output {
-                HubOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
-                HubOutput::Replayed(folded) => self.start_hub_time(at, folded.time),
-                HubOutput::Live => self.schedule_for(at, (0, 0), HubEvent::CheckRules),
-                HubOutput::Append(appending, records) => {
-                    self.append(at, Appender::Hub(appending), records);
+                Output::AbortCall(_) => self.cover(Path::InvocationAborted),
+                Output::Replayed => self.start_hub_time(at, self.nodes[at].task().hub().time()),
+                Output::Live => self.schedule_for(at, (0, 0), HubEvent::CheckRules),
+                Output::Append { append, records } => {
+                    self.append(at, Appender::Hub(append), records);
                 }
-                HubOutput::Opened(OpenId(conn), outcome) => {
+                Output::Opened {
+                    open_id: OpenId(conn),
+                    outcome,
+                } => {
                     let node = self.nodes[at].task_mut();
                     let is_live = node.hub().is_live();
                     let resume = node.resuming.remove(&conn);
@@ -350,24 +355,30 @@ impl World {
                     }
                     self.schedule_for(at, (0, 1), HubEvent::Attached { conn, outcome });
                 }
-                HubOutput::CommandDone(CommandId(command), outcome) => {
+                Output::CommandDone {
+                    command: CommandId(command),
+                    outcome,
+                } => {
                     self.on_command_done(at, command, outcome);
                 }
-                HubOutput::Call(call, event) if call.kind == CallKind::Invocation => {
+                Output::Call { call, event } if call.kind == CallKind::Invocation => {
                     self.invoke_handler(at, call, &event);
                 }
-                HubOutput::Call(call, event) => self.call_handler(at, call, *event),
-                HubOutput::Connected(connected) => self.connected(*connected),
-                HubOutput::Disconnected(disconnected) => self.disconnected(at, &disconnected),
-                HubOutput::Ended(_) => {}
-                HubOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
-                HubOutput::Scan(scan) => self.start_scan(at, scan),
-                HubOutput::PresenceEvent(event) => self.on_presence_event(at, &event),
-                HubOutput::StartRecordStale => {
+                Output::Call { call, event } => self.call_handler(at, call, *event),
+                Output::Connected(connected) => self.connected(*connected),
+                Output::Disconnected(disconnected) => self.disconnected(at, &disconnected),
+                Output::Ended(_) => {}
+                Output::Pulled {
+                    pull: CommandId(pull),
+                    outcome,
+                } => self.on_pulled(pull, outcome),
+                Output::Scan(scan) => self.start_scan(at, scan),
+                Output::PresenceEvent(event) => self.on_presence_event(at, &event),
+                Output::StartRecordStale => {
                     self.cover(Path::StartTooLate);
                     self.append_node_started(at);
                 }
-                HubOutput::DeclaredGone => {
+                Output::DeclaredGone => {
                     self.cover(Path::OwnEndRead);
                     return self.end_process(at.node);
                 }

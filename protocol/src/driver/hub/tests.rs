@@ -1,7 +1,7 @@
 use std::task::Waker;
 
 use super::*;
-use crate::hub::{HubConfig, NewSession, OpenRequest};
+use crate::hub::{Attachment, HubConfig, NewSession, OpenId, OpenRequest};
 use crate::log::{BootId, SessionIdentity};
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{
@@ -157,13 +157,13 @@ impl Fixture {
     }
 
     /// Runs the driver's due work and returns the appends that it requests.
-    fn turn(&mut self) -> Vec<(AppendHandle, Vec<Arc<Record>>)> {
+    fn turn(&mut self) -> Vec<(AppendId, Vec<Arc<Record>>)> {
         self.driver.run_due_work(NOW);
         let mut appends = Vec::new();
         while let Some(output) = self.driver.poll_output() {
             match output {
-                HubOutput::Append(handle, records) => appends.push((handle, records)),
-                HubOutput::Opened(_, outcome) => self.attachments.push(outcome.unwrap()),
+                Output::Append { append, records } => appends.push((append, records)),
+                Output::Opened { outcome, .. } => self.attachments.push(outcome.unwrap()),
                 _ => {}
             }
         }
@@ -173,8 +173,8 @@ impl Fixture {
 
     /// Runs a turn, completes its appends, and delivers their records for the next turn.
     fn commit_appends(&mut self) {
-        for (handle, records) in self.turn() {
-            self.driver.append_done(NOW, handle, Ok(()));
+        for (append, records) in self.turn() {
+            self.driver.append_done(NOW, append, Ok(()));
             self.records(records);
         }
         assert!(self.turn().is_empty());
@@ -192,23 +192,19 @@ fn startup_reports_replayed_and_then_live() {
         "there is more in the log"
     );
     fixture.records(vec![earlier_boot(8)]);
-    let summary = ReplaySummary {
-        time: Time(8),
-        pending_notifications: 0,
-    };
-    assert!(
-        matches!(fixture.driver.poll_output(), Some(HubOutput::Replayed(reported)) if reported == summary)
-    );
+    assert!(matches!(
+        fixture.driver.poll_output(),
+        Some(Output::Replayed)
+    ));
+    let hub = fixture.driver.hub();
+    assert_eq!((hub.time(), hub.pending_notifications()), (Time(8), 0));
     assert!(fixture.driver.poll_output().is_none());
     assert!(
         !fixture.driver.has_applied(None),
         "a hub that is not live must not be visible"
     );
     fixture.records(vec![Arc::new(Hub::booted_record(BOOT, NOW, false))]);
-    assert!(matches!(
-        fixture.driver.poll_output(),
-        Some(HubOutput::Live)
-    ));
+    assert!(matches!(fixture.driver.poll_output(), Some(Output::Live)));
     assert!(fixture.driver.poll_output().is_none());
     assert!(
         fixture.driver.has_applied(Some(Offset(2))) && !fixture.driver.has_applied(Some(Offset(3)))
@@ -225,12 +221,15 @@ fn appends_of_one_turn_are_merged_and_fail_together() {
         fixture.join(client, 1);
     }
     let mut appends = fixture.turn();
-    let (handle, records) = appends.pop().unwrap();
+    let (append, records) = appends.pop().unwrap();
     assert!(appends.is_empty());
-    assert_eq!((handle.ids().len(), records.len()), (3, 3));
+    assert_eq!(
+        (fixture.driver.appends_in_flight[0].len(), records.len()),
+        (3, 3)
+    );
     fixture
         .driver
-        .append_done(NOW, handle, Err(FailureCertainty::Definite));
+        .append_done(NOW, append, Err(FailureCertainty::Definite));
     assert!(fixture.turn().is_empty());
     // Each client has received its response and sends its next request.
     for client in 0..3 {
@@ -265,11 +264,11 @@ fn a_session_retries_a_refused_batch_in_smaller_ones() {
     fixture.commit_appends();
     for expected in [3, 2] {
         fixture.publish_large(0, 1..4);
-        let (handle, records) = fixture.turn().pop().unwrap();
+        let (append, records) = fixture.turn().pop().unwrap();
         assert_eq!(records.len(), expected);
         fixture
             .driver
-            .append_done(NOW, handle, Err(FailureCertainty::Definite));
+            .append_done(NOW, append, Err(FailureCertainty::Definite));
     }
 }
 
@@ -280,11 +279,11 @@ fn draining_waits_for_appends_in_flight() {
     fixture.commit_appends();
     assert!(!fixture.driver.is_drained(), "no drain was requested");
     fixture.join(0, 1);
-    let (handle, records) = fixture.turn().pop().unwrap();
+    let (append, records) = fixture.turn().pop().unwrap();
     fixture.driver.drain(NOW);
     assert!(fixture.turn().is_empty());
     assert!(!fixture.driver.is_drained(), "an append is in flight");
-    fixture.driver.append_done(NOW, handle, Ok(()));
+    fixture.driver.append_done(NOW, append, Ok(()));
     fixture.records(records);
     fixture.turn();
     assert!(fixture.driver.is_drained());
@@ -298,8 +297,8 @@ fn draining_with_a_non_persistent_log_ends_all_sessions() {
     fixture.driver.drain(NOW);
     let appends = fixture.turn();
     assert!(!appends.is_empty() && !fixture.driver.is_drained());
-    for (handle, records) in appends {
-        fixture.driver.append_done(NOW, handle, Ok(()));
+    for (append, records) in appends {
+        fixture.driver.append_done(NOW, append, Ok(()));
         fixture.records(records);
     }
     fixture.turn();
@@ -398,7 +397,7 @@ fn a_node_gone_record_is_not_merged_with_other_appends_in_a_shared_log() {
     let outputs = std::iter::from_fn(|| fixture.driver.poll_output());
     assert_eq!(
         outputs
-            .filter(|output| matches!(output, HubOutput::Append(..)))
+            .filter(|output| matches!(output, Output::Append { .. }))
             .count(),
         2
     );

@@ -269,6 +269,7 @@ impl World {
                 Output::StartRecordStale => self.stale_start_records += 1,
                 Output::AbortCall(call) => self.aborted_calls.push(call),
                 Output::DeclaredGone => self.is_declared_gone = true,
+                Output::Replayed | Output::Live => unreachable!("only a driver reports these"),
             }
         }
         self.hub.wake_writers();
