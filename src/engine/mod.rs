@@ -300,7 +300,7 @@ impl Engine {
 }
 
 /// Returns the part of a hub's configuration that the protocol crate needs.
-pub fn hub_config(config: &Config, name: &HubName) -> HubConfig {
+fn hub_config(config: &Config, name: &HubName) -> HubConfig {
     let hub_config = config.hub(name.as_str());
     let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let mut response_bytes_max = HubConfig::default().response_bytes_max;

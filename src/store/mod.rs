@@ -19,8 +19,9 @@ mod nats;
 
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore,
-    ScanItem, SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
+    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineLog,
+    OfflineStore, ScanItem, SegmentReport, disk_usage, new_epoch, remove_hub,
+    sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(debug_assertions)]
@@ -227,6 +228,32 @@ pub trait Log: Send + Sync + 'static {
     /// since. Only logs on local disk keep this time; all others return `None`.
     fn empty_since(&self) -> Option<Time> {
         None
+    }
+}
+
+/// The reads from which a hub is restored. Every [`Log`] offers them, and so does an [`OfflineLog`].
+pub trait LogReader: Send + Sync {
+    /// Returns all parts of the hub's checkpoint.
+    fn checkpoints(&self) -> CheckpointStream;
+
+    /// Returns the records from `from` on. At the end of the log, the stream may wait or end.
+    fn records(&self, from: Offset) -> Tail;
+
+    /// Returns the offset after the last record.
+    fn end_offset(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
+}
+
+impl LogReader for Arc<dyn Log> {
+    fn checkpoints(&self) -> CheckpointStream {
+        self.load_checkpoints("")
+    }
+
+    fn records(&self, from: Offset) -> Tail {
+        self.tail(from)
+    }
+
+    fn end_offset(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
+        self.fetch_end()
     }
 }
 

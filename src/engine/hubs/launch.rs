@@ -112,7 +112,7 @@ impl Engine {
             is_log_in_memory: !log.is_persistent(),
             ..hub_config(&self.0.config, name)
         };
-        let restored = restore(&**log, &config, boot, &budget, limits).await?;
+        let restored = restore(log, &config, boot, &budget, limits).await?;
         let from = match restored.applied {
             Some(applied) => Offset(applied.0 + 1),
             // Don't start at the oldest remaining record. If the log was trimmed and its checkpoints are lost,

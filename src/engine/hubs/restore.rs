@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, HubConfig, RestoredHub};
+use oncewire_protocol::hub::{
+    CheckpointConfig, CheckpointLoader, HubConfig, MessageResolver, RestoredHub,
+};
 use oncewire_protocol::log::{BootId, CheckpointError};
 use oncewire_protocol::session::MemoryBudget;
 
 use crate::engine::HubUnavailable;
-use crate::store::Log;
+use crate::store::{LogReader, StoreError};
 
 /// Restores a hub to the state in its checkpoints. For most messages in outboxes, a checkpoint stores only
 /// the offset, so those messages are read from the log. `limits` sets the frequency and size of the hub's
@@ -17,14 +19,14 @@ use crate::store::Log;
 /// # Errors
 /// Fails if the log can't be read or the checkpoints do not match it.
 pub async fn restore(
-    log: &dyn Log,
+    log: &dyn LogReader,
     config: &HubConfig,
     boot: BootId,
     budget: &Arc<MemoryBudget>,
     limits: CheckpointConfig,
 ) -> Result<RestoredHub, HubUnavailable> {
     let mut loader = CheckpointLoader::default();
-    let mut checkpoints = log.load_checkpoints("");
+    let mut checkpoints = log.checkpoints();
     while let Some(batch) = checkpoints.next().await {
         for (key, checkpoint) in batch? {
             loader.load(&key, checkpoint.covered_offset, checkpoint.bytes)?;
@@ -32,30 +34,34 @@ pub async fn restore(
     }
     let config = config.clone();
     let budget = Arc::clone(budget);
-    let end = log.fetch_end().await?;
+    let end = log.end_offset().await?;
     let mut resolver =
         run_blocking(move || loader.into_resolver(&config, boot, &budget, end)).await?;
-    if let Some(first) = resolver.first_missing_offset() {
-        let mut tail = log.tail(first);
-        while let Some(missing_offset) = resolver.first_missing_offset() {
-            let Some(batch) = tail.next().await else {
-                break;
-            };
-            let batch = batch?;
-            batch
-                .iter()
-                .for_each(|(offset, record)| resolver.read(*offset, record));
-            let is_past_missing = batch
-                .last()
-                .is_some_and(|(last, _)| *last >= missing_offset);
-            if is_past_missing && resolver.first_missing_offset() == Some(missing_offset) {
-                // The read is already past the offset of a record that a checkpoint needs, so reading further
-                // can't find that record.
-                break;
+    read_missing_messages(log, &mut resolver).await?;
+    run_blocking(move || resolver.finish(limits)).await
+}
+
+/// Passes records to the resolver until it has all messages, or one of them can't be found any more.
+async fn read_missing_messages(
+    log: &dyn LogReader,
+    resolver: &mut MessageResolver,
+) -> Result<(), StoreError> {
+    let Some(first) = resolver.first_missing_offset() else {
+        return Ok(());
+    };
+    let mut pages = log.records(first);
+    while let Some(page) = pages.next().await {
+        for (offset, record) in page? {
+            resolver.read(offset, &record);
+            if resolver
+                .first_missing_offset()
+                .is_none_or(|missing| missing <= offset)
+            {
+                return Ok(());
             }
         }
     }
-    run_blocking(move || resolver.finish(limits)).await
+    Ok(())
 }
 
 /// Runs `work` on the blocking pool. With many sessions it takes seconds, which would stall other tasks.

@@ -64,6 +64,7 @@ mod errors;
 mod log;
 mod meta;
 mod offline;
+mod offline_log;
 mod segments;
 mod space;
 
@@ -71,6 +72,7 @@ pub use backup::HubBackupOutcome;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
 pub use disk::sync_duration_histogram;
 pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, new_epoch, remove_hub};
+pub use offline_log::OfflineLog;
 pub use space::disk_usage;
 
 use std::collections::HashMap;

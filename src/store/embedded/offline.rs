@@ -19,6 +19,7 @@ use super::log::OPEN_WRITE_BYTES_MAX;
 use super::log::files::{discard_hub, flag_as_backup};
 use super::log::high_water::{HighWaterMark, LogState, history_lost};
 use super::meta::{META_FILE, MetaContents};
+use super::offline_log::OfflineLog;
 use super::segments::segment::SealedSegment;
 use super::segments::{record_batch, segment};
 use super::space::{Priority, SpaceTracker};
@@ -203,6 +204,16 @@ impl OfflineStore {
             report.problems.push(error.cause);
         }
         report
+    }
+
+    /// Returns a hub's log, from which the hub can be restored. `report` is the result of [`Self::scan`], and
+    /// must list no problems.
+    pub fn log(&self, hub: &HubName, report: &HubReport) -> OfflineLog {
+        let segments = report
+            .segments
+            .iter()
+            .map(|segment| segment.first..segment.end);
+        OfflineLog::new(self.directory.hub_path(hub), segments.collect())
     }
 
     /// Fills `report`. Returns an error for a problem that ends the scan.

@@ -10,9 +10,9 @@ use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
-use super::fold::{self, FOLD_PASSES};
-use super::nats;
+use super::fold::fold_hub;
 use crate::failure::{Failure, print, usage_failure};
+use crate::process::block_on;
 use crate::progress;
 
 /// Audits the hub `hub_filter`, or all hubs, in a data directory.
@@ -25,7 +25,7 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
         .iter()
         .map(|hub| store.file_bytes(hub))
         .sum::<Result<u64, _>>()?;
-    let progress = progress::new_bar("reading", bytes * (1 + FOLD_PASSES));
+    let progress = progress::new_bar("reading", bytes);
     let mut results = Vec::new();
     for hub in &hubs {
         let report = store.scan(hub, |item| {
@@ -35,7 +35,7 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
         });
         let folded = match report.problems.first() {
             Some(problem) => Err(anyhow!("{problem}")),
-            None => fold::fold_hub(&store, hub, &report, &progress),
+            None => block_on(fold_hub(&store.log(hub, &report))),
         };
         results.push(progress.suspend(|| print_audit(hub, folded))?);
     }
@@ -55,12 +55,11 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
         return Err(usage_failure(format!("there is no hub {hub} in NATS")));
     }
     for hub in &hubs {
-        results.push(print_audit(
-            hub,
-            nats::fold_hub(&store, config, hub)
-                .await
-                .map(|(folded, _)| folded),
-        )?);
+        let folded = match store.open(hub).await {
+            Ok(log) => fold_hub(&log).await,
+            Err(error) => Err(error.into()),
+        };
+        results.push(print_audit(hub, folded)?);
         store.close_hub(hub, Default::default()).await?;
     }
     finish(&results)

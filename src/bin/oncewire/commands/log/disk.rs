@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
 use axum::http::Method;
-use indicatif::{HumanBytes, HumanCount, ProgressBar};
+use indicatif::{HumanBytes, HumanCount};
 use oncewire::admin::api::responses::HubBackup;
 use oncewire::admin::control;
 use oncewire::store::{
@@ -13,7 +13,7 @@ use oncewire::store::{
 };
 use oncewire_protocol::wire::HubName;
 
-use super::fold::{FOLD_PASSES, fold_hub};
+use super::fold::fold_hub;
 use super::record_kinds::KindCounts;
 use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print};
@@ -48,21 +48,19 @@ pub(super) fn run(
 ///   message, because the caller prints the problems in `report`.
 /// - If the fold fails, the summary says `damaged`, and the message says why.
 /// - Otherwise the summary says `ok`, and there is no message.
-fn verify(
-    store: &OfflineStore,
-    hub: &HubName,
-    report: &HubReport,
-    progress: &ProgressBar,
-) -> (String, Option<String>) {
+fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) -> (String, Option<String>) {
     let records = HumanCount(record_count(report));
     let checkpoints = HumanCount(report.checkpoints);
     let summary = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
     if !report.problems.is_empty() {
         return (format!("{summary}: damaged"), None);
     }
-    match fold_hub(store, hub, report, progress).map(|hub| hub.session_count()) {
-        Ok(sessions) => (
-            format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)),
+    match block_on(fold_hub(&store.log(hub, report))) {
+        Ok(folded) => (
+            format!(
+                "{summary}, {} sessions: ok",
+                HumanCount(folded.session_count() as u64)
+            ),
             None,
         ),
         Err(error) => (
@@ -169,8 +167,7 @@ fn scan_hubs(
         .iter()
         .map(|hub| store.file_bytes(hub))
         .sum::<Result<u64, _>>()?;
-    let passes = if should_fold { 1 + FOLD_PASSES } else { 1 };
-    let progress = progress::new_bar("reading", bytes * passes);
+    let progress = progress::new_bar("reading", bytes);
     let mut damage_count = 0;
     for hub in &hubs {
         let mut kinds = KindCounts::default();
@@ -180,7 +177,7 @@ fn scan_hubs(
             ScanItem::Checkpoint(..) => {}
         });
         let (summary, error) = if should_fold {
-            verify(&store, hub, &report, &progress)
+            verify(&store, hub, &report)
         } else {
             (describe(hub, &kinds, &report), None)
         };

@@ -1,106 +1,75 @@
-//! Restores a hub from its checkpoints and folds its log as at gateway startup, without serving the hub.
+//! Restores a hub and folds its log as a gateway does at its start, without serving the hub.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use indicatif::ProgressBar;
-use oncewire::config::Config;
-use oncewire::engine::hub_config;
-use oncewire::store::{HubReport, OfflineStore, ScanItem};
-use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, Hub, Input, RestoredHub};
-use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
+use anyhow::bail;
+use futures_util::stream::StreamExt;
+use oncewire::engine::restore;
+use oncewire::store::LogReader;
+use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
+use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
-use oncewire_protocol::wire::HubName;
+use tokio::time::timeout;
 
-/// Number of times [`fold_hub`] reads a hub's files. It reads them once to restore the checkpoints, and once
-/// to fold the log. Each pass advances the progress bar by the size of the files.
-pub const FOLD_PASSES: u64 = 2;
+use crate::progress;
 
-/// Restores a hub, folds its log, and returns it. `report` is the result of an earlier `OfflineStore::scan`
-/// of the hub, and gives the offsets at which the log begins and ends.
+/// The longest wait for more records. A log in NATS has no timeout of its own.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Restores a hub, and folds the rest of its log.
 ///
 /// # Errors
 /// Fails if a gateway could not start from this data. That happens if a checkpoint is unreadable, if records
 /// are missing between the checkpoints and the first stored record, or if a message in a session's outbox is
 /// neither in the log nor copied into a checkpoint.
-pub fn fold_hub(
-    store: &OfflineStore,
-    hub: &HubName,
-    report: &HubReport,
-    progress: &ProgressBar,
-) -> anyhow::Result<Hub> {
-    let end = report
-        .segments
-        .last()
-        .map_or(Offset(0), |segment| segment.end);
-    let RestoredHub {
-        hub: mut folded,
-        applied,
-        ..
-    } = restore(store, hub, end, progress)?;
-    let first = report.segments.first().map_or(0, |segment| segment.first.0);
-    let first_needed = applied.map_or(0, |applied| applied.0 + 1);
-    anyhow::ensure!(
-        first <= first_needed,
-        "the log starts at offset {first}, but {first_needed} is needed"
-    );
-    store.scan(hub, |item| match item {
-        ScanItem::Record(offset, record) if Some(offset) > applied => {
-            fold_record(&mut folded, offset, &Arc::from(record))
-        }
-        ScanItem::Progress(bytes) => progress.inc(bytes),
-        ScanItem::Record(..) | ScanItem::Checkpoint(..) => {}
-    });
-    Ok(folded)
-}
-
-/// Folds one record.
-pub fn fold_record(hub: &mut Hub, offset: Offset, record: &Arc<Record>) {
-    hub.handle(
-        record.time,
-        Input::Records(vec![(offset, Arc::clone(record))]),
-    );
-    while hub.has_pending_records() {
-        hub.handle(record.time, Input::Continue);
-    }
-}
-
-/// Restores a hub from its checkpoints. `end` is the offset after the log's last record.
-///
-/// For most messages in a session's outbox, a checkpoint stores only the place in the log. So this works in
-/// two steps: a loader collects the checkpoints, and then becomes a resolver, which picks those messages
-/// out of the log's records.
-fn restore(
-    store: &OfflineStore,
-    hub: &HubName,
-    end: Offset,
-    progress: &ProgressBar,
-) -> Result<RestoredHub, CheckpointError> {
+pub(super) async fn fold_hub(log: &dyn LogReader) -> anyhow::Result<Hub> {
     // The default configuration suffices, because applying a record enforces no configured limit (R5).
-    let config = hub_config(&Config::default(), hub);
+    let config = HubConfig::default();
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
-    let into_resolver =
-        |loader: CheckpointLoader| loader.into_resolver(&config, BootId(0), &budget, end);
-    let mut loader = CheckpointLoader::default();
-    let mut resolver = None;
-    let mut outcome = Ok(());
-    store.scan(hub, |item| match item {
-        ScanItem::Progress(bytes) => progress.inc(bytes),
-        _ if outcome.is_err() => {}
-        ScanItem::Checkpoint(key, checkpoint) => {
-            outcome = loader.load(key, checkpoint.covered_offset, checkpoint.bytes)
+    let restored = restore(
+        log,
+        &config,
+        BootId(0),
+        &budget,
+        CheckpointConfig::default(),
+    )
+    .await?;
+    let mut hub = restored.hub;
+    let from = restored
+        .applied
+        .map_or(Offset(0), |applied| Offset(applied.0 + 1));
+    read_to_end(log, from, |offset, record| {
+        let time = record.time;
+        hub.handle(time, Input::Records(vec![(offset, record)]));
+        while hub.has_pending_records() {
+            hub.handle(time, Input::Continue);
         }
-        ScanItem::Record(offset, record) => {
-            // The store yields all checkpoints before the first record, so at the first record the loader is
-            // complete and can become the resolver.
-            if let Ok(resolver) =
-                resolver.get_or_insert_with(|| into_resolver(std::mem::take(&mut loader)))
-            {
-                resolver.read(offset, &record);
-            }
+    })
+    .await?;
+    Ok(hub)
+}
+
+/// Calls `on_record` for each record from `from` up to the current end of the log, and possibly for some that
+/// are appended meanwhile. Returns the offset after the last one.
+pub(super) async fn read_to_end(
+    log: &dyn LogReader,
+    from: Offset,
+    mut on_record: impl FnMut(Offset, Arc<Record>),
+) -> anyhow::Result<Offset> {
+    let end = log.end_offset().await?;
+    let mut pages = log.records(from);
+    let mut next = from;
+    let progress = progress::new_bar("reading", end.0.saturating_sub(from.0));
+    while next < end {
+        progress.set_position(next.0 - from.0);
+        let Ok(Some(page)) = timeout(READ_TIMEOUT, pages.next()).await else {
+            bail!("the store stopped responding");
+        };
+        for (offset, record) in page? {
+            next = Offset(offset.0 + 1);
+            on_record(offset, record);
         }
-    });
-    outcome?;
-    resolver
-        .unwrap_or_else(|| into_resolver(loader))?
-        .finish(CheckpointConfig::default())
+    }
+    Ok(next)
 }
