@@ -98,9 +98,9 @@ fn subscription_imbalance(hub: &Hub) -> u64 {
 impl Serialize for DeliveryAudit {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        self.sums()
-            .iter()
-            .try_for_each(|(name, sum)| map.serialize_entry(name, sum))?;
+        for (name, sum) in self.sums() {
+            map.serialize_entry(name, &sum)?;
+        }
         map.serialize_entry("balanced", &self.is_balanced())?;
         map.end()
     }
@@ -164,7 +164,8 @@ impl Engine {
             let budget = self.memory_budget();
             let bytes = budget.hub_state_bytes();
             let bytes_max = budget.hub_state_bytes_max();
-            if !std::mem::replace(&mut was_overfull, bytes > bytes_max) && was_overfull {
+            let is_overfull = bytes > bytes_max;
+            if is_overfull && !was_overfull {
                 tracing::warn!(
                     bytes,
                     bytes_max,
@@ -172,6 +173,7 @@ impl Engine {
                      message_memory_bytes_max, and give all gateways the same value"
                 );
             }
+            was_overfull = is_overfull;
             for name in self.hub_counts().into_iter().map(|counts| counts.hub) {
                 if let Ok(Some(hub)) = self.try_get_hub(&name)
                     && let Ok(Ok(audit)) = timeout(CHECK_INTERVAL, hub.audit_local_fold()).await
@@ -200,7 +202,11 @@ impl Warnings {
     fn try_record(&mut self, hub: &HubName) -> bool {
         self.0
             .retain(|_, warned_at| warned_at.elapsed() < WARNING_INTERVAL);
-        !self.0.contains_key(hub) && self.0.insert(hub.clone(), Instant::now()).is_none()
+        if self.0.contains_key(hub) {
+            return false;
+        }
+        self.0.insert(hub.clone(), Instant::now());
+        true
     }
 }
 

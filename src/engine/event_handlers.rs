@@ -75,21 +75,21 @@ pub struct ConnectRequest {
 impl ConnectRequest {
     /// Returns the total size of the contents, in bytes.
     pub fn size_bytes(&self) -> usize {
-        let entries = self.claims.iter().chain(&self.query).chain(&self.headers);
-        let texts = entries.flat_map(|(name, values)| [name].into_iter().chain(values));
-        let texts = texts
-            .chain(&self.roles)
-            .chain(&self.subprotocols)
-            .map(String::len);
-        let user_id = self.user_id.as_ref().map_or("", UserId::as_str);
-        let names = [self.hub.as_str(), self.connection_id.as_str(), user_id];
-        let names = names
-            .into_iter()
-            .chain(self.groups.iter().map(GroupName::as_str));
-        texts
-            .chain(names.map(str::len))
-            .chain(self.certificate.iter().map(Vec::len))
-            .sum()
+        let total = |texts: &[String]| texts.iter().map(String::len).sum::<usize>();
+        let mut bytes = self.hub.as_str().len() + self.connection_id.as_str().len();
+        bytes += self
+            .user_id
+            .as_ref()
+            .map_or(0, |user_id| user_id.as_str().len());
+        bytes += self.certificate.as_ref().map_or(0, Vec::len);
+        bytes += total(&self.roles) + total(&self.subprotocols);
+        for group in &self.groups {
+            bytes += group.as_str().len();
+        }
+        for (name, values) in self.claims.iter().chain(&self.query).chain(&self.headers) {
+            bytes += name.len() + total(values);
+        }
+        bytes
     }
 }
 
@@ -110,18 +110,11 @@ pub struct ConnectResponse {
 
 /// Accepts a session with the user, roles and groups of its token.
 impl From<ConnectRequest> for ConnectResponse {
-    fn from(
-        ConnectRequest {
-            user_id,
-            roles,
-            groups,
-            ..
-        }: ConnectRequest,
-    ) -> Self {
+    fn from(request: ConnectRequest) -> Self {
         Self {
-            user_id,
-            roles,
-            groups,
+            user_id: request.user_id,
+            roles: request.roles,
+            groups: request.groups,
             subprotocol: None,
             state: None,
         }

@@ -52,9 +52,11 @@ impl FatalErrors {
     /// Reports `error` as fatal, which wakes the callers of `wait`. Only the first error is kept.
     pub(crate) fn raise(&self, error: impl Into<FatalError>) {
         self.0.send_if_modified(|first_error| {
-            let is_first = first_error.is_none();
-            first_error.get_or_insert(error.into());
-            is_first
+            if first_error.is_some() {
+                return false;
+            }
+            *first_error = Some(error.into());
+            true
         });
     }
 

@@ -19,9 +19,10 @@ impl Principal {
     /// Returns the principal of a client. `peer` counts only if there is no `user`.
     pub fn new(user: Option<&UserId>, peer: Option<SocketAddr>) -> Self {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        let network = peer
-            .filter(|_| user.is_none())
-            .map(|peer| client_network(peer.ip()));
+        let network = match user {
+            Some(_) => None,
+            None => peer.map(|peer| client_network(peer.ip())),
+        };
         Self(HASHER.hash_one((user.map(UserId::as_str), network)))
     }
 }

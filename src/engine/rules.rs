@@ -110,36 +110,31 @@ impl Engine {
     /// its change would need an operator, that is logged now. Sets `rules_need_retry` if a hub is
     /// unavailable, or its update fails or times out.
     pub(super) async fn check_all_rules(&self) {
-        let config = self.0.current_config.get();
         let check = async |name: HubName| {
-            let is_done = match self.peek_hub(&name) {
-                Ok(Some(hub)) => {
-                    matches!(
-                        timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await,
-                        Ok(Ok(_))
-                    )
-                }
-                Ok(None) => {
-                    if let Some(ObservedRules {
-                        rules,
-                        log_bytes_max,
-                        ..
-                    }) = self.last_rules(&name)
-                    {
-                        let wanted = self.wanted_rules(&config, &name, log_bytes_max);
-                        self.report_rules(&name, &rules, log_bytes_max, wanted.as_ref());
-                    }
-                    true
-                }
-                Err(_) => false,
-            };
-            self.0
-                .rules_need_retry
-                .fetch_or(!is_done, Ordering::Relaxed);
+            if !self.check_rules(&name).await {
+                self.0.rules_need_retry.store(true, Ordering::Relaxed);
+            }
         };
         stream::iter(self.hub_names())
             .for_each_concurrent(CONCURRENT_HUBS_MAX, check)
             .await;
+    }
+
+    /// Does the work of `check_all_rules` for one hub. Returns false if it must be retried.
+    async fn check_rules(&self, name: &HubName) -> bool {
+        let Ok(running) = self.peek_hub(name) else {
+            return false;
+        };
+        if let Some(hub) = running {
+            let updated = timeout(CHECK_TIMEOUT, self.update_rules(name, &hub)).await;
+            return matches!(updated, Ok(Ok(_)));
+        }
+        if let Some(last) = self.last_rules(name) {
+            let config = self.0.current_config.get();
+            let wanted = self.wanted_rules(&config, name, last.log_bytes_max);
+            self.report_rules(name, &last.rules, last.log_bytes_max, wanted.as_ref());
+        }
+        true
     }
 
     /// Waits until a starting hub has the rules that it must be served with.
@@ -156,15 +151,19 @@ impl Engine {
     /// refused.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
-        while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
+        loop {
+            let outcome = self.update_rules(name, hub).await;
+            if outcome == Ok(true) {
+                return;
+            }
             let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
-            if is_stuck && self.is_storage_full()
+            if (is_stuck && self.is_storage_full())
                 || self.is_shutting_down()
                 || hub.0.inbox.is_closed()
             {
                 hub.0.awaits_rules.store(true, Ordering::Release);
                 self.0.rules_need_retry.store(true, Ordering::Relaxed);
-                break;
+                return;
             }
             sleep(START_POLL_INTERVAL).await;
         }
@@ -194,7 +193,9 @@ impl Engine {
             match status.next_action(&wanted) {
                 None => {
                     let is_ready = !status.awaits_first_rules();
-                    hub.0.awaits_rules.fetch_and(!is_ready, Ordering::Release);
+                    if is_ready {
+                        hub.0.awaits_rules.store(false, Ordering::Release);
+                    }
                     return Ok(is_ready);
                 }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
@@ -274,15 +275,15 @@ impl Engine {
         wanted: Option<&WantedRules>,
     ) {
         let difference = wanted.and_then(|wanted| RulesDifference::find(rules, wanted));
-        let last = self.set_last_rules(
-            name,
-            ObservedRules {
-                rules: rules.clone(),
-                difference: difference.clone(),
-                log_bytes_max,
-            },
-        );
-        if let Some(last) = last.as_ref().filter(|last| last.rules != *rules) {
+        let observed = ObservedRules {
+            rules: rules.clone(),
+            difference: difference.clone(),
+            log_bytes_max,
+        };
+        let last = self.set_last_rules(name, observed);
+        if let Some(last) = &last
+            && last.rules != *rules
+        {
             tracing::info!(hub = %name, changes = describe_rule_changes(&last.rules, rules), "rules changed");
         }
         if difference != last.and_then(|last| last.difference)
@@ -349,10 +350,9 @@ impl Engine {
         change.hub.execute(change.action.clone(), None).await?;
         // Call `update_rules` to report the change in the gateway's log output. If the call fails,
         // `run_rules_task` repeats it.
-        let is_reported = self.update_rules(name, &change.hub).await.is_ok();
-        self.0
-            .rules_need_retry
-            .fetch_or(!is_reported, Ordering::Relaxed);
+        if self.update_rules(name, &change.hub).await.is_err() {
+            self.0.rules_need_retry.store(true, Ordering::Relaxed);
+        }
         Ok(())
     }
 
@@ -404,36 +404,48 @@ impl HubHandle {
 
 /// Names the kinds of data that a change of rules deletes, as in `message ids and history`.
 fn deleted_data(old: &Rules, new: &Rules) -> String {
-    let kinds = [
-        old.loses_message_ids_to(new).then_some("message ids"),
-        old.loses_history_to(new).then_some("history"),
-        old.loses_retained_log_to(new).then_some("the retained log"),
-    ];
-    Vec::from_iter(kinds.into_iter().flatten()).join(" and ")
+    let mut kinds = Vec::new();
+    if old.loses_message_ids_to(new) {
+        kinds.push("message ids");
+    }
+    if old.loses_history_to(new) {
+        kinds.push("history");
+    }
+    if old.loses_retained_log_to(new) {
+        kinds.push("the retained log");
+    }
+    kinds.join(" and ")
 }
 
 /// Describes in detail the data that a change of rules deletes, if any. The hub has `ids` message ids, and
 /// `messages` in its history.
 fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> Option<String> {
-    let deletions = [
-        old.loses_message_ids_to(new)
-            .then(|| match old.message_id_key() == new.message_id_key() {
-                true => format!("the message ids beyond the new limits (the hub has {ids})"),
-                false => format!("all message ids (the hub has {ids})"),
-            }),
-        old.loses_history_to(new)
-            .then(|| match new.history.as_slice() {
-                [] => format!("all history (the hub has {messages} messages)"),
-                _ => format!(
-                    "the history that the new rules do not keep (the hub has {messages} messages)"
-                ),
-            }),
-        old.loses_retained_log_to(new)
-            .then(|| match new.log_retention {
-                Some(_) => "the retained log beyond the new limits".to_owned(),
-                None => "the whole retained log".to_owned(),
-            }),
-    ];
-    Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and "))
-        .filter(|text| !text.is_empty())
+    let mut deletions = Vec::new();
+    if old.loses_message_ids_to(new) {
+        let which = if old.message_id_key() == new.message_id_key() {
+            "the message ids beyond the new limits"
+        } else {
+            "all message ids"
+        };
+        deletions.push(format!("{which} (the hub has {ids})"));
+    }
+    if old.loses_history_to(new) {
+        let which = if new.history.is_empty() {
+            "all history"
+        } else {
+            "the history that the new rules do not keep"
+        };
+        deletions.push(format!("{which} (the hub has {messages} messages)"));
+    }
+    if old.loses_retained_log_to(new) {
+        let which = match new.log_retention {
+            Some(_) => "the retained log beyond the new limits",
+            None => "the whole retained log",
+        };
+        deletions.push(which.to_owned());
+    }
+    if deletions.is_empty() {
+        return None;
+    }
+    Some(deletions.join(", and "))
 }

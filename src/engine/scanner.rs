@@ -84,8 +84,10 @@ impl ScanPermit<'_> {
                 },
                 _ => ScanError::Store(error),
             })?;
-            if !records.iter().all(|(offset, record)| read(*offset, record)) {
-                return Ok(());
+            for (offset, record) in &records {
+                if !read(*offset, record) {
+                    return Ok(());
+                }
             }
             // Let other tasks run. An in-memory log is always ready, so the loop would never pause otherwise.
             tokio::task::yield_now().await;

@@ -129,11 +129,12 @@ impl Engine {
     /// subscriptions are sorted by name. Does not wait for records that this gateway has yet to read.
     pub async fn subscriptions(&self) -> Vec<(HubName, LogEpoch, Vec<SubscriptionStatus>)> {
         let of_hub = async |name: HubName| {
-            let hub = self
-                .peek_hub(&name)
-                .ok()
-                .flatten()
-                .filter(HubHandle::has_subscriptions)?;
+            let Ok(Some(hub)) = self.peek_hub(&name) else {
+                return None;
+            };
+            if !hub.has_subscriptions() {
+                return None;
+            }
             let subscriptions = hub.query(all_subscriptions).await.ok()?;
             Some((name, hub.epoch(), subscriptions))
         };

@@ -46,13 +46,12 @@ impl Engine {
     ) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
-        let Err(fatal) = ClusterTask {
+        let task = ClusterTask {
             engine: &self,
             node,
             secret_fingerprint,
-        }
-        .run(health)
-        .await;
+        };
+        let Err(fatal) = task.run(health).await;
         self.0.fatal_errors.raise(fatal);
     }
 }
@@ -90,47 +89,44 @@ impl ClusterTask<'_> {
 
     async fn write_heartbeats(self, health: impl Fn() -> HealthStatus) -> Infallible {
         let Node {
-            name,
-            cluster,
-            liveness,
-            ..
+            cluster, liveness, ..
         } = self.node;
         let clock = &self.engine.0.clock;
         loop {
             let next_number = liveness.lock().poll_heartbeat(clock.now());
             if let Some(number) = next_number {
-                let status = node_status(
-                    &self.engine.hub_counts(),
-                    health(),
-                    self.node.clock_skew_ms(),
-                );
-                let config = self.engine.0.current_config.get();
-                let status = NodeStatus {
-                    secret_fingerprint: Some(self.secret_fingerprint),
-                    rules_hash: Some(self.engine.0.current_config.rules_hash(&config)),
-                    rules_differences: rules_differences(self.engine),
-                    ..status
-                };
-                let heartbeat = Heartbeat {
-                    node: name.clone(),
-                    number,
-                    status,
-                };
-                let body = Body::Heartbeat(Box::new(heartbeat));
-                let key = Proposer::first_key(self.engine.0.boot);
-                let record = Record {
-                    key,
-                    time: wall_clock(),
-                    sequence_ack: None,
-                    body,
-                    producer: None,
-                };
+                let record = self.heartbeat_record(number, health());
                 if let Err(error) = cluster.log().append(vec![Arc::new(record)]).await {
                     tracing::debug!(%error, "a heartbeat was not stored");
                     liveness.lock().on_heartbeat_failed(clock.now());
                 }
             }
             sleep(TICK).await;
+        }
+    }
+
+    fn heartbeat_record(self, number: u64, health: &str) -> Record {
+        let status = node_status(&self.engine.hub_counts(), health, self.node.clock_skew_ms());
+        let config = self.engine.0.current_config.get();
+        let status = NodeStatus {
+            secret_fingerprint: Some(self.secret_fingerprint),
+            rules_hash: Some(self.engine.0.current_config.rules_hash(&config)),
+            rules_differences: rules_differences(self.engine),
+            ..status
+        };
+        let heartbeat = Heartbeat {
+            node: self.node.name.clone(),
+            number,
+            status,
+        };
+        let body = Body::Heartbeat(Box::new(heartbeat));
+        let key = Proposer::first_key(self.engine.0.boot);
+        Record {
+            key,
+            time: wall_clock(),
+            sequence_ack: None,
+            body,
+            producer: None,
         }
     }
 
@@ -213,13 +209,8 @@ impl ClusterTask<'_> {
         // which read the wall clock once, at process start, and misses any later correction. So check the
         // skew of the boot clock. If it were far ahead, the other gateways would advance their hubs' time to
         // match this gateway's timestamps.
-        let boot_clock_lead_ms = engine
-            .0
-            .clock
-            .now()
-            .0
-            .wrapping_sub(wall_clock().0)
-            .cast_signed();
+        let boot_time = engine.0.clock.now();
+        let boot_clock_lead_ms = boot_time.0.wrapping_sub(wall_clock().0).cast_signed();
         let skew_ms = node.clock_skew_ms().saturating_add(boot_clock_lead_ms);
         if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             return Err(FatalError::ClockSkew(skew_ms));
@@ -269,7 +260,8 @@ impl ClusterTask<'_> {
         if *self.node.membership.borrow() == membership {
             return;
         }
-        match (self.node.membership.send_replace(membership), membership) {
+        let previous = self.node.membership.send_replace(membership);
+        match (previous, membership) {
             (_, MembershipState::Isolated) if self.node.cluster.is_out_of_space() => {
                 tracing::warn!(
                     "not ready: the storage of NATS is so full that heartbeats fail. See \

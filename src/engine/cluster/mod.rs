@@ -109,13 +109,12 @@ impl Node {
     /// recorded. A boot of the same name counts as running if it is not gone and responds to a probe. One
     /// that does not respond is replaced when the current boot joins the hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
-        match nodes
-            .iter()
-            .find(|node| node.is_live && node.name == self.name)
-        {
-            Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,
-            None => Ok(()),
+        for node in nodes {
+            if node.is_live && node.name == self.name {
+                return self.check_name_conflict(node.boot).await;
+            }
         }
+        Ok(())
     }
 
     /// Returns true if another gateway may serve a hub that this one does not. That is so if another gateway
@@ -172,12 +171,10 @@ impl Engine {
 
     /// Returns true if the gateway is isolated because the store has no space for its heartbeats.
     pub fn is_isolated_by_full_storage(&self) -> bool {
-        self.is_isolated()
-            && self
-                .0
-                .node
-                .as_ref()
-                .is_some_and(|node| node.cluster.is_out_of_space())
+        let Some(node) = &self.0.node else {
+            return false;
+        };
+        self.is_isolated() && node.cluster.is_out_of_space()
     }
 
     /// Returns true if a running gateway has a different secret for signing reconnection tokens. A token that
@@ -214,11 +211,10 @@ impl Engine {
     /// Returns the gateways with a recent heartbeat, including this one, sorted by name. Empty on a
     /// standalone gateway.
     pub fn nodes(&self) -> Vec<NodeReport> {
-        self.0
-            .node
-            .as_ref()
-            .map(|node| node.roster.lock().reports(self.0.clock.now()))
-            .unwrap_or_default()
+        match &self.0.node {
+            Some(node) => node.roster.lock().reports(self.0.clock.now()),
+            None => Vec::new(),
+        }
     }
 
     /// Returns this gateway's status in its cluster, or `None` on a standalone gateway.

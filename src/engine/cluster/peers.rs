@@ -49,14 +49,12 @@ impl Engine {
             // Judge that only after reading the log to its end, because its `Released` record may be among
             // the unread records.
             let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
-            let Ok(Peers {
+            let Ok(peers) = hub.peers().await else { return };
+            let Peers {
                 live_nodes,
                 awaited_release,
                 ownership,
-            }) = hub.peers().await
-            else {
-                return;
-            };
+            } = peers;
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
             let awaited_release = if is_caught_up { awaited_release } else { None };
             let suspects = detector.check(&mut node.liveness.lock(), &boots, awaited_release);

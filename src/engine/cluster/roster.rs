@@ -67,15 +67,14 @@ impl Roster {
     /// Records a heartbeat, and removes the gateways that have been silent for too long. `now` is from this
     /// gateway's clock, and `sent_at` from the sender's.
     pub(super) fn record_heartbeat(&mut self, now: Time, sent_at: Time, heartbeat: &Heartbeat) {
-        self.listened_ms += now
-            .0
-            .saturating_sub(self.last_heartbeat_at.0)
-            .min(HEARTBEAT_INTERVAL_MS);
+        let gap_ms = now.0.saturating_sub(self.last_heartbeat_at.0);
+        self.listened_ms += gap_ms.min(HEARTBEAT_INTERVAL_MS);
         self.last_heartbeat_at = now;
         self.nodes
             .retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
         let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
-        (entry.received_at, entry.listened_ms) = (now, self.listened_ms);
+        entry.received_at = now;
+        entry.listened_ms = self.listened_ms;
         entry.status = heartbeat.status.clone();
         entry.throughput =
             entry
@@ -91,9 +90,10 @@ impl Roster {
             .values()
             .filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);
         let mut fingerprints = recent.filter_map(|entry| entry.status.secret_fingerprint);
-        fingerprints
-            .next()
-            .is_some_and(|first| fingerprints.any(|other| other != first))
+        let Some(first) = fingerprints.next() else {
+            return false;
+        };
+        fingerprints.any(|other| other != first)
     }
 
     /// Returns true if `hash` is the hash of the hub rules in the configuration of every running gateway.

@@ -91,7 +91,11 @@ impl StorageMonitor {
                 hub.trim_early_until = Some(until);
             }
             set_pressure(pressure, StoragePressure::Full);
-        } else if !is_ongoing(state.trim_early_until.replace(until)) {
+            return;
+        }
+        let was_trimming_early = is_ongoing(state.trim_early_until);
+        state.trim_early_until = Some(until);
+        if !was_trimming_early {
             state.notify_hubs(StoragePressure::Full);
         }
     }

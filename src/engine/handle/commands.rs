@@ -233,12 +233,9 @@ fn is_costly(action: &Action) -> bool {
         | Action::Transact { .. }
         | Action::PutSubscription { .. }
         | Action::DeleteSubscription(_)
-        | Action::ChangeProducer(_) => {
-            return false;
-        }
-        Action::Configure { .. } | Action::DeleteHistory(_) => {
-            return false;
-        }
+        | Action::ChangeProducer(_)
+        | Action::Configure { .. }
+        | Action::DeleteHistory(_) => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::close::Keep;
 use super::open_hubs::{EvictionCandidate, is_within_fair_share};
-use super::{HubRegistry, Phase, Transition};
+use super::{Entry, HubRegistry, Phase, Transition};
 use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal};
 use crate::telemetry::Eviction;
 
@@ -46,7 +46,8 @@ impl Engine {
         reserve_descriptors: impl FnOnce(usize) -> Result<(), E>,
     ) -> Result<HubHandle, E> {
         let _start_permit = self.acquire_start_permit(name, principal).await?;
-        reserve_descriptors(self.ensure_hub_capacity(name, principal).await?)?;
+        let descriptors = self.ensure_hub_capacity(name, principal).await?;
+        reserve_descriptors(descriptors)?;
         Ok(self.get_or_create_hub_for(name, principal).await?)
     }
 
@@ -61,13 +62,14 @@ impl Engine {
         name: &HubName,
         principal: Principal,
     ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
-        let semaphore = match &mut *self.0.hubs.lock() {
-            hubs if hubs.needs_opening(name) => hubs
-                .start_permits
-                .semaphore_for(principal)
-                .ok_or(HubUnavailable::Starting)?,
-            _ => return Ok(None),
+        let semaphore = {
+            let mut hubs = self.0.hubs.lock();
+            if !hubs.needs_opening(name) {
+                return Ok(None);
+            }
+            hubs.start_permits.semaphore_for(principal)
         };
+        let semaphore = semaphore.ok_or(HubUnavailable::Starting)?;
         Ok(semaphore.acquire_owned().await.ok())
     }
 
@@ -96,7 +98,7 @@ impl Engine {
         name: &HubName,
         principal: Principal,
     ) -> Result<usize, HubUnavailable> {
-        let mut attempts = 0..EVICTION_ATTEMPTS_MAX;
+        let mut evictions = 0;
         loop {
             let eviction = {
                 let mut hubs = self.0.hubs.lock();
@@ -109,11 +111,14 @@ impl Engine {
                 if hubs.open.has_capacity(Some(principal)) {
                     return Ok(hubs.open.descriptors_per_hub());
                 }
-                let eviction = attempts
-                    .next()
-                    .and_then(|_| self.start_eviction(&mut hubs, Some(principal)));
-                eviction.ok_or(HubUnavailable::TooMany(hubs.open.max()))?
+                let too_many = HubUnavailable::TooMany(hubs.open.max());
+                if evictions == EVICTION_ATTEMPTS_MAX {
+                    return Err(too_many);
+                }
+                self.start_eviction(&mut hubs, Some(principal))
+                    .ok_or(too_many)?
             };
+            evictions += 1;
             eviction.await?;
         }
     }
@@ -181,19 +186,23 @@ impl Engine {
             Arc::clone(&hubs.start_queue)
         };
         let _guard = queue.lock().await;
-        let mut attempts = 0..EVICTION_ATTEMPTS_MAX;
+        let mut evictions = 0;
         loop {
             let transition = {
                 let mut hubs = self.0.hubs.lock();
-                let must_wait =
-                    !hubs.open.has_capacity(None) && !hubs.is_shutting_down && !attempts.is_empty();
-                let eviction = must_wait
-                    .then(|| self.start_eviction(&mut hubs, None))
-                    .flatten();
-                let eviction = eviction.inspect(|_| attempts.start += 1);
-                match eviction.or_else(|| must_wait.then(|| hubs.any_transition()).flatten()) {
+                let has_capacity = hubs.open.has_capacity(None);
+                let mut transition = None;
+                if !has_capacity && !hubs.is_shutting_down && evictions < EVICTION_ATTEMPTS_MAX {
+                    transition = self.start_eviction(&mut hubs, None);
+                    if transition.is_some() {
+                        evictions += 1;
+                    } else {
+                        transition = hubs.any_transition();
+                    }
+                }
+                match transition {
                     Some(transition) => transition,
-                    None if may_have_sessions || hubs.open.has_capacity(None) => {
+                    None if has_capacity || may_have_sessions => {
                         hubs.open.insert(name);
                         return Ok(());
                     }
@@ -216,29 +225,22 @@ impl Engine {
         if hubs.is_shutting_down || self.0.node.is_some() {
             return None;
         }
-        let (name, EvictionCandidate { is_empty, .. }) =
-            hubs.open.select_victim(principal, |name| {
-                let entry = hubs.entries.get(name)?;
-                let handle = entry
-                    .live_handle()
-                    .filter(|handle| handle.is_only_handle() && !handle.has_subscriptions())?;
-                (handle.0.is_persistent || !entry.has_lasting_state).then(|| EvictionCandidate {
-                    is_empty: !handle.0.counts.has_sessions(),
-                    last_used_at: entry.last_used_at,
-                })
-            })?;
+        let candidate = |name: &HubName| hubs.entries.get(name)?.eviction_candidate();
+        let (name, victim) = hubs.open.select_victim(principal, candidate)?;
+        let has_sessions = !victim.is_empty;
         let entry = hubs.entries.get_mut(&name)?;
         let handle = entry.live_handle()?.clone();
-        if !is_empty {
+        if has_sessions {
             self.0.counters.evictions.inc(Eviction::Hub);
             if hubs.eviction_throttle.should_log(Instant::now()) {
                 tracing::warn!(
-                hub = %name, "a hub is evicted: too many hubs are open, and its users hold the most hubs"
-                                );
+                    hub = %name,
+                    "a hub is evicted: too many hubs are open, and its users hold the most hubs"
+                );
             }
         }
         Some(self.spawn_transition(&name, entry, |engine, name| {
-            engine.evict_hub(name, handle, !is_empty)
+            engine.evict_hub(name, handle, has_sessions)
         }))
     }
 
@@ -257,24 +259,22 @@ impl Engine {
             if self.check_what_to_keep(&name, &hub).await == Keep::Open {
                 return false;
             }
-            let selection = Selection::unfiltered(Audience::All);
-            let close = Action::Close {
-                selection,
-                reason: EVICTION_REASON.to_owned(),
-            };
-            (!has_sessions || hub.execute(close, None).await.is_ok())
-                && hub.wait_until_empty().await
+            if has_sessions {
+                let close = Action::Close {
+                    selection: Selection::unfiltered(Audience::All),
+                    reason: EVICTION_REASON.to_owned(),
+                };
+                if hub.execute(close, None).await.is_err() {
+                    return false;
+                }
+            }
+            hub.wait_until_empty().await
         };
         let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, close_sessions)
             .await
             .unwrap_or(false);
-        if let Some(entry) = self
-            .0
-            .hubs
-            .lock()
-            .entries
-            .get_mut(&name)
-            .filter(|_| has_sessions || !is_empty)
+        if (has_sessions || !is_empty)
+            && let Some(entry) = self.0.hubs.lock().entries.get_mut(&name)
         {
             // If the hub stays open, this makes the next eviction try another one.
             entry.last_used_at = Instant::now();
@@ -285,5 +285,22 @@ impl Engine {
         }
         self.set_phase(&name, Phase::Live(hub));
         Ok(())
+    }
+}
+
+impl Entry {
+    /// Returns the hub's state if it may be evicted now.
+    fn eviction_candidate(&self) -> Option<EvictionCandidate> {
+        let handle = self.live_handle()?;
+        if !handle.is_only_handle() || handle.has_subscriptions() {
+            return None;
+        }
+        if self.has_lasting_state && !handle.0.is_persistent {
+            return None;
+        }
+        Some(EvictionCandidate {
+            is_empty: !handle.0.counts.has_sessions(),
+            last_used_at: self.last_used_at,
+        })
     }
 }

@@ -83,7 +83,9 @@ impl Engine {
                 let idle_time = entry.last_used_at.elapsed();
                 // A running hub's lasting state may have expired since `has_lasting_state` was set, so clear
                 // that flag. The next attempt to evict or close the hub checks again.
-                entry.has_lasting_state &= entry.live_handle().is_none();
+                if entry.live_handle().is_some() {
+                    entry.has_lasting_state = false;
+                }
                 match &entry.phase {
                     Phase::Live(handle) if handle.has_subscriptions() => {}
                     // An in-memory log is dropped with its task, so its hub stays open until it is due for
@@ -132,12 +134,10 @@ impl Engine {
 
     /// Returns the time since the hub was last used.
     fn idle_time(&self, name: &HubName) -> Duration {
-        self.0
-            .hubs
-            .lock()
-            .entries
-            .get(name)
-            .map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
+        match self.0.hubs.lock().entries.get(name) {
+            Some(entry) => entry.last_used_at.elapsed(),
+            None => Duration::ZERO,
+        }
     }
 
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
@@ -162,12 +162,12 @@ impl Engine {
                 entry.last_used_at = Instant::now();
                 return;
             }
-            let may_close = is_idle && entry.last_used_at == last_used_at && !is_shutting_down;
-            let handle = entry
-                .live_handle()
-                .filter(|handle| may_close && handle.is_only_handle());
-            let Some(handle) = handle.cloned() else {
+            if !is_idle || entry.last_used_at != last_used_at || is_shutting_down {
                 return;
+            }
+            let handle = match entry.live_handle() {
+                Some(handle) if handle.is_only_handle() => handle.clone(),
+                _ => return,
             };
             self.spawn_transition(&name, entry, |engine, name| engine.close_hub(name, handle))
         };
@@ -197,7 +197,7 @@ impl Engine {
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
             entry.has_lasting_state = has_lasting_state;
         }
-        if has_subscriptions || has_lasting_state && !handle.0.is_persistent {
+        if has_subscriptions || (has_lasting_state && !handle.0.is_persistent) {
             Keep::Open
         } else if has_lasting_state {
             Keep::Log
@@ -218,7 +218,8 @@ impl Engine {
         let keep = self.check_what_to_keep(&name, &handle).await;
         if keep == Keep::Open {
             if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name) {
-                (entry.phase, entry.last_used_at) = (Phase::Live(handle), Instant::now());
+                entry.phase = Phase::Live(handle);
+                entry.last_used_at = Instant::now();
             }
             return Ok(());
         }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::future::OptionFuture;
 use oncewire_protocol::wire::HubName;
 
 use super::{Entry, Phase};
@@ -25,17 +24,17 @@ impl Engine {
     /// Returns true if the gateway is in a cluster and has damaged hubs, and no gateway can resume the
     /// sessions of any of them.
     pub fn is_damage_cluster_wide(&self) -> bool {
-        let errors: Vec<_> = self
-            .0
-            .hubs
-            .lock()
+        if self.0.node.is_none() {
+            return false;
+        }
+        let hubs = self.0.hubs.lock();
+        let errors: Vec<_> = hubs
             .entries
             .values()
             .filter_map(Entry::permanent_failure)
             .collect();
-        self.0.node.is_some()
-            && !errors.is_empty()
-            && errors.iter().all(|error| self.are_sessions_lost(error))
+        drop(hubs);
+        !errors.is_empty() && errors.iter().all(|error| self.are_sessions_lost(error))
     }
 
     /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
@@ -47,14 +46,16 @@ impl Engine {
     ///   the hub. That is assumed if one reports more hubs than this gateway, or if this gateway has not
     ///   heard from all of them yet.
     pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
-        let is_served_elsewhere = || {
-            self.0
-                .node
-                .as_ref()
-                .is_some_and(|node| node.may_lack_hubs(self.0.clock.now()))
-        };
-        error.is_history_lost()
-            || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
+        if error.is_history_lost() {
+            return true;
+        }
+        if !error.is_permanent() || error.is_newer_version() {
+            return false;
+        }
+        match &self.0.node {
+            Some(node) => !node.may_lack_hubs(self.0.clock.now()),
+            None => true,
+        }
     }
 
     /// Takes a running hub out of service because its log has lost history. `loss` is the error that showed
@@ -75,7 +76,10 @@ impl Engine {
             .entries
             .get(name)
             .and_then(Entry::transition);
-        OptionFuture::from(transition).await;
+        if let Some(transition) = transition {
+            // The transition logs its own errors.
+            let _ = transition.await;
+        }
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name)
             && entry
@@ -83,7 +87,8 @@ impl Engine {
                 .is_some_and(|handle| Arc::ptr_eq(&handle.0.counts, counts))
         {
             tracing::error!(hub = %name, error = %loss, "a hub is out of service, and its sessions are closed");
-            (entry.phase, entry.failure) = (Phase::Failed, Some(loss.into()));
+            entry.phase = Phase::Failed;
+            entry.failure = Some(loss.into());
             hubs.open.remove(name);
         }
     }
@@ -100,12 +105,12 @@ impl Engine {
 
     /// Returns the sorted names of the hubs that are out of service with an error that matches `predicate`.
     fn failed_hubs(&self, predicate: impl Fn(&HubUnavailable) -> bool) -> Vec<HubName> {
-        let hubs = self.0.hubs.lock();
-        let failed = hubs
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.failure.as_ref().is_some_and(&predicate));
-        let mut names: Vec<_> = failed.map(|(name, _)| name.clone()).collect();
+        let mut names = Vec::new();
+        for (name, entry) in &self.0.hubs.lock().entries {
+            if entry.failure.as_ref().is_some_and(&predicate) {
+                names.push(name.clone());
+            }
+        }
         names.sort_unstable();
         names
     }

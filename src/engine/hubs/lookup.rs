@@ -100,10 +100,12 @@ impl Engine {
             return self.try_get_hub(name);
         };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
-        let permit = is_unknown.then(|| node.unknown_hub_lookups.try_acquire());
-        let _permit = permit
-            .transpose()
-            .map_err(|_| HubUnavailable::TooManyLookups)?;
+        if !is_unknown {
+            return self.hub_with_sessions(name).await;
+        }
+        let Ok(_permit) = node.unknown_hub_lookups.try_acquire() else {
+            return Err(HubUnavailable::TooManyLookups);
+        };
         self.hub_with_sessions(name).await
     }
 
@@ -163,8 +165,11 @@ impl Engine {
             match self.lookup(name, mode)? {
                 LookupResult::Live(handle) => return Ok(Some(handle)),
                 LookupResult::Busy(transition) => transition.await?,
-                LookupResult::Empty if self.find_in_cluster(name).await? => {}
-                LookupResult::Empty => return Ok(None),
+                LookupResult::Empty => {
+                    if !self.find_in_cluster(name).await? {
+                        return Ok(None);
+                    }
+                }
             }
         }
     }
@@ -210,20 +215,19 @@ impl Engine {
                 if let Some(error) = entry.permanent_failure() {
                     return Err(error);
                 }
-                if mode == LookupMode::CreateOrStart {
-                    hubs.open.insert(name);
-                }
-                if mode == LookupMode::StartClosed && matches!(entry.phase, Phase::Closed) {
-                    let reopen = |engine: Self, name| engine.reopen_hub(name, true);
-                    return Ok(LookupResult::Busy(
-                        self.spawn_transition(name, entry, reopen),
-                    ));
-                }
-                Ok(LookupResult::Busy(self.spawn_start(
-                    name,
-                    entry,
-                    mode != LookupMode::SkipClosed,
-                )))
+                let transition = match mode {
+                    LookupMode::CreateOrStart => {
+                        hubs.open.insert(name);
+                        self.spawn_start(name, entry, true)
+                    }
+                    LookupMode::StartClosed if matches!(entry.phase, Phase::Closed) => self
+                        .spawn_transition(name, entry, |engine, name| {
+                            engine.reopen_hub(name, true)
+                        }),
+                    LookupMode::StartClosed => self.spawn_start(name, entry, true),
+                    LookupMode::SkipClosed => self.spawn_start(name, entry, false),
+                };
+                Ok(LookupResult::Busy(transition))
             }
         }
     }

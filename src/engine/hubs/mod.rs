@@ -130,12 +130,13 @@ impl HubRegistry {
     /// Returns true if using the hub would start it: it is unknown, closed, or has failed with a temporary
     /// error.
     fn needs_opening(&self, name: &HubName) -> bool {
-        self.entries
-            .get(name)
-            .is_none_or(|entry| match entry.phase {
-                Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
-                Phase::Busy(_) | Phase::Live(_) => false,
-            })
+        let Some(entry) = self.entries.get(name) else {
+            return true;
+        };
+        match entry.phase {
+            Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
+            Phase::Busy(_) | Phase::Live(_) => false,
+        }
     }
 
     /// Picks any open hub that is being started, closed or removed, and returns the future that completes
@@ -266,12 +267,14 @@ impl Engine {
 
     /// Returns a hub if it is live, without starting it or counting it as used. Fails if it is busy.
     pub(super) fn peek_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
-        match self.0.hubs.lock().entries.get(name) {
-            Some(Entry {
-                phase: Phase::Busy(_),
-                ..
-            }) => Err(HubUnavailable::Starting),
-            entry => Ok(entry.and_then(Entry::live_handle).cloned()),
+        let hubs = self.0.hubs.lock();
+        let Some(entry) = hubs.entries.get(name) else {
+            return Ok(None);
+        };
+        match &entry.phase {
+            Phase::Busy(_) => Err(HubUnavailable::Starting),
+            Phase::Live(handle) => Ok(Some(handle.clone())),
+            Phase::Closed | Phase::Failed => Ok(None),
         }
     }
 
@@ -299,13 +302,8 @@ impl Engine {
         name: &HubName,
         rules: ObservedRules,
     ) -> Option<ObservedRules> {
-        self.0
-            .hubs
-            .lock()
-            .entries
-            .get_mut(name)?
-            .rules
-            .replace(rules)
+        let mut hubs = self.0.hubs.lock();
+        hubs.entries.get_mut(name)?.rules.replace(rules)
     }
 
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.

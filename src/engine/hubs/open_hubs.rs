@@ -74,24 +74,21 @@ impl OpenHubs {
             0
         };
         let saturating_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-        let by_descriptors = descriptors_max.and_then(|max| {
-            saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2)
-                .checked_div(descriptors_per_hub)
-        });
-        let by_memory =
-            saturating_usize(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
+        let mut max = usize::MAX;
+        if let Some(descriptors_max) = descriptors_max
+            && descriptors_per_hub > 0
+        {
+            let for_hubs = descriptors_max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2;
+            max = saturating_usize(for_hubs) / descriptors_per_hub;
+        }
         // The limit derived from memory does not apply in a cluster, which never closes a hub, or if the
         // operator has chosen a limit with `hubs_max`.
-        let by_memory =
-            (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
-        let max = by_descriptors
-            .into_iter()
-            .chain(by_memory)
-            .min()
-            .unwrap_or(usize::MAX)
-            .max(1);
+        if config.store != Store::Nats && config.hubs_max.is_none() {
+            let by_memory = saturating_usize(config.message_memory_bytes_max / HUB_BYTES);
+            max = max.min(by_memory.max(OPEN_HUBS_MIN));
+        }
         Self {
-            max,
+            max: max.max(1),
             descriptors_per_hub,
             principals: HashMap::new(),
             hubs_per_principal: HashMap::new(),
@@ -149,15 +146,16 @@ impl OpenHubs {
     /// Removes all charges of an open hub, because it has many principals or unknown ones. It is charged to
     /// nobody from then on, until it is closed.
     pub(super) fn mark_uncharged(&mut self, hub: &HubName) {
-        for principal in self
-            .principals
-            .get_mut(hub)
-            .and_then(Option::take)
-            .unwrap_or_default()
-        {
-            match self.hubs_per_principal.get_mut(&principal) {
-                Some(count @ 2..) => *count -= 1,
-                _ => drop(self.hubs_per_principal.remove(&principal)),
+        let Some(principals) = self.principals.get_mut(hub).and_then(Option::take) else {
+            return;
+        };
+        for principal in principals {
+            let Some(count) = self.hubs_per_principal.get_mut(&principal) else {
+                continue;
+            };
+            *count -= 1;
+            if *count == 0 {
+                self.hubs_per_principal.remove(&principal);
             }
         }
     }
@@ -192,31 +190,32 @@ impl OpenHubs {
         if own_hubs >= HUBS_PER_FREE_SLOT && 2 * own_hubs >= self.max {
             return None;
         }
-        let victims = self.principals.iter().filter_map(|(hub, principals)| {
-            let shares = principals
+        let mut victim = None;
+        let mut best_rank = None;
+        for (hub, holders) in &self.principals {
+            let Some(candidate) = candidate(hub) else {
+                continue;
+            };
+            let shares = holders
                 .iter()
                 .flatten()
-                .map(|principal| self.hub_count_of(Some(*principal)));
+                .map(|holder| self.hub_count_of(Some(*holder)));
             let smallest_share = shares.min().unwrap_or(0);
             let holders_have_more_hubs = principal.is_some() && smallest_share > own_hubs + 1;
             // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk
             // with them.
-            let candidate = candidate(hub).filter(|hub| {
-                holders_have_more_hubs || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT
-            })?;
-            Some((
-                (
-                    candidate.is_empty,
-                    smallest_share,
-                    Reverse(candidate.last_used_at),
-                ),
-                hub,
-                candidate,
-            ))
-        });
-        victims
-            .max_by_key(|(rank, ..)| *rank)
-            .map(|(_, hub, candidate)| (hub.clone(), candidate))
+            let is_spare = candidate.is_empty && own_hubs < HUBS_PER_FREE_SLOT;
+            let rank = Some((
+                candidate.is_empty,
+                smallest_share,
+                Reverse(candidate.last_used_at),
+            ));
+            if (holders_have_more_hubs || is_spare) && rank >= best_rank {
+                best_rank = rank;
+                victim = Some((hub.clone(), candidate));
+            }
+        }
+        victim
     }
 
     fn hub_count_of(&self, principal: Option<Principal>) -> usize {

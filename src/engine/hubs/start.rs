@@ -9,7 +9,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
 
 use super::{Entry, Phase, Transition};
-use crate::engine::{Engine, FatalError, HubUnavailable};
+use crate::engine::{Engine, FatalError, HubHandle, HubUnavailable};
 use crate::store::StoreError;
 
 /// The advice that is logged for a hub that can't start because it is damaged.
@@ -38,12 +38,11 @@ impl Engine {
     /// # Errors
     /// Fails if the store can't list its hubs.
     pub async fn start_stored_hubs(&self) -> Result<StartingHubs, StoreError> {
-        let hubs = self.0.store.hubs().await?;
-        Ok(StartingHubs(
-            hubs.into_iter()
-                .filter_map(|hub| self.start_stored_hub(hub))
-                .collect(),
-        ))
+        let mut starts = Vec::new();
+        for hub in self.0.store.hubs().await? {
+            starts.extend(self.start_stored_hub(hub));
+        }
+        Ok(StartingHubs(starts))
     }
 
     /// Starts a stored hub in the background, retrying after transient errors. Returns a receiver that
@@ -141,9 +140,10 @@ impl Engine {
         name: HubName,
         is_used: bool,
     ) -> Result<(), HubUnavailable> {
-        self.wait_for_capacity(&name, false)
-            .await
-            .inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
+        if let Err(error) = self.wait_for_capacity(&name, false).await {
+            self.set_phase(&name, Phase::Closed);
+            return Err(error);
+        }
         self.start_hub(name, is_used).await
     }
 
@@ -159,68 +159,75 @@ impl Engine {
     /// than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
-        let boot = self
-            .0
-            .hubs
-            .lock()
-            .entries
-            .get(&name)
-            .ok_or(HubUnavailable::Starting)?
-            .boot;
-        let result = self.launch_hub(&name, boot).await;
-        let principals = match &result {
-            Ok((handle, _)) => handle.principals().await,
+        let boot = match self.0.hubs.lock().entries.get(&name) {
+            Some(entry) => entry.boot,
+            None => return Err(HubUnavailable::Starting),
+        };
+        let (handle, empty_since) = match self.launch_hub(&name, boot).await {
+            Ok(launched) => launched,
             Err(error) => {
-                self.raise_if_fatal(&name, error);
-                None
+                self.on_start_failed(&name, &error);
+                return Err(error);
             }
         };
+        let principals = handle.principals().await;
         let mut hubs = self.0.hubs.lock();
         match principals {
-            Some(principals) => principals
-                .into_iter()
-                .for_each(|principal| hubs.charge(&name, principal)),
-            None if result.is_ok() => hubs.open.mark_uncharged(&name),
-            None => hubs.open.remove(&name),
+            Some(principals) => {
+                for principal in principals {
+                    hubs.charge(&name, principal);
+                }
+            }
+            None => hubs.open.mark_uncharged(&name),
         }
         let Some(entry) = hubs.entries.get_mut(&name) else {
             return Err(HubUnavailable::Starting);
         };
-        match result {
-            Ok((handle, empty_since)) => {
-                entry.is_new = false;
-                entry.failure = None;
-                // The idle time that `empty_since` implies is too long if the wall clock has jumped forward.
-                // Removing the hub too early would forget the ids of recent requests, and their retries would
-                // be executed again. So cap the idle time: the hub is kept for at least one more idempotency
-                // window, the time for which it recognizes duplicate requests.
-                let window = self.idempotency_window(&name);
-                let idle_max = self.removal_delay(&name).saturating_sub(window);
-                entry.last_used_at = to_instant(
-                    handle.0.clock.now(),
-                    empty_since.filter(|_| !is_used),
-                    idle_max,
-                );
-                entry.phase = Phase::Live(handle);
-                Ok(())
-            }
-            Err(error) => {
-                if error.is_shutdown() {
-                    entry.phase = Phase::Failed;
-                } else if entry.is_new && !error.is_permanent() {
-                    if self.0.start_failure_throttle.should_log(Instant::now()) {
-                        tracing::warn!(hub = %name, %error, "a hub can't be started");
-                    } else {
-                        tracing::debug!(hub = %name, %error, "a hub can't be started");
-                    }
-                    hubs.remove(&name);
-                } else {
-                    entry.phase = Phase::Failed;
-                    entry.record_failure(&name, &error);
-                }
-                Err(error)
-            }
+        entry.is_new = false;
+        entry.failure = None;
+        entry.last_used_at = match empty_since {
+            Some(empty_since) if !is_used => self.idle_since(&name, &handle, empty_since),
+            _ => Instant::now(),
+        };
+        entry.phase = Phase::Live(handle);
+        Ok(())
+    }
+
+    /// Returns the start of the idle time of a hub that has had no sessions since `empty_since`, by its clock.
+    fn idle_since(&self, name: &HubName, handle: &HubHandle, empty_since: Time) -> Instant {
+        let idle_ms = handle.0.clock.now().0.saturating_sub(empty_since.0);
+        // The idle time is too long if the wall clock has jumped forward. Removing the hub too early would
+        // forget the ids of recent requests, and their retries would be executed again. So keep the hub for at
+        // least one more idempotency window.
+        let window = self.idempotency_window(name);
+        let idle_max = self.removal_delay(name).saturating_sub(window);
+        let idle = Duration::from_millis(idle_ms).min(idle_max);
+        let now = Instant::now();
+        // The subtraction can fail if the machine's uptime is shorter than `idle`.
+        now.checked_sub(idle).unwrap_or(now)
+    }
+
+    fn on_start_failed(&self, name: &HubName, error: &HubUnavailable) {
+        self.raise_if_fatal(name, error);
+        let mut hubs = self.0.hubs.lock();
+        hubs.open.remove(name);
+        let Some(entry) = hubs.entries.get_mut(name) else {
+            return;
+        };
+        entry.phase = Phase::Failed;
+        if error.is_shutdown() {
+            return;
         }
+        if !entry.is_new || error.is_permanent() {
+            entry.record_failure(name, error);
+            return;
+        }
+        if self.0.start_failure_throttle.should_log(Instant::now()) {
+            tracing::warn!(hub = %name, %error, "a hub can't be started");
+        } else {
+            tracing::debug!(hub = %name, %error, "a hub can't be started");
+        }
+        hubs.remove(name);
     }
 
     /// Reports a failed start as fatal if its cause affects more than this hub.
@@ -245,24 +252,16 @@ impl Entry {
     /// Records a failed start. Only the first of consecutive failures is logged as an error.
     fn record_failure(&mut self, hub: &HubName, error: &HubUnavailable) {
         if self.failure.replace(error.clone()).is_none() {
-            let advice = match error {
-                _ if error.is_history_lost() => "see the error for the remedy",
-                _ if error.is_permanent() => DAMAGED_HUB_ADVICE,
-                _ => "the start will be retried",
+            let advice = if error.is_history_lost() {
+                "see the error for the remedy"
+            } else if error.is_permanent() {
+                DAMAGED_HUB_ADVICE
+            } else {
+                "the start will be retried"
             };
             tracing::error!(%hub, %error, "a hub can't be started, and its clients are refused: {advice}");
         } else {
             tracing::debug!(%hub, %error, "a hub still can't be started");
         }
     }
-}
-
-/// Converts `since`, a time on the hub's clock, to an `Instant`, given that the clock now reads `now`. The
-/// result is at most `elapsed_max` ago. It is the current instant if `since` is `None`.
-fn to_instant(now: Time, since: Option<Time>, elapsed_max: Duration) -> Instant {
-    let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)))
-        .min(elapsed_max);
-    let instant_now = Instant::now();
-    // The subtraction can fail if the machine's uptime is shorter than `elapsed`.
-    instant_now.checked_sub(elapsed).unwrap_or(instant_now)
 }

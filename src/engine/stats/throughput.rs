@@ -21,13 +21,13 @@ impl ThroughputMeter {
     /// the previous reading. A rate is 0 at the first reading, if the time has not advanced, or if its total
     /// has decreased.
     pub fn update(&mut self, now: Time, messages_in: u64, messages_out: u64) -> Throughput {
-        let last = self
-            .0
-            .replace((now, messages_in, messages_out))
-            .filter(|(last_at, ..)| *last_at < now);
+        let last = self.0.replace((now, messages_in, messages_out));
         let Some((last_at, last_in, last_out)) = last else {
             return Throughput::default();
         };
+        if now <= last_at {
+            return Throughput::default();
+        }
         let rate = |total: u64, last: u64| {
             total.saturating_sub(last) as f64 * 1000.0 / (now.0 - last_at.0) as f64
         };

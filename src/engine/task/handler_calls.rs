@@ -82,12 +82,11 @@ impl HandlerCalls {
     /// Waits until a task has finished, or a backoff has passed so that a queued notification can start.
     /// Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
-        let retry_at = self
-            .disconnected
-            .retry_at()
-            .into_iter()
-            .chain(self.presence_events.retry_at())
-            .min();
+        let retry_times = [
+            self.disconnected.retry_at(),
+            self.presence_events.retry_at(),
+        ];
+        let retry_at = retry_times.into_iter().flatten().min();
         let received = self.results_rx.recv_many(results, count_max);
         if let Some(retry_at) = retry_at {
             let _ = tokio::time::timeout_at(retry_at, received).await;
@@ -96,7 +95,7 @@ impl HandlerCalls {
         }
     }
 
-    /// If the handler configuration has changed, returns the input that tells the hub whether the hub has a
+    /// If the handler configuration has changed, returns the input that tells the hub whether it has a
     /// `disconnected` handler. The first call counts as a change. A change also ends the backoff of both
     /// queues.
     pub(super) fn poll_config_change(&mut self) -> Option<Input> {
@@ -104,10 +103,10 @@ impl HandlerCalls {
             return None;
         }
         self.config_changes.mark_unchanged();
-        (self.disconnected.backoff, self.presence_events.backoff) = (None, None);
-        Some(Input::SetNotifyDisconnected(
-            self.handlers.has_disconnected_handler(&self.hub),
-        ))
+        self.disconnected.backoff = None;
+        self.presence_events.backoff = None;
+        let has_handler = self.handlers.has_disconnected_handler(&self.hub);
+        Some(Input::SetNotifyDisconnected(has_handler))
     }
 
     /// Converts the results of finished tasks into inputs for the hub. `results` holds those that `wait`
@@ -137,15 +136,14 @@ impl HandlerCalls {
                     inputs.push(Input::CallDone { call, response });
                 }
                 CallResult::Disconnected(event, is_done) => {
-                    let done = self.disconnected.finish(*event, is_done);
-                    notified_ids.extend(done.map(|event| event.subject.identity.connection_id));
+                    if let Some(event) = self.disconnected.finish(*event, is_done) {
+                        notified_ids.push(event.subject.identity.connection_id);
+                    }
                 }
                 CallResult::PresenceEvent(event, is_done) => {
-                    presence_keys.extend(
-                        self.presence_events
-                            .finish(*event, is_done)
-                            .map(|event| event.key()),
-                    );
+                    if let Some(event) = self.presence_events.finish(*event, is_done) {
+                        presence_keys.push(event.key());
+                    }
                 }
             }
         }
@@ -172,10 +170,9 @@ impl HandlerCalls {
 
     /// Drops a call's HTTP request, if it is still in flight.
     pub(super) fn abort(&mut self, call: CallId) {
-        self.user_calls
-            .remove(&call)
-            .iter()
-            .for_each(AbortHandle::abort);
+        if let Some(task) = self.user_calls.remove(&call) {
+            task.abort();
+        }
     }
 
     pub(super) fn notify_connected(&self, connected: ConnectedEvent) {
@@ -247,9 +244,10 @@ impl<T> NotificationQueue<T> {
     /// Returns the end of the latest backoff, if any. Returns `None` if no notification could start then
     /// anyway, because none is waiting or too many are in flight.
     fn retry_at(&self) -> Option<Instant> {
-        self.backoff
-            .map(|(_, until)| until)
-            .filter(|_| self.can_start())
+        if !self.can_start() {
+            return None;
+        }
+        self.backoff.map(|(_, until)| until)
     }
 
     /// Returns true if a notification is waiting and the number in flight is below its limit. Ignores the

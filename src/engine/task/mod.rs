@@ -426,8 +426,8 @@ impl HubTask {
         self.driver.handle(now, Input::Records(page));
     }
 
-    /// If the event handler configuration has changed, tells the hub whether the hub has a `disconnected`
-    /// handler. The first call always counts as a change, and must come before any other input.
+    /// If the event handler configuration has changed, tells the hub whether it has a `disconnected` handler.
+    /// The first call always counts as a change, and must come before any other input.
     fn apply_handler_config(&mut self, now: Time) {
         if let Some(input) = self.calls.poll_config_change() {
             self.driver.handle(now, input);
@@ -636,13 +636,11 @@ impl HubTask {
         let mut append = self.log.append(records);
         let outcome = append.as_mut().now_or_never();
         let now = self.clock.now();
-        match outcome {
-            Some(outcome) => self.on_append_done(now, (append_id, timing, outcome)),
-            None => self.appends.push(
-                append
-                    .map(move |outcome| (append_id, timing, outcome))
-                    .boxed(),
-            ),
+        if let Some(outcome) = outcome {
+            self.on_append_done(now, (append_id, timing, outcome));
+        } else {
+            let done = append.map(move |outcome| (append_id, timing, outcome));
+            self.appends.push(done.boxed());
         }
         while self.driver.accepts_records()
             && let Some(Some(page)) = self.tail.next().now_or_never()

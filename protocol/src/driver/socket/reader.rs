@@ -81,11 +81,10 @@ impl SocketReader {
         };
         match decoded {
             Ok(message) => {
-                let request = attachment.receive(message);
-                batch.requests.extend(request.map(|message| Request {
-                    message,
-                    bytes: data.len(),
-                }));
+                if let Some(message) = attachment.receive(message) {
+                    let bytes = data.len();
+                    batch.requests.push(Request { message, bytes });
+                }
                 Ok(())
             }
             Err(error) => {
@@ -134,9 +133,10 @@ impl ReadEnd {
             Self::Aborted => {
                 // Close only this socket. The session continues, and may already have resumed on another.
                 let mut outbox = attachment.outbox.lock();
-                let is_current = outbox.is_current(attachment.session.attach_id);
-                let closing = CloseRequest::Now(Close::NO_MEMORY_FOR_MESSAGE);
-                let writer = is_current.then(|| outbox.close(closing)).flatten();
+                let mut writer = None;
+                if outbox.is_current(attachment.session.attach_id) {
+                    writer = outbox.close(CloseRequest::Now(Close::NO_MEMORY_FOR_MESSAGE));
+                }
                 drop(outbox);
                 if let Some(writer) = writer {
                     writer.wake();

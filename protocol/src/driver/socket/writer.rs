@@ -193,12 +193,12 @@ impl SocketWriter {
     pub fn tick(&mut self) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
-        self.silent_intervals = if is_alive {
-            0
-        } else {
-            self.silent_intervals + 1
-        };
         self.is_ping_due = true;
+        if is_alive {
+            self.silent_intervals = 0;
+            return None;
+        }
+        self.silent_intervals += 1;
         (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
     }
 
@@ -365,8 +365,8 @@ impl SocketWriter {
         }
         let (partial, unwritten) = split_unwritten(written, control_bytes, sent);
         if !partial.is_empty() {
-            let index = sent.len().checked_sub(unwritten.len() + 1);
-            self.save_partial(&out[partial], index.and_then(|index| sent.get(index)));
+            let started = &sent[..sent.len() - unwritten.len()];
+            self.save_partial(&out[partial], started.last());
         }
         if !unwritten.is_empty() {
             self.outbox.lock().rewind(self.attach_id, unwritten);
