@@ -15,8 +15,9 @@ use crate::hub::{
     SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
-    Body, DeliveryId, Offset, Record, Selection, Sent, Settlement, SettlementError,
-    SubscriptionError, SubscriptionSettings, SubscriptionStart, TransactionItem, WorkerChange,
+    Body, BootId, DeliveryId, Offset, Proposer, Record, Selection, Sent, Settlement,
+    SettlementError, SubscriptionError, SubscriptionSettings, SubscriptionStart, TransactionItem,
+    WorkerChange,
 };
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
 
@@ -182,9 +183,10 @@ impl World {
         status
     }
 
-    /// Stores a record that no request waits for, without applying it.
+    /// Stores a record of another boot, without applying it.
     fn store_foreign(&mut self, body: Body) {
-        let (key, time) = self.hub.proposer.next_key(self.now, None);
+        let boot = BootId(u128::MAX - u128::from(self.next_id()));
+        let (key, time) = Proposer::new(boot).next_key(self.now, None);
         self.log.push(Arc::new(Record {
             key,
             time,
