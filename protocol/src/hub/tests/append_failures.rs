@@ -380,7 +380,13 @@ fn a_batch_in_doubt_survives_its_socket_and_its_ack_goes_to_the_next() {
         ["1 hi", "ack 1", "ack 1 Duplicate"]
     );
     world.wait_ms(PAST_RETRY_DELAY_MS);
-    assert_eq!(world.pending_record_count(), 0);
+    let stored = world.log.len();
+    world.commit_all();
+    assert_eq!(
+        world.record_summaries()[stored..],
+        ["report"],
+        "the duplicate is counted, and the batch is not retried"
+    );
 }
 
 #[test]

@@ -462,6 +462,7 @@ impl LogWriter {
                     &self.log[first + pick.index(self.log.len() - first)],
                 ));
             }
+            Step::ExactlyOnce(_) if self.log.is_empty() => return,
             Step::ExactlyOnce(step) => {
                 if let ExactlyOnceStep::PublishWithId { epoch, .. }
                 | ExactlyOnceStep::Transaction { epoch, .. } = step

@@ -108,7 +108,7 @@ fn credit_limits_the_leases_and_outlasts_a_resume() {
     send(&mut world, &["a", "b", "c", "d"]);
     assert_eq!(
         world.round_trip(&worker, subscribe(1, 2)),
-        ["ack 1", "1 jobs/1 a@6", "2 jobs/1 b@7"]
+        ["ack 1", "1 jobs/1 a@3", "2 jobs/1 b@4"]
     );
     world.send(&worker, [acknowledge(2)]);
     let worker = world.resume(&worker);
@@ -214,7 +214,7 @@ fn a_retried_settlement_is_a_duplicate_and_a_new_one_is_stale_also_after_a_resta
         ["ack 2", "ack 2 Duplicate", "ack 3 Stale", "ack 3 Stale"]
     );
 
-    let unacknowledged = ["1 jobs/1 a@6", "2 jobs/1 b@7"];
+    let unacknowledged = ["1 jobs/1 a@3", "2 jobs/1 b@4"];
     world.restart_from_checkpoint();
     let worker = world.resume(&worker);
     assert_eq!(world.read_frames(&worker), unacknowledged);

@@ -214,13 +214,13 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
     let pruned = |world: &World| {
         ["g0", "g1", "g-new"].map(|name| world.hub.history(&group(name), START).unwrap().pruned().0)
     };
-    assert_eq!(pruned(&world), [4, 6, 0]);
+    assert_eq!(pruned(&world), [2, 4, 0]);
     world.say("g8", "a");
     world.execute(Action::DeleteHistory(group("g8"))).unwrap();
-    assert_eq!(pruned(&world), [4, 6, 4]);
+    assert_eq!(pruned(&world), [2, 4, 2]);
     world.restart_from_checkpoint();
     world.say("g0", "b");
-    assert_eq!(pruned(&world), [4, 6, 4]);
+    assert_eq!(pruned(&world), [2, 4, 2]);
     assert_eq!(world.rewind_outcome("g0", "1h"), "1 incomplete");
 }
 
@@ -230,9 +230,9 @@ fn a_group_that_gets_a_rule_late_is_pruned_up_to_the_last_message_of_the_hub() {
     world.say("g", "a");
     world.say("late", "x");
     world.configure(rules([rule("g**", 10, 30), rule("late", 10, 30)]));
-    assert_eq!(world.try_rewind("late", at(4)), ["ack 1 Compacted @5"]);
-    assert_eq!(world.rewind_outcome("late", at(5)), "0");
-    assert_eq!(world.rewind_outcome("g", at(3)), "1");
+    assert_eq!(world.try_rewind("late", at(2)), ["ack 1 Compacted @3"]);
+    assert_eq!(world.rewind_outcome("late", at(3)), "0");
+    assert_eq!(world.rewind_outcome("g", at(1)), "1");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn a_group_that_becomes_a_companion_loses_its_buffer() {
         (0, 0)
     );
     world.configure(keep(10));
-    assert_eq!(world.try_rewind("g!", at(3)), ["ack 1 Compacted @4"]);
+    assert_eq!(world.try_rewind("g!", at(1)), ["ack 1 Compacted @2"]);
 }
 
 #[test]
@@ -314,18 +314,18 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
         world.hub.handle(
             world.now,
             Input::Records(
-                [Offset(124), Offset(125)]
+                [Offset(122), Offset(123)]
                     .into_iter()
                     .zip(records)
                     .collect(),
             ),
         );
         assert!(world.hub.history_size().messages >= 110);
-        assert_eq!(world.hub.applied_offset(), Some(Offset(124)));
+        assert_eq!(world.hub.applied_offset(), Some(Offset(122)));
         assert!(world.hub.has_pending_records() && world.hub.comparable_state().is_none());
         world.handle(Input::Continue);
         assert!(world.hub.history_size().messages <= 40);
-        assert_eq!(world.hub.applied_offset(), Some(Offset(125)));
+        assert_eq!(world.hub.applied_offset(), Some(Offset(123)));
     }
 }
 
@@ -343,7 +343,7 @@ fn a_kept_payload_does_not_share_a_larger_buffer() {
     };
     world.command(Action::Send(sent));
     let (_, records) = world.store();
-    world.handle(Input::Records(vec![(Offset(4), Arc::clone(&records[0]))]));
+    world.handle(Input::Records(vec![(Offset(2), Arc::clone(&records[0]))]));
     let kept = world
         .hub
         .history(&group("g"), world.now)
@@ -360,12 +360,12 @@ fn matching_a_long_name_against_many_rules_ends_a_batch() {
     let mut world = hub(rules(
         (0..10).map(|number| rule(&format!("**{number}"), 10, 30)),
     ));
-    let records = (4..6).map(|offset| {
+    let records = (2..4).map(|offset| {
         world.command(send_action(to_group(&"x".repeat(1_000)), "a"));
         (Offset(offset), Arc::clone(&world.store().1[0]))
     });
     let records = Input::Records(records.collect());
     world.hub.set_fold_steps_max(4_000);
     world.hub.handle(world.now, records);
-    assert_eq!(world.hub.applied_offset(), Some(Offset(4)));
+    assert_eq!(world.hub.applied_offset(), Some(Offset(2)));
 }

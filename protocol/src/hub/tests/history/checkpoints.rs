@@ -294,14 +294,14 @@ fn a_restored_message_has_a_revision_only_if_it_was_delivered_with_one() {
         stored.finish_rounds(1);
         stored.crash();
         assert_eq!(
-            stored.first > 6,
+            stored.first > 4,
             stored
                 .parts
                 .keys()
                 .any(|key| matches!(key, CheckpointKey::Message(_)))
         );
         let alice = stored.world.resume_after_wait(&alice);
-        assert_eq!(stored.world.read_frames(&alice), ["1 a@5", "2 b"]);
+        assert_eq!(stored.world.read_frames(&alice), ["1 a@3", "2 b"]);
     }
 }
 

@@ -16,9 +16,9 @@ fn a_position_ahead_of_a_lagging_gateway_is_not_compacted() {
         cluster[A].command(send_action(to_group("g"), text));
         cluster.store_next_append(A);
     }
-    cluster[B].send(&alice, [rewind(1, "g", at(6))]);
+    cluster[B].send(&alice, [rewind(1, "g", at(4))]);
     cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @8 +1", "1 b@7"]);
+    assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @6 +1", "1 b@5"]);
     assert_eq!(
         (
             cluster[A].hub.take_stats().rewinds,
@@ -39,10 +39,10 @@ fn the_new_holder_acks_a_join_that_was_in_flight_before_its_messages() {
     cluster.catch_up(B);
     let alice = cluster.take_resumed_client(B, &alice, open);
     cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @8 +1", "1 a@5"]);
+    assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @6 +1", "1 a@3"]);
     assert_eq!(
         cluster[B].round_trip(&alice, rewind(1, "g", 5)),
-        ["ack 1 Duplicate @8 +1"]
+        ["ack 1 Duplicate @6 +1"]
     );
 }
 

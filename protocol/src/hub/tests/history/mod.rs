@@ -1,4 +1,4 @@
-//! History and rewind. A fresh hub has four records, so the first record of a test has offset 4.
+//! History and rewind. A fresh hub has two records, so the first record of a test has offset 2.
 
 mod buffers;
 mod checkpoints;

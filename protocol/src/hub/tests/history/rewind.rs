@@ -45,7 +45,7 @@ fn the_ack_comes_first_then_the_last_messages_then_live_ones() {
     world.commit_all();
     assert_eq!(
         world.read_frames(&alice),
-        ["ack 1 @8 +2", "1 b@5", "2 c@6", "3 d@9", "ack 2 @9"]
+        ["ack 1 @6 +2", "1 b@3", "2 c@4", "3 d@7", "ack 2 @7"]
     );
     assert_eq!(audit_of(&world.hub).imbalance, 0);
     let stats = world.hub.take_stats();
@@ -81,7 +81,7 @@ fn a_time_counts_back_from_the_join() {
     world.say("g", "a");
     world.wait_ms(10_000);
     world.say("g", "b");
-    assert_eq!(world.try_rewind("g", "10s"), ["ack 1 @7 +1", "1 b@5"]);
+    assert_eq!(world.try_rewind("g", "10s"), ["ack 1 @5 +1", "1 b@3"]);
     assert_eq!(world.rewind_outcome("g", "11s"), "2");
     world.wait_ms(20_000);
     assert_eq!(world.rewind_outcome("g", "30s"), "1");
@@ -100,19 +100,19 @@ fn a_position_is_exclusive_and_is_compacted_once_a_later_message_is_pruned() {
     world.say("other", "x");
     world.say("g", "b c");
     assert_eq!(
-        world.try_rewind("g", at(4)),
-        ["ack 1 @9 +2", "1 b@6", "2 c@7"]
+        world.try_rewind("g", at(2)),
+        ["ack 1 @7 +2", "1 b@4", "2 c@5"]
     );
-    assert_eq!(world.rewind_outcome("g", at(6)), "1");
-    assert_eq!(world.rewind_outcome("g", at(7)), "0");
+    assert_eq!(world.rewind_outcome("g", at(4)), "1");
+    assert_eq!(world.rewind_outcome("g", at(5)), "0");
     let alice = world.open("alice");
     assert_eq!(
-        world.round_trip(&alice, rewind(1, "g", at(3))),
-        ["ack 1 Compacted @5"]
+        world.round_trip(&alice, rewind(1, "g", at(1))),
+        ["ack 1 Compacted @3"]
     );
     world.say("g", "d");
     assert_eq!(
-        world.round_trip(&alice, rewind(1, "g", at(6))).len(),
+        world.round_trip(&alice, rewind(1, "g", at(4))).len(),
         3,
         "not joined, and the id is free"
     );
@@ -126,12 +126,12 @@ fn a_position_is_compacted_by_the_clock_even_if_no_record_has_pruned_it() {
     world.say("g", "a b");
     world.now = world.now.plus_seconds(30);
     assert_eq!(
-        world.round_trip(&alice, rewind(1, "g", at(5))),
-        ["ack 1 Compacted @6"]
+        world.round_trip(&alice, rewind(1, "g", at(3))),
+        ["ack 1 Compacted @4"]
     );
     assert_eq!(
-        world.round_trip(&alice, rewind(1, "g", at(6))),
-        ["ack 1 @7 +0"]
+        world.round_trip(&alice, rewind(1, "g", at(4))),
+        ["ack 1 @5 +0"]
     );
 }
 
@@ -140,11 +140,11 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted_everywhere() {
     let mut world = hub(keep(10));
     world.say("g", "a");
     let alice = world.open("alice");
-    let compacted = RewindError::Compacted(at(3));
-    for position in [Position::new(LogEpoch(1 << 64), Offset(4)), at(1_000)] {
+    let compacted = RewindError::Compacted(at(1));
+    for position in [Position::new(LogEpoch(1 << 64), Offset(2)), at(1_000)] {
         assert_eq!(
             world.round_trip(&alice, rewind(1, "g", position)),
-            ["ack 1 Compacted @3"]
+            ["ack 1 Compacted @1"]
         );
         let opened = world.open_rewound(new_session("bob"), &["g"], &position.to_string());
         assert_eq!(opened.err(), Some(OpenError::Rewind(compacted)));
@@ -160,11 +160,11 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted_everywhere() {
     let own_offset = world.log.len() as u64;
     assert_eq!(
         world.round_trip(&alice, rewind(1, "g", at(own_offset))),
-        ["ack 1 Compacted @3"]
+        ["ack 1 Compacted @1"]
     );
     world.handle(Input::SetEpoch(LogEpoch(1 << 64)));
     assert_eq!(
-        world.rewind_outcome("g", Position::new(LogEpoch(1 << 64), Offset(3))),
+        world.rewind_outcome("g", Position::new(LogEpoch(1 << 64), Offset(1))),
         "1"
     );
 }
@@ -175,11 +175,11 @@ fn a_position_that_is_pruned_during_the_append_gives_an_incomplete_join() {
     let alice = world.open("alice");
     world.say("g", "a");
     world.command(send_action(to_group("g"), "b"));
-    world.send(&alice, [rewind(1, "g", at(4))]);
+    world.send(&alice, [rewind(1, "g", at(2))]);
     world.commit_all();
     assert_eq!(
         world.read_frames(&alice),
-        ["ack 1 @7 +1 incomplete", "1 b@6"]
+        ["ack 1 @5 +1 incomplete", "1 b@4"]
     );
 }
 
@@ -189,9 +189,9 @@ fn a_rule_that_goes_during_the_append_gives_an_incomplete_join() {
     let alice = world.open("alice");
     world.say("g", "a");
     world.command(world.hub.rules_status().configure(Rules::default()));
-    world.send(&alice, [rewind(1, "g", at(4))]);
+    world.send(&alice, [rewind(1, "g", at(2))]);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1 @7 +0 incomplete"]);
+    assert_eq!(world.read_frames(&alice), ["ack 1 @5 +0 incomplete"]);
 }
 
 #[test]
@@ -214,13 +214,13 @@ fn bad_rewinds_are_refused_without_a_record_and_leave_the_session_alive() {
     }
     assert_eq!(
         world.round_trip(&alice, rewind(1, "g", 1_000)),
-        ["ack 1 @5 +0"]
+        ["ack 1 @3 +0"]
     );
     assert_eq!(world.round_trip(&alice, join(2, "other")), ["ack 2"]);
 }
 
 #[test]
-fn a_hub_without_history_rules_keeps_nothing() {
+fn a_hub_without_history_rules_refuses_rewinds() {
     let mut world = World::with_rules(Rules::default());
     assert_eq!(world.try_rewind("g", 1), ["ack 1 BadRequest"]);
     let opened = world.open_rewound(new_session("bob"), &[], "1");
@@ -228,8 +228,6 @@ fn a_hub_without_history_rules_keeps_nothing() {
         opened.err(),
         Some(OpenError::Rewind(RewindError::NoHistory))
     );
-    world.say("g", "a");
-    assert_eq!(world.hub.state.to_checkpoint().history, Default::default());
 }
 
 #[test]
@@ -237,11 +235,11 @@ fn at_most_a_thousand_messages_are_delivered() {
     let mut world = hub(keep(2_000));
     world.say("g", &["x"; 1_001].join(" "));
     assert_eq!(world.rewind_outcome("g", 1_000), "1000");
-    assert_eq!(world.rewind_outcome("g", at(4)), "1000");
+    assert_eq!(world.rewind_outcome("g", at(2)), "1000");
     assert_eq!(world.rewind_outcome("g", "1h"), "1000 incomplete");
-    let frames = world.try_rewind("g", at(3));
+    let frames = world.try_rewind("g", at(1));
     assert!(
-        frames[0].ends_with("+1000 incomplete") && frames[1] == "1 x@5",
+        frames[0].ends_with("+1000 incomplete") && frames[1] == "1 x@3",
         "{:?}",
         &frames[..2]
     );
@@ -259,7 +257,7 @@ fn a_rewind_takes_at_most_half_of_the_free_outbox_and_a_default_is_clipped() {
         let alice = world.open("alice");
         assert_eq!(
             world.round_trip(&alice, join(1, "g")),
-            ["ack 1 @12 +3 incomplete", "1 b@5", "2 c@6", "3 d@7"]
+            ["ack 1 @10 +3 incomplete", "1 b@3", "2 c@4", "3 d@5"]
         );
     }
 }
@@ -286,10 +284,10 @@ fn pipelined_joins_share_the_outbox() {
     assert_eq!(
         acks,
         [
-            "ack 1 @21 +4",
-            "ack 2 @22 +2 incomplete",
-            "ack 3 @23 +1 incomplete",
-            "ack 4 @24 +0 incomplete"
+            "ack 1 @19 +4",
+            "ack 2 @20 +2 incomplete",
+            "ack 3 @21 +1 incomplete",
+            "ack 4 @22 +0 incomplete"
         ]
     );
     assert!(world.ended.is_empty());
@@ -303,12 +301,12 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
         groups: vec![group("g")],
         ..new_session("token")
     });
-    assert_eq!(world.read_frames(&by_token), ["connected @6 +1", "1 b@5"]);
+    assert_eq!(world.read_frames(&by_token), ["connected @4 +1", "1 b@3"]);
     assert_eq!(world.hub.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
     let alice = world.open("alice");
     let bob = world.open("bob");
-    assert_eq!(world.round_trip(&alice, join(None, "g")), ["1 b@5"]);
+    assert_eq!(world.round_trip(&alice, join(None, "g")), ["1 b@3"]);
     let selection = Selection::unfiltered(Audience::All);
     world
         .execute(Action::Add {
@@ -317,7 +315,7 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
             rewind: None,
         })
         .unwrap();
-    assert_eq!(world.read_frames(&bob), ["1 b@5"]);
+    assert_eq!(world.read_frames(&bob), ["1 b@3"]);
     assert_eq!(world.read_frames(&alice), NOTHING);
     assert_eq!(audit_of(&world.hub).imbalance, 0);
 }
@@ -327,7 +325,7 @@ fn a_member_gets_nothing_again() {
     let mut world = hub(keep(10));
     world.say("g", "a");
     let alice = world.open_in("alice", &["g"]);
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", 5)), ["ack 1 @6 +0"]);
+    assert_eq!(world.round_trip(&alice, rewind(1, "g", 5)), ["ack 1 @4 +0"]);
     world.send(
         &alice,
         [leave(2, "g"), rewind(3, "g", 5), rewind(4, "g", 5)],
@@ -335,7 +333,7 @@ fn a_member_gets_nothing_again() {
     world.commit_all();
     assert_eq!(
         world.read_frames(&alice),
-        ["ack 2", "ack 3 @8 +1", "1 a@4", "ack 4 @9 +0"]
+        ["ack 2", "ack 3 @6 +1", "1 a@2", "ack 4 @7 +0"]
     );
 }
 
@@ -359,11 +357,11 @@ fn the_groups_of_a_token_are_merged_by_offset() {
     assert_eq!(
         world.read_frames(&alice),
         [
-            "connected @10 +4 incomplete",
-            "1 b@5",
-            "2 c@6",
-            "3 d@8",
-            "4 e@9"
+            "connected @8 +4 incomplete",
+            "1 b@3",
+            "2 c@4",
+            "3 d@6",
+            "4 e@7"
         ]
     );
     let raw = world
@@ -376,8 +374,8 @@ fn the_groups_of_a_token_are_merged_by_offset() {
     assert_eq!(world.read_frames(&raw), ["d", "e"]);
     let mut error = |groups, text: &str| world.open_rewound(new_session("bob"), groups, text).err();
     assert_eq!(
-        error(&groups, &at(3).to_string()),
-        Some(OpenError::Rewind(RewindError::Compacted(at(4))))
+        error(&groups, &at(1).to_string()),
+        Some(OpenError::Rewind(RewindError::Compacted(at(2))))
     );
     assert_eq!(
         error(&groups[1..2], "1"),
@@ -408,10 +406,10 @@ fn expired_and_filtered_messages_are_not_rewound() {
         world.execute(sent(for_some, 0)),
         Ok(CommandOutcome::Executed)
     );
-    assert_eq!(world.read_frames(&member), ["1 a@5", "2 x@6", "3 x@7"]);
+    assert_eq!(world.read_frames(&member), ["1 a@3", "2 x@4", "3 x@5"]);
     assert_eq!(world.rewind_outcome("g", 10), "2");
     world.wait_ms(1_000);
-    assert_eq!(world.try_rewind("g", at(4)), ["ack 1 @11 +1", "1 a@5"]);
+    assert_eq!(world.try_rewind("g", at(2)), ["ack 1 @9 +1", "1 a@3"]);
 }
 
 #[test]
@@ -422,17 +420,17 @@ fn a_record_counts_as_pruned_once_one_of_its_parts_is() {
         &alice,
         transaction(1, &[("g", "a"), ("other", "x"), ("g", "b")], None),
     );
-    assert_eq!(frames, ["ack 1 @5"]);
+    assert_eq!(frames, ["ack 1 @3"]);
     assert_eq!(
         world.round_trip(&alice, transaction(2, &[("other", "x")], None)),
         ["ack 2"]
     );
     assert_eq!(
-        world.try_rewind("g", at(4)),
-        ["ack 1 @8 +2", "1 a@5", "2 b@5"]
+        world.try_rewind("g", at(2)),
+        ["ack 1 @6 +2", "1 a@3", "2 b@3"]
     );
     world.say("g", "c");
-    assert_eq!(world.try_rewind("g", at(4)), ["ack 1 Compacted @5"]);
+    assert_eq!(world.try_rewind("g", at(2)), ["ack 1 Compacted @3"]);
     assert_eq!(world.rewind_outcome("g", 2), "2");
 }
 
@@ -454,11 +452,11 @@ fn duplicates_get_the_first_outcome_also_after_a_restore() {
     assert_eq!(
         world.read_frames(&alice),
         [
-            "ack 9 @6",
-            "ack 9 Duplicate @6",
+            "ack 9 @4",
+            "ack 9 Duplicate @4",
             "ack 2",
-            "ack 1 @8 +1",
-            "1 a@4"
+            "ack 1 @6 +1",
+            "1 a@2"
         ]
     );
     assert_eq!(
@@ -473,11 +471,11 @@ fn duplicates_get_the_first_outcome_also_after_a_restore() {
     let alice = world.resume(&alice);
     world.send(&alice, requests());
     let duplicates = [
-        "1 a@4",
-        "ack 9 Duplicate @6",
-        "ack 9 Duplicate @6",
+        "1 a@2",
+        "ack 9 Duplicate @4",
+        "ack 9 Duplicate @4",
         "ack 2 Duplicate",
-        "ack 1 Duplicate @8 +1",
+        "ack 1 Duplicate @6 +1",
     ];
     assert_eq!(world.read_frames(&alice), duplicates);
 }
@@ -496,13 +494,13 @@ fn a_duplicate_by_message_id_gets_the_position_of_the_original() {
     world.commit_all();
     assert_eq!(
         world.read_frames(&alice),
-        ["ack 1 @5", "ack 2 Duplicate @5", "ack 2 Duplicate @5"]
+        ["ack 1 @3", "ack 2 Duplicate @3", "ack 2 Duplicate @3"]
     );
     world.restart_from_checkpoint();
     let alice = world.resume(&alice);
     assert_eq!(
         world.round_trip(&alice, publish_with_id(3, "m", "a")),
-        ["ack 3 Duplicate @5"]
+        ["ack 3 Duplicate @3"]
     );
     assert_eq!(
         world.round_trip(&alice, publish_with_id(4, "m", "b")),
@@ -525,16 +523,13 @@ fn receipts_leave_with_their_ack_ids() {
     let alice = world.resume(&alice);
     assert_eq!(
         world.round_trip(&alice, publish(3, "g", "x")),
-        ["ack 3 Duplicate @7"]
+        ["ack 3 Duplicate @5"]
     );
     assert_eq!(
         world.round_trip(&alice, publish(4, "other", "x")),
         ["ack 4 Duplicate"]
     );
-    assert_eq!(
-        world.round_trip(&alice, publish(2, "g", "x")),
-        ["ack 2 @10"]
-    );
+    assert_eq!(world.round_trip(&alice, publish(2, "g", "x")), ["ack 2 @8"]);
 }
 
 #[test]
@@ -549,7 +544,7 @@ fn a_join_that_is_stored_twice_rewinds_once() {
     let (_, records) = world.store();
     world.log.extend(records);
     world.apply();
-    assert_eq!(world.read_frames(&alice), ["ack 1 @6 +1", "1 a@4"]);
+    assert_eq!(world.read_frames(&alice), ["ack 1 @4 +1", "1 a@2"]);
 }
 
 #[test]
@@ -559,7 +554,7 @@ fn an_ack_floor_on_an_ignored_join_is_logged_again() {
     world.say("other", "x");
     world.send(&alice, [acknowledge(1), rewind(1, "g", at(1_000))]);
     world.commit_all();
-    assert_eq!(world.log[6].sequence_ack, Some(1));
+    assert_eq!(world.log[4].sequence_ack, Some(1));
     world.round_trip(&alice, leave(2, "x"));
     world.restart();
     assert_eq!(world.outbox_of("alice"), NOTHING);
@@ -583,36 +578,36 @@ fn the_application_gets_positions_also_for_duplicates() {
     let add = add("alice", "g", Some(Rewind::Last(5)));
     assert_eq!(
         world.execute_with(send.clone(), request_key(1), None),
-        positioned(5, None, false)
+        positioned(3, None, false)
     );
     assert_eq!(
         world.execute_with(add.clone(), request_key(2), None),
-        positioned(6, Some(1), false)
+        positioned(4, Some(1), false)
     );
-    assert_eq!(world.read_frames(&alice), ["1 a@5"]);
+    assert_eq!(world.read_frames(&alice), ["1 a@3"]);
     world.restart_from_checkpoint();
     assert_eq!(
         world.execute_with(send.clone(), request_key(1), None),
-        positioned(5, None, true)
+        positioned(3, None, true)
     );
     assert_eq!(
         world.execute(send),
-        positioned(5, None, true),
+        positioned(3, None, true),
         "by its message id"
     );
     assert_eq!(
         world.execute_with(add.clone(), request_key(2), None),
-        positioned(6, Some(1), true)
+        positioned(4, Some(1), true)
     );
     (0..63).for_each(|_| _ = world.execute(add.clone()));
     assert_eq!(
         world.execute_with(add.clone(), request_key(2), None),
-        positioned(6, Some(1), true)
+        positioned(4, Some(1), true)
     );
     world.execute(add.clone()).unwrap();
     assert_eq!(
         world.execute_with(add, request_key(2), None),
-        positioned(6, None, true)
+        positioned(4, None, true)
     );
 }
 
@@ -701,7 +696,7 @@ fn adding_many_sessions_with_a_rewind_takes_several_batches() {
     world.hub.set_fold_steps_max(4_000);
     world.hub.handle(
         world.now,
-        Input::Records(vec![(Offset(124), Arc::clone(&records[0]))]),
+        Input::Records(vec![(Offset(122), Arc::clone(&records[0]))]),
     );
     let served = |world: &World| {
         clients
