@@ -49,42 +49,6 @@ fn all_seeds_pass_and_cover_every_path() {
     assert!(idle.is_empty(), "these checks never applied: {idle:?}");
 }
 
-#[test]
-fn a_socket_of_another_session_does_not_prove_a_takeover() {
-    for seed in [48_223, 71_968, 76_128] {
-        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
-        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
-    }
-}
-
-#[test]
-fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
-    let failure = run(CLUSTER_SEEDS_FROM + 5_213, Trace::default()).failure;
-    assert_eq!(failure.map(|failure| failure.to_string()), None);
-}
-
-#[test]
-fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
-    for seed in [4_055, 4_755] {
-        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
-        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
-    }
-}
-
-#[test]
-fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retention_grew() {
-    for seed in [7_985, 8_088] {
-        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
-        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
-    }
-}
-
-#[test]
-fn an_ack_that_was_checkpointed_and_never_logged_reaches_all_gateways() {
-    let failure = run(CLUSTER_SEEDS_FROM + 2_775, Trace::default()).failure;
-    assert_eq!(failure.map(|failure| failure.to_string()), None);
-}
-
 fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
     let seeds: Vec<u64> = RANGES
         .iter()

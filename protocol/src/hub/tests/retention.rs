@@ -646,3 +646,23 @@ fn the_first_position_of_an_empty_group_stays_valid_while_the_log_has_all_later_
     send(&mut world, "g", "kept");
     assert_eq!(list(&world, PageStart::After(first)), ["pruned", "kept"]);
 }
+
+#[test]
+fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retention_grew() {
+    let mut world = world(rules(10, 64 * MIB, 0));
+    let expired = send(&mut world, "g", "a");
+    wait_seconds(&mut world, 8);
+    send(&mut world, "g", "b");
+
+    let mut reader = PageReader::new(group("g"), ALL, 10, EPOCH, world.now.plus_seconds(5));
+    let mut offset = world.hub.plan_page(&mut reader).unwrap().unwrap().0;
+    while reader.read(Offset(offset), &world.log[offset as usize]) {
+        offset += 1;
+    }
+    world.configure(rules(600, 64 * MIB, 0));
+    assert_eq!(world.hub.plan_page(&mut reader), Ok(None));
+
+    let page = reader.finish();
+    assert_eq!(texts(&page), ["b"]);
+    assert!(page.first.offset_in(EPOCH) >= expired.offset_in(EPOCH));
+}

@@ -168,3 +168,24 @@ fn a_lagging_gateway_does_not_mistake_an_ack_from_another_gateway_for_a_rollback
         (0, 2)
     );
 }
+
+#[test]
+fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open(A, "ann");
+    let ann = cluster.move_to(B, &ann);
+    let open = cluster.request_resume(A, &ann);
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    let ann = cluster.take_resumed_client(A, &ann, open);
+    cluster[A].command(send_action(to_group("g"), "x"));
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
+
+    let ann = cluster[B].resume(&ann);
+    cluster[B].send(&ann, [acknowledge(1)]);
+    cluster.commit_all();
+    let counts = audit_of(&cluster[B].hub);
+    assert_eq!((counts.acknowledged, counts.waiting), (1, 0));
+}

@@ -206,7 +206,9 @@ impl Workload for RetryingPublisher {
     }
 
     fn on_socket_lost(&mut self, link: &mut Link, world: &mut World) {
-        let due_us = world.now_us + world.random.pick(&[0, 1_000_000]);
+        // The longest delay outlasts the shortest guard period.
+        let delay_ms = world.random.pick(&[0, 0, 0, 1_000, 1_000, 5_000]);
+        let due_us = world.now_us + delay_ms * 1_000;
         for message in &mut self.open {
             message.due_us = Some(due_us);
             message.is_late |= is_period_over(world, link.connected_us, world.now_us);
