@@ -105,11 +105,12 @@ impl AttachedSocket {
         self.subprotocol
     }
 
-    /// Returns true if there is nothing to write.
+    /// Returns true if there is nothing to write, and every request has been resolved.
     pub fn is_idle(&self) -> bool {
         let is_waiting =
             |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
         !self.is_write_scheduled
+            && self.attachment.outbox.lock().pending_requests() == 0
             && !matches!(&self.writer_state, WriterState::Active(writer, _) if is_waiting(writer))
     }
 }

@@ -100,11 +100,9 @@ impl Workload for Watcher {
                 .filter(|(_, (_, is_member))| *is_member)
                 .map(|(id, _)| &**id);
             let is_suspended = oracle.presence.suspended.contains(&watched);
-            let is_right = if is_suspended {
-                members.len() > rule.members_max as usize
-            } else {
-                list.listed_at.is_some() && listed.eq(members.iter().copied())
-            };
+            let is_too_large = members.len() > rule.members_max as usize;
+            let is_listed = list.listed_at.is_some() && listed.eq(members.iter().copied());
+            let is_right = is_suspended == is_too_large && (is_suspended || is_listed);
             if !is_right || list.is_suspended != is_suspended {
                 return Err(format!(
                     "{watched} has {members:?}, suspended: {is_suspended}, but it sees {list:?}"
