@@ -10,25 +10,20 @@ use crate::log::{Offset, Refusal, RequestDigest, Time};
 
 /// A remembered request: one that was executed, or a repeatable one that was refused. Message ids are
 /// remembered in the same form.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RememberedRequest {
     /// The hashes that identify the request.
-    #[n(0)]
     pub digest: RequestDigest,
     /// The fold's time when the request's record was applied, minus the sum of the hub's downtimes until
     /// then. Downtime thus does not count towards the request's age.
-    #[n(1)]
     pub time: Time,
     /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
     /// plain request, one that is not repeatable. See
     /// [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
-    #[n(2)]
     pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
-    #[cbor(n(3), decode_with = "cbor::strict")]
     pub refusal: Option<Refusal>,
     /// The offset of the request's record.
-    #[n(4)]
     pub offset: Offset,
 }
 
@@ -116,9 +111,59 @@ pub struct RequestsCheckpoint {
     pub downtime_ms: u64,
 }
 
+/// A page as it is stored. A request takes about 40 bytes, of which 32 are its hashes.
+#[derive(Encode, Decode)]
+struct Page {
+    /// The requests, without the fields that are in `repeatable`.
+    #[cbor(n(0), with = "cbor::deltas")]
+    requests: Vec<RememberedRequest>,
+    /// The `first_sent_at` and `refusal` of each request. Empty if no request has either.
+    #[n(1)]
+    repeatable: Vec<(Option<u64>, Option<Refusal>)>,
+}
+
+impl cbor::deltas::Row<6> for RememberedRequest {
+    fn to_row(&self) -> [u64; 6] {
+        let RequestDigest { id, fingerprint } = self.digest;
+        [
+            (id >> 64) as u64,
+            id as u64,
+            (fingerprint >> 64) as u64,
+            fingerprint as u64,
+            self.time.0,
+            self.offset.0,
+        ]
+    }
+
+    fn from_row(row: [u64; 6]) -> Option<Self> {
+        let [id_high, id_low, high, low, time, offset] = row;
+        let digest = RequestDigest {
+            id: u128::from(id_high) << 64 | u128::from(id_low),
+            fingerprint: u128::from(high) << 64 | u128::from(low),
+        };
+        Some(Self {
+            digest,
+            time: Time(time),
+            first_sent_at: None,
+            refusal: None,
+            offset: Offset(offset),
+        })
+    }
+}
+
 /// Encodes a page of requests.
 pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
-    encode_part(&requests)
+    let mut repeatable = Vec::new();
+    for request in requests {
+        repeatable.push((request.first_sent_at, request.refusal));
+    }
+    if repeatable.iter().all(|fields| *fields == (None, None)) {
+        repeatable.clear();
+    }
+    encode_part(&Page {
+        requests: requests.to_vec(),
+        repeatable,
+    })
 }
 
 /// Decodes a page of requests.
@@ -129,7 +174,15 @@ pub fn decode_requests(
     kind: RequestKind,
     bytes: Bytes,
 ) -> Result<Vec<RememberedRequest>, CheckpointError> {
-    let requests: Vec<RememberedRequest> = decode_part(&bytes)?;
+    let page: Page = decode_part(&bytes)?;
+    let mut requests = page.requests;
+    if ![0, requests.len()].contains(&page.repeatable.len()) {
+        return Err(CheckpointError::Invalid("list of requests"));
+    }
+    for (request, (first_sent_at, refusal)) in requests.iter_mut().zip(page.repeatable) {
+        request.first_sent_at = first_sent_at;
+        request.refusal = refusal;
+    }
     let is_repeatable = kind == RequestKind::Repeatable;
     let is_of_kind = |request: &RememberedRequest| request.first_sent_at.is_some() == is_repeatable;
     if requests.len() as u64 > REQUESTS_PER_PAGE || !requests.iter().all(is_of_kind) {
@@ -207,6 +260,14 @@ mod tests {
             first_sent_at: Some(1),
             ..plain
         };
+        let uneven = encode_part(&Page {
+            requests: vec![plain],
+            repeatable: vec![(None, None); 2],
+        });
+        assert_eq!(
+            decode_requests(RequestKind::Plain, uneven),
+            Err(CheckpointError::Invalid("list of requests"))
+        );
         let full = [plain; REQUESTS_PER_PAGE as usize];
         assert!(decode_requests(RequestKind::Plain, encode_requests(&full)).is_ok());
         for (kind, page) in [

@@ -422,7 +422,7 @@ fn invalid_and_unknown_values_are_rejected() {
     let page = encode_requests(&fixtures::requests());
     let read_chunk =
         |old: &[u8], new: &[u8]| ChunkCheckpoint::decode(replace(&chunk, old, new)).unwrap_err();
-    let unknown_refusal = replace(&page, b"\x02\x19\x01\x2e", b"\x09\x19\x01\x2e");
+    let unknown_refusal = replace(&page, b"\x03\x84\x02", b"\x03\x84\x09");
     for (error, text) in [
         (
             read_chunk(b"c1\x61u\x01", b"c1\x61u\x05"),
