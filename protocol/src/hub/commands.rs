@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use super::apply::recipients::{candidates, selected_where};
 use super::context::RecordOptions;
-use super::features::dedup::pending::PendingRequests;
+use super::features::dedup::PendingRequests;
 use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::features::subscriptions::backpressure::BacklogFull;
@@ -52,7 +52,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         let lookup = ctx
             .state
-            .requests()
+            .dedup
             .look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
             let outcome =
@@ -74,8 +74,12 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
-    let producer = producer.filter(|_| body.published().is_some());
-    if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
+    let producer = if body.published().is_some() {
+        producer
+    } else {
+        None
+    };
+    if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
         ctx.stats.record_rejection(rejection);
         return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
     }
@@ -117,38 +121,40 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
     let Record { key, body, .. } = &*validated.record;
     // True if the record starts a new producer epoch, which fences the producer's older epochs.
     let is_fence = matches!(body, Body::Producer(producer) if starts_epoch(producer));
-    let (refusal, success) = match validated.verdict {
-        Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => {
-            (refusal, duplicate_outcome(ctx, body, key.request.as_ref()))
+    let offset = validated.offset;
+    match validated.verdict {
+        Verdict::Ignored(IgnoreReason::DuplicateRequest(None)) => {
+            Ok(duplicate_outcome(ctx, body, key.request.as_ref()))
         }
-        Verdict::Ignored(IgnoreReason::IdConflict) => return Err(CommandError::IdConflict),
-        Verdict::Ignored(IgnoreReason::OutcomeUnknown) => return Err(CommandError::OutcomeUnknown),
+        Verdict::Ignored(IgnoreReason::DuplicateRequest(Some(refusal))) => Err(refusal.into()),
+        Verdict::Ignored(IgnoreReason::IdConflict) => Err(CommandError::IdConflict),
+        Verdict::Ignored(IgnoreReason::OutcomeUnknown) => Err(CommandError::OutcomeUnknown),
         Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
-            return rejection_outcome(ctx, body, rejection);
+            rejection_outcome(ctx, body, rejection)
         }
         Verdict::Ignored(IgnoreReason::ConditionFailed) if is_fence => {
-            return Err(CommandError::TooManyProducers);
+            Err(CommandError::TooManyProducers)
         }
-        Verdict::Ignored(IgnoreReason::ConditionFailed) => return Err(CommandError::Outdated),
-        _ if is_fence => (
-            None,
-            CommandOutcome::NewEpoch {
-                offset: validated.offset,
-                is_duplicate: false,
-            },
-        ),
-        _ if has_created(ctx, validated.offset) => (
-            None,
-            CommandOutcome::Created {
-                is_duplicate: false,
-            },
-        ),
-        _ => (
-            body.refusal(),
-            positions::outcome(ctx, body, validated.offset),
-        ),
-    };
-    refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
+        Verdict::Ignored(IgnoreReason::ConditionFailed) => Err(CommandError::Outdated),
+        // A command's record is not resolved with any of these.
+        Verdict::Ignored(
+            IgnoreReason::DuplicateAppend
+            | IgnoreReason::DuplicateAckId
+            | IgnoreReason::GoneBoot
+            | IgnoreReason::UnknownPosition,
+        ) => Err(CommandError::Unavailable),
+        Verdict::TakesEffect if is_fence => Ok(CommandOutcome::NewEpoch {
+            offset,
+            is_duplicate: false,
+        }),
+        Verdict::TakesEffect if has_created(ctx, offset) => Ok(CommandOutcome::Created {
+            is_duplicate: false,
+        }),
+        Verdict::TakesEffect => match body.refusal() {
+            Some(refusal) => Err(refusal.into()),
+            None => Ok(positions::outcome(ctx, body, offset)),
+        },
+    }
 }
 
 /// Returns true if the record at `offset` has created a subscription that still exists.
@@ -176,7 +182,7 @@ fn duplicate_outcome(
     body: &Body,
     request: Option<&IdempotencyKey>,
 ) -> CommandOutcome {
-    let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
+    let offset = request.and_then(|key| ctx.state.dedup.offset_of(key));
     match offset.or_else(|| ctx.state.offset_of_message_id(body)) {
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
             CommandOutcome::NewEpoch {
@@ -331,7 +337,10 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
                 Audience::User(_) if !ctx.sessions.has_live_in(audience) => {
                     return Err(Refusal::UnknownUser);
                 }
-                _ => {}
+                Audience::All
+                | Audience::Group(_)
+                | Audience::User(_)
+                | Audience::Connection(_) => {}
             }
             check_group_limits(ctx.sessions, ctx.config, selection, groups)
         }
@@ -423,7 +432,9 @@ fn check_memberships(
     // that session too.
     let opening_sessions = match selection.audience {
         Audience::Connection(_) => 0,
-        _ => budget.local_sessions().saturating_sub(sessions.len()),
+        Audience::All | Audience::Group(_) | Audience::User(_) => {
+            budget.local_sessions().saturating_sub(sessions.len())
+        }
     };
     let account = account_for(sessions, budget, &selection.audience);
     let check_count = |count: usize| {

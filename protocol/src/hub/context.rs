@@ -11,7 +11,7 @@ use std::task::Waker;
 use super::apply::messages::MessageSource;
 use super::features::history::cache::RewindCache;
 use super::features::history::check::RewindCheck;
-use super::features::presence::suspended::SuspendedGroups;
+use super::features::presence::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
 use super::features::subscriptions::backpressure::Backpressure;
@@ -95,12 +95,12 @@ impl<'a> ApplyContext<'a> {
 
     /// Returns the hub's rules.
     pub fn rules(&self) -> &HubRules {
-        self.state.rules()
+        &self.state.rules
     }
 
     /// Returns the groups whose presence messages are suspended.
     pub fn suspended_groups(&self) -> &SuspendedGroups {
-        self.state.suspended_groups()
+        &self.state.presence
     }
 
     /// Returns the hub-wide state, which already includes the record.
@@ -151,7 +151,7 @@ impl<'a> ApplyContext<'a> {
             part,
         };
         let has_history =
-            |group: &GroupName| self.state.rules().history_rule(group.as_str()).is_some();
+            |group: &GroupName| self.state.rules.history_rule(group.as_str()).is_some();
         if let Some(outboxes) = self.sessions.group_outboxes(group, excluded)
             && let Some(message) =
                 source.build(message_ref, self.record.time, has_history, self.budget)

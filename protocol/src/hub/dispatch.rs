@@ -1,7 +1,8 @@
 //! Routes events to the live side, which makes this gateway's decisions: the changes that records cause, the
 //! outcomes of appends, and timers.
 
-use super::features::{history, invocations, retry_guard};
+use super::features::history;
+use super::features::hooks::Batch;
 use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, requests, sockets, token_expiry};
 use super::timer::APPEND_RETRY_MS;
@@ -9,7 +10,7 @@ use super::{
     AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext,
     OpenError, Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
 };
-use crate::log::{Body, FailureCertainty, Offset};
+use crate::log::{FailureCertainty, Offset};
 
 /// Passes a hub's events to the components of the live side, each with the [`LiveContext`].
 pub struct Dispatcher<'a> {
@@ -26,12 +27,12 @@ pub struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Does this hub's work for an eviction round, if any, and for subscriptions. Also *proposes* (asks the
+    /// Does this hub's work for an eviction round, if any, and for the features. Also *proposes* (asks the
     /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called
     /// after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
-        self.features.subscriptions.after_input(&mut self.ctx);
+        self.features.after_input(&mut self.ctx);
         if self.ctx.state.is_shared() {
             handoff::propose_releases(&mut self.ctx);
         }
@@ -43,7 +44,7 @@ impl Dispatcher<'_> {
     ///   unconfirmed socket on this gateway. The requests that wait on the socket may be older, and must not
     ///   be executed after the newer one.
     /// * Notes whether this boot has now started, become the leader or been declared gone.
-    /// * Passes the record to the subscriptions.
+    /// * Passes the record to the features.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
@@ -54,33 +55,19 @@ impl Dispatcher<'_> {
             ctx.handoffs,
             ctx.outputs,
         );
-        self.features.subscriptions.on_validated(ctx, validated);
+        self.features.on_validated(ctx, validated);
     }
 
-    /// Reacts to a record that was applied or ignored:
-    ///
-    /// * Handles the changes that it caused, and advances handoffs.
-    /// * If it is a step of a stream, passes it to the streams feature.
-    /// * If this gateway appended it, resolves the append, which answers any request that waits for it.
-    /// * If it is a join with a rewind, lets the socket send the rewound messages. They were held back so
-    ///   that the join's ack goes first.
-    /// * If its session has unconfirmed requests, schedules the ping whose pong will confirm them.
+    /// Reacts to a record that was applied or ignored. Handles the changes that it caused, and advances
+    /// handoffs. If this gateway appended it, answers any request that waits for it.
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
-        if let Body::Streamed(streamed) = &validated.record.body {
-            self.features
-                .streams
-                .after_record(&mut self.ctx, validated, streamed);
-        }
+        self.features.on_applied(&mut self.ctx, validated);
         handoff::after_apply(&mut self.ctx, validated);
         if validated.resolves_append_of(self.ctx.proposer) {
             self.resolve_append(validated);
         }
-        history::release_rewound(&mut self.ctx, validated);
-        validated
-            .session
-            .into_iter()
-            .for_each(|key| retry_guard::schedule_ping(&mut self.ctx, key));
+        self.features.after_record(&mut self.ctx, validated);
         if self.ctx.state.is_shared() {
             handoff::process_ownership_changes(&mut self.ctx);
         }
@@ -106,15 +93,12 @@ impl Dispatcher<'_> {
             ..
         } = self;
         if ctx.role.is_live() && !was_live {
-            eviction.start(ctx, features.ack_floors.queue());
+            eviction.start(ctx, features.ack_floor.queue());
             end::propose_restored_ends(ctx);
         }
         eviction.end_overflowed(ctx);
         expiry.end_expired(ctx);
-        features.presence.after_batch(ctx, applied);
-        features.retention.after_batch(ctx);
-        features.publish_state.after_batch(ctx, was_live);
-        features.history.after_batch(ctx, was_live);
+        features.after_batch(ctx, Batch { was_live, applied });
     }
 
     /// Reacts to the changes that the apply side has reported, in order.
@@ -185,16 +169,14 @@ impl Dispatcher<'_> {
     /// Gives up a failed append, or schedules its retry.
     pub fn on_append_failed(&mut self, append: AppendId, certainty: FailureCertainty) {
         self.features
-            .subscriptions
-            .on_append_failed(self.ctx.now, certainty);
+            .on_append_failed(&mut self.ctx, append, certainty);
         let is_resolved = match append {
             AppendId::Batch { session, number } => {
                 requests::on_batch_failed(&mut self.ctx, session, number, certainty)
             }
             AppendId::Proposal(counter) => self.on_proposal_failed(counter, certainty),
-            AppendId::AckFloors(counter) => {
-                return self.features.ack_floors.on_failed(&mut self.ctx, counter);
-            }
+            // The next round of ack floors supersedes the record.
+            AppendId::AckFloors(_) => true,
         };
         if !is_resolved {
             self.ctx
@@ -224,8 +206,7 @@ impl Dispatcher<'_> {
                 .key_if_held_by(connection_id, ctx.boot)
                 .is_some(),
             Purpose::Background => true,
-            Purpose::Open { .. } | Purpose::Command { .. } | Purpose::Invoke(..) => false,
-            Purpose::Pull(_) | Purpose::Subscription(_) => false,
+            Purpose::Open { .. } | Purpose::Command { .. } | Purpose::Feature(_) => false,
         };
         if proposal.is_in_doubt || must_retry {
             return false;
@@ -248,20 +229,9 @@ impl Dispatcher<'_> {
             }
             Purpose::Command { command, .. } => {
                 let outcome = Err(CommandError::Unavailable);
-                commands::on_resolved(
-                    ctx,
-                    &mut features.pending_requests,
-                    command,
-                    &record,
-                    outcome,
-                );
+                commands::on_resolved(ctx, &mut features.dedup, command, &record, outcome);
             }
-            Purpose::Invoke(key, invocation) => {
-                invocations::on_resolved(ctx, key, invocation, false);
-                requests::append_next_batch(ctx, key);
-            }
-            Purpose::Pull(id) => features.subscriptions.pulls.on_resolved(ctx, id, None),
-            Purpose::Subscription(id) => features.subscriptions.on_not_stored(id, ctx.now),
+            Purpose::Feature(purpose) => features.on_outcome(ctx, purpose, None),
             Purpose::End(_) | Purpose::Background => {}
         }
         true
@@ -320,24 +290,10 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
-            Purpose::Pull(id) => features
-                .subscriptions
-                .pulls
-                .on_resolved(ctx, id, Some(validated)),
-            Purpose::Subscription(id) => features.subscriptions.on_resolved(id),
-            Purpose::Invoke(key, invocation) => {
-                invocations::on_resolved(ctx, key, invocation, takes_effect);
-                requests::append_next_batch(ctx, key);
-            }
+            Purpose::Feature(purpose) => features.on_outcome(ctx, purpose, Some(validated)),
             Purpose::Command { command, .. } => {
                 let outcome = commands::outcome_of(ctx, validated);
-                commands::on_resolved(
-                    ctx,
-                    &mut features.pending_requests,
-                    command,
-                    record,
-                    outcome,
-                );
+                commands::on_resolved(ctx, &mut features.dedup, command, record, outcome);
             }
         }
     }

@@ -18,7 +18,7 @@
 //! * `sessions`: the session table, and the live side of a session: sockets, requests, expiry and eviction.
 //! * `ownership`: moves sessions between gateways that share a log.
 //! * `commands`: validates the application's requests.
-//! * `features`: the self-contained features, and the dispatch of each kind of record. Start here to add one.
+//! * `features`: the features, their hub-wide state and their hooks. Start here to add one.
 //! * `checkpoint`: saves and restores the state.
 //! * `inspect`: queries, listings, statistics and tracing.
 
@@ -64,8 +64,8 @@ pub use features::subscriptions::scan::LogScan;
 pub use features::subscriptions::settings::{
     DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
 };
+pub use features::subscriptions::state::SUBSCRIPTIONS_MAX;
 pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
-pub use features::subscriptions::table::SUBSCRIPTIONS_MAX;
 pub use features::subscriptions::workers::WORKERS_MAX;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
@@ -86,22 +86,22 @@ pub use sessions::SessionKey;
 pub use crate::log::{DeadReason, HistoryMessage, OpenMessage, OpenState, Worker};
 
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use crate::log::{
     Body, BootId, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time,
 };
-use crate::session::{CloseRequest, MemoryBudget, RateLimits, UserRates};
+use crate::session::{CloseRequest, MemoryBudget, RateLimits, ShareCharge, UserRates};
 use crate::wire::Close;
+use apply::class::{RecordClass, classify};
 use apply::progress::{BulkApply, Progress};
 use apply::scheduler::{RECORD_STEPS, Scheduler};
-use apply::state::HubState;
 use apply::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use context::{ApplyContext, Change, Effects, EndCause, EndedSession, LiveContext};
 use dispatch::Dispatcher;
-use features::reports::{self, pending::Reports};
+use features::reports::pending::Reports;
 use features::subscriptions::backpressure::Backpressure;
-use features::{Features, RecordClass, classify, invocations, retry_guard, streams, webhooks};
+use features::{Features, HubState, invocations, webhooks};
 use output::CommandResult;
 use ownership::pending::PendingHandoffs;
 use ownership::role::Role;
@@ -127,6 +127,8 @@ pub struct Hub {
     budget: Arc<MemoryBudget>,
     /// The state that belongs to no session.
     state: HubState,
+    /// Charges `state` to the memory share for hub-wide state.
+    state_charge: ShareCharge,
     sessions: SessionTable,
     /// The private state of each feature, such as ack floors.
     features: Features,
@@ -172,6 +174,7 @@ impl Hub {
             epoch: LogEpoch(0),
             budget,
             state: HubState::new(boot),
+            state_charge: ShareCharge::hub_state(&process_budget),
             features: Features::new(&process_budget),
             scheduler: Scheduler::default(),
             role: Role::new(boot),
@@ -274,14 +277,9 @@ impl Hub {
             Input::Requests { session, requests } => {
                 requests::receive(ctx, eviction, session, requests)
             }
-            Input::Pong(session, ping) => {
-                retry_guard::on_pong(ctx, session, ping);
-                streams::on_pong(ctx, session, ping);
-            }
+            Input::Pong(session, ping) => features.on_pong(ctx, session, ping),
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
-            Input::Command(command) => {
-                commands::execute(ctx, &mut features.pending_requests, *command)
-            }
+            Input::Command(command) => commands::execute(ctx, &mut features.dedup, *command),
             Input::Pull(request) => features.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => features.subscriptions.pulls.end_wait(ctx, id),
             Input::Scanned(scan) => features.subscriptions.on_scanned(ctx, *scan),
@@ -300,28 +298,22 @@ impl Hub {
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
             Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
-            Input::SetNotifyDisconnected(is_enabled) => {
-                features.notifications.set_enabled(is_enabled)
-            }
+            Input::SetNotifyDisconnected(is_enabled) => features.webhooks.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::SetEpoch(epoch) => {
                 features.subscriptions.has_epoch = true;
                 self.epoch = epoch;
             }
-            Input::Wakeup => features.ack_floors.schedule(ctx),
+            Input::Wakeup => features.ack_floor.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
-            Input::FlushAckFloors => {
-                features.ack_floors.flush(ctx);
-                reports::flush(ctx);
-            }
+            Input::FlushAckFloors => features.flush(ctx),
             Input::AppendFailed { append, certainty } => {
                 dispatcher.on_append_failed(append, certainty)
             }
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
             Input::SetIsolated(is_isolated) => {
                 expiry.set_isolated(ctx, is_isolated);
-                features.streams.set_isolated(ctx, is_isolated);
-                features.subscriptions.set_isolated(now, is_isolated);
+                features.set_isolated(ctx, is_isolated);
             }
             Input::Timeout => dispatcher.fire_timers(),
         }
@@ -341,13 +333,15 @@ impl Hub {
     /// Returns `Ready` when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
     /// the hub must measure or evict its sessions to free memory.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.features.ack_floors.queue().poll_notified(context)
+        self.features.ack_floor.queue().poll_notified(context)
     }
 
     /// Wakes the writers of all sockets that have new data. Call it after draining the outputs, so that many
     /// messages cause only one wakeup.
     pub fn wake_writers(&mut self) {
-        self.effects.wakers.drain(..).for_each(Waker::wake);
+        for waker in self.effects.wakers.drain(..) {
+            waker.wake();
+        }
     }
 
     /// Returns the statistics since the last call, and resets them.
@@ -388,8 +382,7 @@ impl Hub {
                     self.scheduler.bulk = Some(bulk);
                     break;
                 }
-                features.presence.finish_bulk(&ctx);
-                apply::finish_record(&mut ctx);
+                apply::finish_record(&mut ctx, features);
                 self.dispatcher(now).after_apply(&bulk.validated);
             } else if self.state.needs_pruning() {
                 steps = steps.saturating_sub(self.state.prune_history());
@@ -410,6 +403,7 @@ impl Hub {
             has_applied |= self.scheduler.bulk.is_none();
         }
         if has_applied {
+            self.state_charge.set(self.state.share_bytes());
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
         }
@@ -446,18 +440,20 @@ impl Hub {
             }));
             return;
         }
-        let observer = self
-            .observer
-            .as_deref()
-            .filter(|_| takes_effect && self.role.is_live());
-        let trace = observer.and_then(|observer| {
-            inspect::trace::observe(observer, &validated, &self.sessions, &self.proposer)
-        });
         if takes_effect {
+            let _trace = match &self.observer {
+                Some(observer) if self.role.is_live() => inspect::trace::observe(
+                    observer.as_ref(),
+                    &validated,
+                    &self.sessions,
+                    &self.proposer,
+                ),
+                Some(_) | None => None,
+            };
             let (mut ctx, features) = self.apply_context(&validated);
             apply::apply_record(&mut ctx, features);
         }
-        drop(trace);
+
         self.dispatcher(now).after_apply(&validated);
     }
 
@@ -505,7 +501,7 @@ impl Hub {
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
-            notify_disconnected: features.notifications.should_notify(),
+            notify_disconnected: features.webhooks.should_notify(),
             config,
             rate_limits,
             epoch: &self.epoch,

@@ -132,7 +132,9 @@ impl Attachment {
     /// Returns `None` if the payload does not have the form of the hub's pings, or if this socket has no
     /// unanswered ping from the hub.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
-        Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
+        let ping = Ping::from_bytes(payload)?;
+        let is_accepted = self.outbox.lock().on_pong(self.session.attach_id);
+        is_accepted.then_some(ping)
     }
 }
 

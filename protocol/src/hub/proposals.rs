@@ -46,6 +46,15 @@ pub enum Purpose {
         command: CommandId,
         _memory: Option<Reservation>,
     },
+    /// A feature waits for the outcome: see `Feature::on_outcome`.
+    Feature(FeaturePurpose),
+    /// A background record. No request waits for it, but it is retried until it is stored.
+    Background,
+}
+
+/// The reasons for which features wait for a proposal. Such a record is given up after a definite failure.
+#[derive(Debug, Clone, Copy)]
+pub enum FeaturePurpose {
     /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
     /// Registers a pull, an HTTP request that waits for a subscription's messages, as a worker of that
@@ -54,8 +63,6 @@ pub enum Purpose {
     /// The leader's next record for the subscription that was created at this offset. After a failed append,
     /// the leader builds a new record from the subscription's current state.
     Subscription(Offset),
-    /// A background record. No request waits for it, but it is retried until it is stored.
-    Background,
 }
 
 /// The memory, and the place within the process's session limit, that are reserved for a new session until

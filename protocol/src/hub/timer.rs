@@ -93,10 +93,9 @@ impl Timers {
     /// when the timer fires.
     pub fn set_earlier(&mut self, current: &mut Option<Time>, deadline: Time, timer: Timer) {
         if current.is_none_or(|current| deadline < current) {
-            current
-                .replace(deadline)
-                .into_iter()
-                .for_each(|later| self.cancel(later, timer));
+            if let Some(later) = current.replace(deadline) {
+                self.cancel(later, timer);
+            }
             self.set(deadline, timer);
         }
     }
@@ -129,9 +128,9 @@ impl Timers {
 
     /// Removes and returns the earliest timer, if it has expired.
     pub fn pop_due(&mut self, now: Time) -> Option<Timer> {
-        self.entries
-            .first()
-            .filter(|(deadline, _)| *deadline <= now)?;
+        if self.next_deadline()? > now {
+            return None;
+        }
         self.entries.pop_first().map(|(_, timer)| timer)
     }
 }

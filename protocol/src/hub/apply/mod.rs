@@ -5,7 +5,9 @@
 //! happens before the append, but it may ignore a record (R4). A session that exceeds a limit is only
 //! reported to the *live side*, the code that makes this gateway's decisions.
 
+mod appends;
 pub mod bulk;
+pub mod class;
 pub mod messages;
 pub mod progress;
 pub mod recipients;
@@ -16,11 +18,15 @@ pub mod verdict;
 
 use std::sync::Arc;
 
-use super::features::retry_guard;
-use super::{ApplyContext, Features, RecordClass, SessionKey, SessionTable, classify};
-use crate::log::{Offset, Receipt, Record};
+use super::features::{
+    ack_floor, history, invocations, retry_guard, streams, subscriptions, webhooks,
+};
+use super::{
+    ApplyContext, EndCause, Features, HubState, RecordClass, SessionKey, SessionTable, classify,
+};
+use crate::log::{Body, NodeGone, NodeStarted, Offset, Receipt, Record};
 use crate::session::Session;
-use state::HubState;
+use messages::MessageSource;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
@@ -36,7 +42,7 @@ pub fn validate(
     mut recipients: Vec<SessionKey>,
 ) -> ValidatedRecord {
     let gone_boot = state.boot_ended_by(&record);
-    let mut verdict = state.validate(offset, &record);
+    let mut verdict = state.fold(offset, &record);
     let mut sessions = table.uncovered_at(offset);
     recipients.retain(|key| sessions.contains(*key));
     let session = record.body.connection_id().and_then(|id| sessions.find(id));
@@ -82,9 +88,9 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
 /// applied in batches.
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     apply_ack_floor(ctx);
-    features.apply(ctx);
+    apply_body(ctx, features);
     features.apply_session_changes(ctx);
-    finish_record(ctx);
+    finish_record(ctx, features);
 }
 
 /// Applies the ack floor that a record carries, if any. Call it before applying the record's body, which may
@@ -97,17 +103,17 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
 
 /// Completes a record whose body has been applied, by updating the session that the record names:
 ///
-/// * Lets the retry guard track the record's request as unconfirmed.
+/// * Calls the features' hooks.
 /// * If the record has an ack id, remembers the id as executed, and updates the time of the session's last
 ///   activity. If the record also carried out a rewind or added a message to a history buffer, keeps a
 ///   receipt with the id.
 /// * Charges the session's current size to the memory budget.
-pub fn finish_record(ctx: &mut ApplyContext) {
-    retry_guard::apply_request(ctx);
+pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
+    features.finish_record(ctx);
     let record = ctx.record;
     let offset = ctx.offset;
     let rewind = ctx.rewind_outcome;
-    let has_receipt = rewind.is_some() || ctx.hub_state().history().has_kept_from(offset);
+    let has_receipt = rewind.is_some() || ctx.hub_state().history.has_kept_from(offset);
     ctx.update_session(|session| {
         if let Some(ack) = record.key.ack {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
@@ -125,4 +131,100 @@ pub fn finish_record(ctx: &mut ApplyContext) {
         }
         session.charge_state();
     });
+}
+
+/// Applies the body of a record that takes effect to the sessions and to the features' per-chunk state.
+/// Does nothing for bulk records, which are applied in batches by `BulkApply`.
+fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
+    match &ctx.record.body {
+        Body::Opened(opened) => sessions::apply_opened(ctx, opened),
+        Body::Joined { groups, .. } => {
+            if let Some(key) = ctx.session {
+                history::rewind::apply(ctx, key);
+            }
+            ctx.update_session(|session| {
+                for group in groups {
+                    session.join(group);
+                }
+            });
+        }
+        Body::Left { groups, .. } => {
+            ctx.update_session(|session| {
+                for group in groups {
+                    session.leave(group);
+                }
+            });
+        }
+        Body::Granted {
+            permission, group, ..
+        } => {
+            ctx.update_session(|session| session.permissions.grant(*permission, group));
+        }
+        Body::Revoked {
+            permission, group, ..
+        } => {
+            ctx.update_session(|session| session.permissions.revoke(*permission, group));
+        }
+        &Body::Ended {
+            reason,
+            disconnected_number: event_number,
+            ..
+        } => {
+            let Some(key) = ctx.session else { return };
+            ctx.end_session(
+                key,
+                EndCause::Decided {
+                    reason,
+                    event_number,
+                },
+            );
+        }
+        Body::Published(published) => sessions::apply_published(ctx, published),
+        Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
+        Body::Booted {
+            notify_disconnected,
+            ends_all_sessions,
+            ..
+        } => {
+            sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
+        }
+        Body::NodeStarted(NodeStarted {
+            notify_disconnected,
+            ..
+        })
+        | Body::NodeGone(NodeGone {
+            notify_disconnected,
+            ..
+        }) => {
+            sessions::apply_boots_changed(ctx, *notify_disconnected);
+        }
+        Body::Attached { .. } => sessions::apply_attached(ctx),
+        Body::Released { releases } => sessions::apply_released(ctx, releases),
+        Body::Acked { ack_floors } => ack_floor::apply(ctx, ack_floors),
+        Body::Handled { reply, state, .. } => {
+            webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
+        }
+        Body::Notified { connection_ids } => features.webhooks.apply(ctx, connection_ids),
+        Body::Configured { .. } => features.presence.apply_configured(ctx),
+        Body::Invoked(invoked) => invocations::apply(ctx, invoked),
+        Body::Streamed(_) => streams::apply(ctx),
+        Body::Assigned(assigned) => subscriptions::deliver(ctx, assigned),
+        Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
+        // The only effects are on the session's executed ack ids and retry guard: see
+        // `apply::finish_record`.
+        Body::RetrySuppressed { .. } => {}
+        // These are applied in batches: see `BulkApply`.
+        Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
+        Body::NotificationsSent(_) => {}
+        // These change no session. `HubState::fold` has already applied their effect on the hub-wide
+        // state.
+        Body::Refused(_)
+        | Body::Heartbeat(_)
+        | Body::HistoryDeleted(_)
+        | Body::LogStart(_)
+        | Body::Subscription(_)
+        | Body::Worker(_)
+        | Body::Advanced(_)
+        | Body::Producer(_) => {}
+    }
 }

@@ -42,7 +42,7 @@ impl Progress {
             {
                 Some(Self::StreamParts(0))
             }
-            _ => None,
+            RecordClass::Plain | RecordClass::Conditional(_) | RecordClass::Delivery(_) => None,
         }
     }
 

@@ -165,13 +165,17 @@ impl Window {
         // A lookup in the window takes a quarter of the time of one in the group.
         if members.len() < 4 * self.indexes.len() {
             let positions = members.keys().filter_map(|key| self.indexes.get(key));
-            positions.for_each(|position| set_member_bit(*position));
+            for position in positions {
+                set_member_bit(*position);
+            }
         } else {
             let window_members = self
                 .indexes
                 .iter()
                 .filter(|(key, _)| members.contains_key(*key));
-            window_members.for_each(|(_, position)| set_member_bit(*position));
+            for (_, position) in window_members {
+                set_member_bit(*position);
+            }
         }
         1 + members.len().min(self.indexes.len())
     }
@@ -224,13 +228,13 @@ pub fn selected_where(
 /// `Audience::All` with a filter that requires certain ids, users or groups, it may return only the sessions
 /// that have them. The caller must still apply the filter and the exclusions.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
-    let filter = selection
-        .filter
-        .as_ref()
-        .filter(|_| selection.audience == Audience::All);
-    let lookups = filter.and_then(Filter::index_lookups);
-    let narrowed = lookups.and_then(|lookups| candidates_from_indexes(sessions, &lookups));
-    narrowed.unwrap_or_else(|| sessions.keys_in(&selection.audience))
+    if selection.audience == Audience::All
+        && let Some(lookups) = selection.filter.as_ref().and_then(Filter::index_lookups)
+        && let Some(narrowed) = candidates_from_indexes(sessions, &lookups)
+    {
+        return narrowed;
+    }
+    sessions.keys_in(&selection.audience)
 }
 
 /// Returns the union of the index lookups, or `None` if together they yield more keys than the hub has

@@ -66,9 +66,8 @@ impl Scheduler {
     ) -> Option<(Offset, Arc<Record>, Vec<SessionKey>)> {
         let (offset, record) = self.pending.front()?;
         let mut recipients = Vec::new();
-        if let Some(selection) = classify(&record.body)
-            .selection()
-            .filter(|_| !state.is_validated(*offset))
+        if let Some(selection) = classify(&record.body).selection()
+            && !state.is_validated(*offset)
         {
             let search = self
                 .search

@@ -22,7 +22,7 @@ pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
 /// Delivers a publish to the members of each of its groups, except to the publisher if the publish has
 /// `no_echo` set. Also updates the time of the publisher's last activity.
 pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
-    let excluded = ctx.session.filter(|_| published.no_echo);
+    let excluded = if published.no_echo { ctx.session } else { None };
     for (group, part) in published.groups.iter().zip(0..) {
         ctx.fan_out(MessageSource::Published(published), part, group, excluded);
     }

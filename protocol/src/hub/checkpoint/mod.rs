@@ -24,18 +24,15 @@ impl Hub {
     /// Unacknowledged messages, unconfirmed requests and the sessions' counts for the delivery audit are left
     /// out, because the holder learns of acks and pongs before the other gateways do.
     pub fn comparable_state(&self) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
-        let chunks: BTreeSet<u16> = self
-            .sessions
-            .by_chunk()
-            .keys()
-            .copied()
-            .chain(self.features.chunks())
-            .collect();
+        let mut chunks: BTreeSet<u16> = self.sessions.by_chunk().keys().copied().collect();
+        self.features.add_chunks(&mut chunks);
         let chunks = chunks.into_iter().map(|chunk| {
             let mut chunk = self.chunk_to_checkpoint(chunk);
             chunk.ended_counts = None;
             for session in &mut chunk.sessions {
-                (session.unacknowledged, session.unconfirmed, session.counts) = Default::default();
+                session.unacknowledged.clear();
+                session.unconfirmed.clear();
+                session.counts = Default::default();
                 session.has_revision.clear();
             }
             chunk
@@ -44,7 +41,7 @@ impl Hub {
             let mut hub = self.state.to_checkpoint();
             // Gateways may divide the same history into different pages, so compare a hash of the history
             // instead of its pages.
-            hub.history.pages = vec![(self.state.history().digest(), Vec::new())];
+            hub.history.pages = vec![(self.state.history.digest(), Vec::new())];
             (hub, chunks.collect())
         })
     }
@@ -58,16 +55,16 @@ impl Hub {
         if self.state.is_shared() {
             // Other gateways restore this checkpoint too, and must not see a session as ending before the log
             // has its `Ended` record.
-            sessions
-                .iter_mut()
-                .for_each(|session| session.end_reason = None);
+            for session in &mut sessions {
+                session.end_reason = None;
+            }
         }
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
         let mut checkpoint = ChunkCheckpoint {
             sessions,
             ..ChunkCheckpoint::default()
         };
-        self.features.checkpoint(chunk, &mut checkpoint);
+        self.features.save_chunk(chunk, &mut checkpoint);
         checkpoint
     }
 

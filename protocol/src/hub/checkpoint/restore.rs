@@ -18,6 +18,7 @@ use bytes::Bytes;
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::StoredPages;
 use crate::hub::features::history::buffers::StoredHistoryPages;
+use crate::hub::features::state::StoredState;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
     Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, classify,
@@ -244,14 +245,13 @@ impl MessageResolver {
             parts,
         } = self;
         if let Some((applied, hub_part)) = &parts.hub {
-            let boot = hub.proposer.boot();
-            let state = HubState::restore(
-                *applied,
-                hub_part,
-                &parts.requests,
-                &parts.history_pages,
-                boot,
-            );
+            let stored = StoredState {
+                hub: hub_part,
+                request_pages: &parts.requests,
+                history_pages: &parts.history_pages,
+                boot: hub.proposer.boot(),
+            };
+            let state = HubState::restore(*applied, &stored);
             hub.state = state.ok_or(CheckpointError::Invalid(
                 "list of requests or history pages",
             ))?;
@@ -278,7 +278,7 @@ fn restore_chunk(
     mut checkpoint: ChunkCheckpoint,
     needed: &NeededMessages,
 ) {
-    hub.features.restore(chunk, &mut checkpoint);
+    hub.features.restore_chunk(chunk, &mut checkpoint);
     for session in checkpoint.sessions {
         let key = hub
             .sessions
@@ -355,9 +355,9 @@ impl NeededMessages {
     /// Marks these messages as delivered with a revision, so that they are rebuilt with one.
     fn set_revisions(&mut self, message_refs: impl Iterator<Item = MessageRef>) {
         for message_ref in message_refs {
-            self.position(message_ref)
-                .into_iter()
-                .for_each(|position| self.has_revision[position] = true);
+            if let Some(position) = self.position(message_ref) {
+                self.has_revision[position] = true;
+            }
         }
     }
 

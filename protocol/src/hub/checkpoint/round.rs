@@ -87,7 +87,7 @@ struct WriteBuffer {
 impl Round {
     /// Starts a round with a snapshot of the hub-wide state. `offset` is the hub's applied offset.
     pub fn new(hub: &Hub, offset: Offset, copy_up_to: Option<Offset>) -> Self {
-        let history_pages = hub.state.history().pages();
+        let history_pages = hub.state.history.pages();
         Self {
             offset,
             hub_part: hub.state.to_checkpoint(),

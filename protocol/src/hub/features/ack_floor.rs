@@ -12,10 +12,11 @@
 
 use std::sync::Arc;
 
+use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{AppendId, ApplyContext, LiveContext, Timer, ValidatedRecord};
-use crate::log::{AckFloor, Body, Offset, Record, Time};
-use crate::session::{AckFloorQueue, AckFloorTracker, Phase, Session};
+use crate::hub::{AppendId, ApplyContext, Change, LiveContext, Timer, ValidatedRecord};
+use crate::log::{AckFloor, Body, FailureCertainty, Offset, Record, Time};
+use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget, Phase, Session};
 
 /// The maximum number of ack floors in one record.
 pub const ACK_FLOORS_PER_RECORD_MAX: usize = 4096;
@@ -61,60 +62,27 @@ struct InFlight {
     sessions: Vec<Offset>,
 }
 
-impl AckFloors {
-    /// Returns the queue of sessions whose ack floor has moved. The queue wakes the hub's driver when it
-    /// stops being empty, or when a floor must be written without delay.
-    pub fn queue(&self) -> &Arc<AckFloorQueue> {
-        &self.queue
+impl Feature for AckFloors {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
     }
 
-    /// Returns true if no ack floor update is queued or in flight.
-    pub fn is_flushed(&self) -> bool {
-        self.in_flight.is_none() && self.queue.is_empty()
-    }
-
-    /// Makes a reliable session's outbox add the session to the queue whenever its ack floor moves.
-    pub fn on_session_added(&self, session: &Session) {
+    /// Makes a new reliable session's outbox add the session to the queue whenever its ack floor moves.
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        let Change::Added(key) = *change else {
+            return;
+        };
+        let session = &ctx.sessions[key];
         if session.identity.subprotocol.is_reliable() {
             let tracker = AckFloorTracker::new(session.opened_offset, Arc::clone(&self.queue));
             session.outbox.lock().set_ack_floor_tracker(tracker);
         }
     }
 
-    /// Writes all pending and future ack floors without delay. Called when the process is stopping.
-    pub fn flush(&mut self, ctx: &mut LiveContext) {
-        self.is_stopping = true;
-        self.schedule(ctx);
-    }
-
-    /// Starts a round for the queued sessions: now if one of them has acknowledged a quarter of its outbox
-    /// limit or the process is stopping, and otherwise after `ACK_FLOOR_DELAY_MS`. Does nothing while a
-    /// record is in flight, before this boot's start record has taken effect, or once the boot is gone.
-    pub fn schedule(&mut self, ctx: &mut LiveContext) {
-        if self.in_flight.is_some() || self.queue.is_empty() || !ctx.role.is_live() {
-            return;
-        }
-        if !self.is_stopping && !self.queue.is_urgent() {
-            return self.set_timer(ctx);
-        }
-        if let Some(deadline) = self.deadline.take() {
-            ctx.timers.cancel(deadline, TIMER);
-        }
-        self.start_round(ctx);
-    }
-
-    /// Starts the round that is due, unless a record is in flight.
-    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
-        self.deadline = None;
-        if self.in_flight.is_none() {
-            self.start_round(ctx);
-        }
-    }
-
     /// Handles a record of this gateway that has been read back. If it is an `Acked` record that takes
     /// effect, counts its floors in the statistics. Continues the round if it is the `Acked` record in
     /// flight.
-    pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::Acked { ack_floors } = &validated.record.body else {
             return;
         };
@@ -131,11 +99,24 @@ impl AckFloors {
         }
     }
 
-    /// Handles the failed append of the `Acked` record that has number `counter` among this gateway's
-    /// appends. Ends the round, and queues the record's sessions for a later round. If the process is
+    /// Starts the round that is due, unless a record is in flight.
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer != FeatureTimer::AckFloors {
+            return;
+        }
+        self.deadline = None;
+        if self.in_flight.is_none() {
+            self.start_round(ctx);
+        }
+    }
+
+    /// Handles the failed append of an `Acked` record. Ends the round, and queues the record's sessions for a later round. If the process is
     /// stopping, there is no later round: all unwritten floors are dropped, and the next boot redelivers the
     /// messages that they cover.
-    pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
+    fn on_append_failed(&mut self, ctx: &mut LiveContext, append: AppendId, _: FailureCertainty) {
+        let AppendId::AckFloors(counter) = append else {
+            return;
+        };
         let Some(failed) = self
             .in_flight
             .take_if(|in_flight| in_flight.counter == counter)
@@ -158,6 +139,41 @@ impl AckFloors {
         if !self.queue.is_empty() {
             self.set_timer(ctx);
         }
+    }
+
+    /// Writes all pending and future ack floors without delay. Called when the process is stopping.
+    fn flush(&mut self, ctx: &mut LiveContext) {
+        self.is_stopping = true;
+        self.schedule(ctx);
+    }
+}
+
+impl AckFloors {
+    /// Returns the queue of sessions whose ack floor has moved. The queue wakes the hub's driver when it
+    /// stops being empty, or when a floor must be written without delay.
+    pub fn queue(&self) -> &Arc<AckFloorQueue> {
+        &self.queue
+    }
+
+    /// Returns true if no ack floor update is queued or in flight.
+    pub fn is_flushed(&self) -> bool {
+        self.in_flight.is_none() && self.queue.is_empty()
+    }
+
+    /// Starts a round for the queued sessions: now if one of them has acknowledged a quarter of its outbox
+    /// limit or the process is stopping, and otherwise after `ACK_FLOOR_DELAY_MS`. Does nothing while a
+    /// record is in flight, before this boot's start record has taken effect, or once the boot is gone.
+    pub fn schedule(&mut self, ctx: &mut LiveContext) {
+        if self.in_flight.is_some() || self.queue.is_empty() || !ctx.role.is_live() {
+            return;
+        }
+        if !self.is_stopping && !self.queue.is_urgent() {
+            return self.set_timer(ctx);
+        }
+        if let Some(deadline) = self.deadline.take() {
+            ctx.timers.cancel(deadline, TIMER);
+        }
+        self.start_round(ctx);
     }
 
     /// Sets the timer for the next round, unless it is already set.

@@ -14,39 +14,91 @@
 //! mostly with one counter per group. The outbox counts the messages that enter and leave it, and `waiting`
 //! is the number that it actually holds.
 
+pub use crate::log::PublishCounts;
+
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
+use std::sync::Arc;
 
-use crate::hub::{EndedSession, SessionTable};
-use crate::log::DeliveryCounts;
-use crate::session::Session;
+use crate::hub::features::hooks::Feature;
+use crate::hub::features::state::{Entry, State, StoredState};
+use crate::hub::{ApplyContext, Change, EndedSession, HubState, IgnoreReason, SessionTable};
+use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, HubCheckpoint};
+use crate::session::{MemoryBudget, Rejection, Session};
 
 /// Limits the work of one batch of an audit (R15). Once a batch has visited this many sessions and group
 /// memberships in total, it stops at the end of the current chunk.
 const AUDIT_STEPS_MAX: usize = 10_000;
 
+impl State for PublishCounts {
+    fn save(&self, checkpoint: &mut HubCheckpoint) {
+        checkpoint.counts = *self;
+    }
+
+    fn restore(stored: &StoredState) -> Option<Self> {
+        Some(stored.hub.counts)
+    }
+
+    #[inline]
+    fn apply(state: &mut HubState, entry: &Entry) {
+        let counts = &mut state.audit;
+        let body = &entry.record.body;
+        if let Some((messages, _)) = body.published() {
+            counts.published = counts.published.saturating_add(messages as u64);
+        } else if let Body::RetrySuppressed { .. } = body {
+            counts.suppressed = counts.suppressed.saturating_add(1);
+        } else if let Body::Report(report) = body {
+            counts.suppressed = counts.suppressed.saturating_add(report.suppressed);
+        }
+    }
+
+    fn on_ignored(state: &mut HubState, _: &Entry, reason: IgnoreReason) {
+        if let IgnoreReason::DuplicateRequest(None)
+        | IgnoreReason::Rejected(Rejection::DuplicateMessage) = reason
+        {
+            state.audit.suppressed = state.audit.suppressed.saturating_add(1);
+        }
+    }
+}
+
 /// The sums of the ended sessions' counts, by chunk.
 #[derive(Debug, Default)]
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
+impl Feature for EndedCounts {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
+    }
+
+    #[inline]
+    fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
+        for change in ctx.changes() {
+            if let Change::Ended(ended) = change {
+                self.on_session_removed(ended);
+            }
+        }
+    }
+
+    fn save_chunk(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.ended_counts = self.0.get(&chunk).copied();
+    }
+
+    fn restore_chunk(&mut self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        if let Some(counts) = checkpoint.ended_counts {
+            self.0.insert(chunk, counts);
+        }
+    }
+}
+
 impl EndedCounts {
     /// Adds the counts of a session that a record has ended. Its waiting messages count as ended
     /// unacknowledged.
-    pub fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {
+    fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {
         let mut counts = balance(session, session.owed);
         counts.ended_unacknowledged += std::mem::take(&mut counts.waiting);
         if counts != DeliveryCounts::default() {
             *self.0.entry(session.chunk).or_default() += counts;
         }
-    }
-
-    pub fn in_chunk(&self, chunk: u16) -> Option<DeliveryCounts> {
-        self.0.get(&chunk).copied()
-    }
-
-    /// Restores the sum for `chunk` from that chunk's checkpoint, if it has one.
-    pub fn restore(&mut self, chunk: u16, counts: Option<DeliveryCounts>) {
-        self.0.extend(counts.map(|counts| (chunk, counts)));
     }
 
     /// Sums the counts of the live and ended sessions in the chunks from `first_chunk` on, up to a work
@@ -70,9 +122,9 @@ impl EndedCounts {
                 steps += 1 + session.groups.len();
             }
         }
-        self.0
-            .range(first_chunk..next_chunk.unwrap_or(u16::MAX))
-            .for_each(|(_, counts)| sum += *counts);
+        for (_, counts) in self.0.range(first_chunk..next_chunk.unwrap_or(u16::MAX)) {
+            sum += *counts;
+        }
         (sum, next_chunk)
     }
 }
@@ -105,8 +157,8 @@ impl AddAssign for DeliveryCounts {
             (&mut self.ended_unacknowledged, other.ended_unacknowledged),
             (&mut self.imbalance, other.imbalance),
         ];
-        pairs
-            .into_iter()
-            .for_each(|(sum, count)| *sum = sum.saturating_add(count));
+        for (sum, count) in pairs {
+            *sum = sum.saturating_add(count);
+        }
     }
 }

@@ -12,8 +12,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::IgnoreReason;
-use crate::log::{Offset, Producer, ProducerEpoch};
+use crate::hub::features::state::{Entry, State, StoredState};
+use crate::hub::{HubState, IgnoreReason};
+use crate::log::{Body, HubCheckpoint, ProducerEpoch};
+use crate::session::Rejection;
 
 /// The maximum number of producers in a hub. All gateways must ignore the same records, so changing this
 /// number needs a new record version.
@@ -27,46 +29,68 @@ const PRODUCER_BYTES: usize = 32;
 pub struct Producers(BTreeMap<u64, u64>);
 
 impl Producers {
-    pub fn restore(stored: &[ProducerEpoch]) -> Self {
-        Self(
-            stored
-                .iter()
-                .map(|epoch| (epoch.name_hash, epoch.offset))
-                .collect(),
-        )
-    }
-
-    pub fn to_checkpoint(&self) -> Vec<ProducerEpoch> {
-        self.0
-            .iter()
-            .map(|(&name_hash, &offset)| ProducerEpoch { name_hash, offset })
-            .collect()
-    }
-
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub fn memory_bytes(&self) -> usize {
-        self.0.len() * PRODUCER_BYTES
-    }
-
     /// Returns true if `epoch` is its producer's current one. An unknown producer has no current epoch, so
     /// removing a producer fences all its instances.
-    pub fn is_current(&self, epoch: ProducerEpoch) -> bool {
+    fn is_current(&self, epoch: ProducerEpoch) -> bool {
         self.0.get(&epoch.name_hash) == Some(&epoch.offset)
     }
+}
 
-    /// Applies the `Producer` record at `offset`, which starts a new epoch or removes the producer. Fails for
-    /// a new name if the hub already has `PRODUCERS_MAX` producers.
-    pub fn apply(&mut self, offset: Offset, producer: Producer) -> Result<(), IgnoreReason> {
-        if producer.is_removed {
-            self.0.remove(&producer.name_hash);
-        } else if self.0.len() < PRODUCERS_MAX || self.0.contains_key(&producer.name_hash) {
-            self.0.insert(producer.name_hash, offset.0);
-        } else {
+impl State for Producers {
+    fn save(&self, checkpoint: &mut HubCheckpoint) {
+        for (&name_hash, &offset) in &self.0 {
+            checkpoint
+                .producers
+                .push(ProducerEpoch { name_hash, offset });
+        }
+    }
+
+    fn restore(stored: &StoredState) -> Option<Self> {
+        let epochs = stored.hub.producers.iter();
+        Some(Self(
+            epochs
+                .map(|epoch| (epoch.name_hash, epoch.offset))
+                .collect(),
+        ))
+    }
+
+    /// A publish must present the current epoch, if any. A new producer must fit within `PRODUCERS_MAX`.
+    #[inline]
+    fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+        let producers = &state.producers;
+        if let Some(epoch) = entry.record.producer
+            && entry.record.body.published().is_some()
+            && !producers.is_current(epoch)
+        {
+            return Err(IgnoreReason::Rejected(Rejection::Fenced));
+        }
+        if let Body::Producer(producer) = entry.record.body
+            && !producer.is_removed
+            && producers.len() >= PRODUCERS_MAX
+            && !producers.0.contains_key(&producer.name_hash)
+        {
             return Err(IgnoreReason::ConditionFailed);
         }
         Ok(())
+    }
+
+    #[inline]
+    fn apply(state: &mut HubState, entry: &Entry) {
+        let Body::Producer(producer) = entry.record.body else {
+            return;
+        };
+        if producer.is_removed {
+            state.producers.0.remove(&producer.name_hash);
+        } else {
+            state.producers.0.insert(producer.name_hash, entry.offset.0);
+        }
+    }
+
+    fn share_bytes(&self) -> usize {
+        self.len() * PRODUCER_BYTES
     }
 }

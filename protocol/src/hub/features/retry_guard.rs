@@ -5,53 +5,147 @@
 //! client will not retry those requests, and the guard can forget them.
 //! [`RetryGuard`](crate::session::RetryGuard) explains the whole mechanism.
 
+use std::sync::Arc;
+
 use super::reports;
+use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer};
+use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer, ValidatedRecord};
 use crate::log::{Body, Confirmation, Offset};
-use crate::session::Ping;
+use crate::session::{MemoryBudget, Ping};
 
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 
-/// Adds the record's request to its session's unconfirmed requests, if the session is reliable and the
-/// request has an ack id. Two kinds of record are tracked:
-///
-/// * While the guard is on: publishes, transactions, and events that a handler has handled.
-/// * Even if it is off: `RetrySuppressed` records. Such a record logs a retry that the guard has recognised,
-///   and that is therefore not executed. The retry replaces its original among the unconfirmed requests,
-///   because the retry's ack can be lost too.
-pub fn apply_request(ctx: &mut ApplyContext) {
-    let record = ctx.record;
-    let offset = ctx.offset;
-    let original = match record.body {
-        Body::RetrySuppressed { original, .. } => Some(original),
-        // Don't track a transaction that only settles leases. Every renewal of a lease has the same content,
-        // so the guard would mistake a later renewal for a retry of an earlier one.
-        Body::Transaction(ref transaction)
-            if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
+/// The retry guard's hooks. Its state is in the sessions.
+#[derive(Debug)]
+pub struct GuardUpkeep;
+
+impl Feature for GuardUpkeep {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self
+    }
+
+    /// Adds the record's request to its session's unconfirmed requests, if the session is reliable and the
+    /// request has an ack id. Two kinds of record are tracked:
+    ///
+    /// * While the guard is on: publishes, transactions, and events that a handler has handled.
+    /// * Even if it is off: `RetrySuppressed` records. Such a record logs a retry that the guard has recognised,
+    ///   and that is therefore not executed. The retry replaces its original among the unconfirmed requests,
+    ///   because the retry's ack can be lost too.
+    fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        let record = ctx.record;
+        let offset = ctx.offset;
+        let original = match record.body {
+            Body::RetrySuppressed { original, .. } => Some(original),
+            // Don't track a transaction that only settles leases. Every renewal of a lease has the same content,
+            // so the guard would mistake a later renewal for a retry of an earlier one.
+            Body::Transaction(ref transaction)
+                if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
+            {
+                return;
+            }
+            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. }
+                if ctx.rules().is_retry_guard_on() =>
+            {
+                None
+            }
+            _ => return,
+        };
+        ctx.update_session(|session| {
+            if let Some(ack) = record.key.ack
+                && session.identity.subprotocol.is_reliable()
+            {
+                session.retry_guard.insert(offset, ack);
+            }
+            if let Some(original) = original {
+                session.retry_guard.remove(original..=original);
+            }
+        });
+    }
+
+    #[inline]
+    fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Some(key) = validated.session {
+            schedule_ping(ctx, key);
+        }
+    }
+
+    /// Handles the session's ping timer. If the session has a socket:
+    ///
+    /// * Tells the guard whether the gateway has stopped reading the socket because of backpressure. The guard
+    ///   period is paused meanwhile, because a retry may be waiting unread.
+    /// * Sends a ping if its pong would confirm a request. This requires that this gateway holds and owns the
+    ///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
+    /// * Restarts the timer if the session has unconfirmed requests.
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        let FeatureTimer::Ping(key) = timer else {
+            return;
+        };
+        let is_unconfirmed = ctx.is_unconfirmed(key);
+        let period_ms = ctx.state.rules.guard_period_ms();
+        let Some(session) = ctx.sessions.get_mut(key) else {
+            return;
+        };
+        session.retry_guard.has_timer = false;
+        let has_no_pending_request = session.oldest_pending_arrival().is_none();
+        let mut outbox = session.outbox.lock();
+        let Some(socket) = outbox.attached_socket() else {
+            return;
+        };
+        session.retry_guard.set_reading_stopped(
+            ctx.now,
+            !outbox.is_within_request_limits(),
+            period_ms,
+        );
+        if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
+            if has_no_pending_request {
+                // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
+                // first request, but the client may never send one.
+                session.retry_guard.switch_socket(socket);
+            }
+            if let Some(ping) = session.retry_guard.next_ping(ctx.now, period_ms)
+                && session.retry_guard.is_serving(socket)
+            {
+                ctx.wakers.extend(outbox.ping(ping));
+            }
+        }
+        drop(outbox);
+        schedule_ping(ctx, key);
+    }
+
+    /// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
+    /// record.
+    fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+        let period_ms = ctx.state.rules.guard_period_ms();
+        let Some(session) = ctx.sessions.get_mut(handle.key) else {
+            return;
+        };
+        // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
+        // unless the guard tracks this socket, and this gateway holds and owns the session.
+        if !session.retry_guard.is_serving(handle.attach_id)
+            || !session.ownership.is_held_and_owned_by(ctx.boot)
         {
             return;
         }
-        Body::Published(_) | Body::Transaction(_) | Body::Handled { .. }
-            if ctx.rules().is_retry_guard_on() =>
-        {
-            None
-        }
-        _ => return,
-    };
-    ctx.update_session(|session| {
-        if let Some(ack) = record
-            .key
-            .ack
-            .filter(|_| session.identity.subprotocol.is_reliable())
-        {
-            session.retry_guard.insert(offset, ack);
-        }
-        original
-            .into_iter()
-            .for_each(|original| session.retry_guard.remove(original..=original));
-    });
+        let Some(offsets) =
+            session
+                .retry_guard
+                .confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
+        else {
+            return;
+        };
+        let after = offsets.start().0 - 1;
+        let through = offsets.end().0;
+        let confirmation = Confirmation {
+            session: session.opened_offset.0,
+            after,
+            through,
+        };
+        session.retry_guard.remove(offsets);
+        session.charge_state();
+        reports::add_confirmation(ctx, confirmation);
+    }
 }
 
 /// Forgets the requests that a `Report` record confirms. The gateway that wrote the record forgot them
@@ -86,75 +180,4 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
             Timer::Feature(FeatureTimer::Ping(key)),
         );
     }
-}
-
-/// Handles the session's ping timer. If the session has a socket:
-///
-/// * Tells the guard whether the gateway has stopped reading the socket because of backpressure. The guard
-///   period is paused meanwhile, because a retry may be waiting unread.
-/// * Sends a ping if its pong would confirm a request. This requires that this gateway holds and owns the
-///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
-/// * Restarts the timer if the session has unconfirmed requests.
-pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
-    let is_unconfirmed = ctx.is_unconfirmed(key);
-    let period_ms = ctx.state.rules().guard_period_ms();
-    let Some(session) = ctx.sessions.get_mut(key) else {
-        return;
-    };
-    session.retry_guard.has_timer = false;
-    let has_no_pending_request = session.oldest_pending_arrival().is_none();
-    let mut outbox = session.outbox.lock();
-    let Some(socket) = outbox.attached_socket() else {
-        return;
-    };
-    session
-        .retry_guard
-        .set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
-    if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-        if has_no_pending_request {
-            // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
-            // first request, but the client may never send one.
-            session.retry_guard.switch_socket(socket);
-        }
-        let ping = session.retry_guard.next_ping(ctx.now, period_ms);
-        ctx.wakers.extend(
-            ping.filter(|_| session.retry_guard.is_serving(socket))
-                .and_then(|ping| outbox.ping(ping)),
-        );
-    }
-    drop(outbox);
-    schedule_ping(ctx, key);
-}
-
-/// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
-/// record.
-pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-    let period_ms = ctx.state.rules().guard_period_ms();
-    let Some(session) = ctx.sessions.get_mut(handle.key) else {
-        return;
-    };
-    // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
-    // unless the guard tracks this socket, and this gateway holds and owns the session.
-    if !session.retry_guard.is_serving(handle.attach_id)
-        || !session.ownership.is_held_and_owned_by(ctx.boot)
-    {
-        return;
-    }
-    let Some(offsets) =
-        session
-            .retry_guard
-            .confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
-    else {
-        return;
-    };
-    let after = offsets.start().0 - 1;
-    let through = offsets.end().0;
-    let confirmation = Confirmation {
-        session: session.opened_offset.0,
-        after,
-        through,
-    };
-    session.retry_guard.remove(offsets);
-    session.charge_state();
-    reports::add_confirmation(ctx, confirmation);
 }

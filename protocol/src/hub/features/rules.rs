@@ -6,13 +6,13 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::{Action, IgnoreReason};
+use crate::hub::features::state::{Entry, State, StoredState};
+use crate::hub::{Action, HubState, IgnoreReason};
 use crate::log::{
-    Audience, Body, HistoryRule, MessageIdRules, Offset, PresenceRule, Published, Rules,
-    RulesCheckpoint, Sent, Transaction,
+    Body, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PresenceRule, Rules, RulesCheckpoint,
+    Sent,
 };
 use crate::session::GroupPattern;
-use crate::wire::GroupName;
 
 /// The rules in force. This is hub-wide state.
 #[derive(Debug, Default)]
@@ -31,17 +31,52 @@ pub struct HubRules {
     last_retry_guard_seconds: u32,
 }
 
-impl HubRules {
-    pub fn restore(stored: RulesCheckpoint) -> Self {
+impl State for HubRules {
+    fn save(&self, checkpoint: &mut HubCheckpoint) {
+        checkpoint.rules = RulesCheckpoint {
+            rules: self.rules.clone(),
+            configured_offset: self.configured_offset.map(|offset| offset.0),
+            last_retry_guard_seconds: self.last_retry_guard_seconds,
+        };
+    }
+
+    fn restore(stored: &StoredState) -> Option<Self> {
+        let stored = &stored.hub.rules;
         let mut restored = Self {
             configured_offset: stored.configured_offset.map(Offset),
             last_retry_guard_seconds: stored.last_retry_guard_seconds,
             ..Self::default()
         };
-        restored.replace(stored.rules);
-        restored
+        restored.replace(stored.rules.clone());
+        Some(restored)
     }
 
+    /// A `Configured` record must name the one that it replaces (R14).
+    #[inline]
+    fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+        if let Body::Configured { previous, .. } = entry.record.body
+            && previous != state.rules.configured_offset
+        {
+            return Err(IgnoreReason::ConditionFailed);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn apply(state: &mut HubState, entry: &Entry) {
+        let Body::Configured { rules, .. } = &entry.record.body else {
+            return;
+        };
+        state.rules.configured_offset = Some(entry.offset);
+        if rules.retry_guard_seconds > 0 {
+            state.rules.last_retry_guard_seconds = rules.retry_guard_seconds;
+        }
+        let old = state.rules.replace(rules.clone());
+        state.on_rules_changed(&old);
+    }
+}
+
+impl HubRules {
     /// Sets the rules, and returns the old ones.
     fn replace(&mut self, rules: Rules) -> Rules {
         self.history_patterns = rules
@@ -62,14 +97,6 @@ impl HubRules {
         std::mem::replace(&mut self.rules, rules)
     }
 
-    pub fn to_checkpoint(&self) -> RulesCheckpoint {
-        RulesCheckpoint {
-            rules: self.rules.clone(),
-            configured_offset: self.configured_offset.map(|offset| offset.0),
-            last_retry_guard_seconds: self.last_retry_guard_seconds,
-        }
-    }
-
     /// Returns the rules in force.
     pub fn current(&self) -> &Rules {
         &self.rules
@@ -78,8 +105,11 @@ impl HubRules {
     /// Returns the first history rule that matches a group, if any. A companion group never has one.
     #[inline]
     pub fn history_rule(&self, group: &str) -> Option<&HistoryRule> {
-        first_match(&self.history_patterns, &self.rules.history, group)
-            .filter(|_| !self.is_companion(group))
+        let rule = first_match(&self.history_patterns, &self.rules.history, group)?;
+        if self.is_companion(group) {
+            return None;
+        }
+        Some(rule)
     }
 
     /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in *steps*, the unit in which a
@@ -94,8 +124,11 @@ impl HubRules {
     /// in its *companion group*.
     #[inline]
     pub fn presence_rule(&self, group: &str) -> Option<&PresenceRule> {
-        first_match(&self.presence_patterns, &self.rules.presence, group)
-            .filter(|_| !self.is_companion(group))
+        let rule = first_match(&self.presence_patterns, &self.rules.presence, group)?;
+        if self.is_companion(group) {
+            return None;
+        }
+        Some(rule)
     }
 
     /// Returns true if there is a rule for presence messages or for presence events.
@@ -129,30 +162,6 @@ impl HubRules {
         })
     }
 
-    /// Returns true if, with this record, a client would publish to a companion group.
-    pub fn is_client_publish_to_companion(&self, body: &Body) -> bool {
-        let is_companion = |group: &GroupName| self.watched_by(group.as_str()).is_some();
-        match body {
-            Body::Published(Published {
-                publisher: Some(_),
-                groups,
-                ..
-            }) => groups.iter().any(is_companion),
-            Body::Transaction(Transaction {
-                publisher: Some(_),
-                items,
-                ..
-            }) => {
-                let mut audiences = items.iter().map(|item| &item.message.selection.audience);
-                audiences.any(
-                    |audience| matches!(audience, Audience::Group(group) if is_companion(group)),
-                )
-            }
-            Body::Streamed(streamed) => is_companion(&streamed.stream.options.group),
-            _ => false,
-        }
-    }
-
     /// Returns true if the group's name ends in the suffix of a presence rule. Such a group is never watched
     /// and keeps no history.
     pub fn is_companion(&self, group: &str) -> bool {
@@ -174,25 +183,6 @@ impl HubRules {
     /// period that it had, or 0 if it was never on.
     pub fn guard_period_ms(&self) -> u64 {
         u64::from(self.last_retry_guard_seconds) * 1_000
-    }
-
-    /// Applies the `Configured` record at `offset`, which sets `rules`, and returns the old rules. `previous`
-    /// is the offset of the `Configured` record that this one expects to replace, or `None` if it expects to
-    /// be the first. Fails if that is not the last one that took effect (R14).
-    pub fn configure(
-        &mut self,
-        offset: Offset,
-        rules: &Rules,
-        previous: Option<Offset>,
-    ) -> Result<Rules, IgnoreReason> {
-        if previous != self.configured_offset {
-            return Err(IgnoreReason::ConditionFailed);
-        }
-        self.configured_offset = Some(offset);
-        if rules.retry_guard_seconds > 0 {
-            self.last_retry_guard_seconds = rules.retry_guard_seconds;
-        }
-        Ok(self.replace(rules.clone()))
     }
 
     /// Returns a snapshot of the rules.

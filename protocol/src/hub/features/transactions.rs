@@ -20,14 +20,13 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         if *steps == 0 {
             return false;
         }
-        match &item.message.selection.audience {
-            Audience::Group(group) => ctx.fan_out(
-                source,
-                *next_part,
-                group,
-                ctx.session.filter(|_| item.no_echo),
-            ),
-            audience => ctx.deliver(source, *next_part, &ctx.sessions.keys_in(audience)),
+        let audience = &item.message.selection.audience;
+        if let Audience::Group(group) = audience {
+            let excluded = if item.no_echo { ctx.session } else { None };
+            ctx.fan_out(source, *next_part, group, excluded);
+        } else {
+            let recipients = ctx.sessions.keys_in(audience);
+            ctx.deliver(source, *next_part, &recipients);
         }
         *next_part += 1;
         *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());

@@ -11,17 +11,19 @@
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
 //! it as *complete*: it needs no further attempt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::hooks::Feature;
 use crate::hub::sessions::{end, requests};
 use crate::hub::{
-    AppendId, ApplyContext, CallId, EndCause, EndedSession, EventError, HandlerResponse,
+    AppendId, ApplyContext, CallId, Change, EndCause, EndedSession, EventError, HandlerResponse,
     LiveContext, Output, Purpose, SessionKey,
 };
 use crate::log::{
-    Body, BootId, Disconnected, EndReason, EventId, HandlerReply, HandlerState, chunk_of,
+    Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
+    chunk_of,
 };
 use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
@@ -125,7 +127,7 @@ pub fn apply_handled(
 
 /// Sends an ended session's `disconnected` notification, if it has one and this boot is the *notifier*. The
 /// notifier is the session's holder, or the leader if it had none.
-pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
+fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     if ctx.role.is_live_as(ended.notifier) {
         ctx.outputs
             .extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
@@ -175,8 +177,8 @@ fn memory_bytes(notification: &PendingNotification) -> usize {
     NOTIFICATION_BYTES + subject.size_bytes() + 2 * reason.len()
 }
 
-impl Notifications {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+impl Feature for Notifications {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
             by_chunk: BTreeMap::new(),
             len: 0,
@@ -186,6 +188,46 @@ impl Notifications {
         }
     }
 
+    fn is_idle(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Stores the notifications of the sessions that have ended.
+    #[inline]
+    fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
+        for change in ctx.changes() {
+            if let Change::Ended(ended) = change
+                && let Some(disconnected) = disconnected_event(ended)
+            {
+                self.insert(disconnected, ended.notifier);
+            }
+        }
+    }
+
+    fn add_chunks(&self, chunks: &mut BTreeSet<u16>) {
+        chunks.extend(self.by_chunk.keys());
+    }
+
+    fn save_chunk(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.pending_notifications = self.in_chunk(chunk).cloned().collect();
+    }
+
+    fn restore_chunk(&mut self, _: u16, checkpoint: &mut ChunkCheckpoint) {
+        for disconnected in checkpoint.pending_notifications.drain(..) {
+            self.insert(disconnected, None);
+        }
+    }
+
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Ended(ended) = change {
+            notify_disconnected(ctx, ended);
+        } else if let Change::BootsChanged { .. } = change {
+            self.take_over_from_gone_notifiers(ctx);
+        }
+    }
+}
+
+impl Notifications {
     pub fn set_enabled(&mut self, is_enabled: bool) {
         self.is_enabled = is_enabled;
     }
@@ -204,13 +246,6 @@ impl Notifications {
         self.is_enabled && self.has_capacity()
     }
 
-    /// Stores an ended session's notification, if it has one.
-    pub fn on_session_removed(&mut self, ended: &EndedSession) {
-        if let Some(disconnected) = disconnected_event(ended) {
-            self.insert(disconnected, ended.notifier);
-        }
-    }
-
     /// Removes the completed notifications that a `Notified` record lists.
     pub fn apply(&mut self, ctx: &ApplyContext, connection_ids: &[ConnectionId]) {
         for id in connection_ids
@@ -223,7 +258,7 @@ impl Notifications {
 
     /// Takes over and sends the notifications whose notifier is gone, or unknown after a restore. Does
     /// nothing unless this boot is the hub's leader.
-    pub fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
+    fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
         if !ctx.role.leads(ctx.state) {
             return;
         }
@@ -240,11 +275,6 @@ impl Notifications {
         }
     }
 
-    /// Returns the chunks that have pending notifications.
-    pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.by_chunk.keys().copied()
-    }
-
     /// Returns a chunk's notifications, ordered by connection id.
     pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
         let notifications = self
@@ -253,13 +283,6 @@ impl Notifications {
             .into_iter()
             .flat_map(BTreeMap::values);
         notifications.map(|notification| &notification.disconnected)
-    }
-
-    /// Adds the notifications from a chunk's checkpoint.
-    pub fn restore(&mut self, stored: Vec<Disconnected>) {
-        stored
-            .into_iter()
-            .for_each(|disconnected| self.insert(disconnected, None));
     }
 
     fn insert(&mut self, disconnected: Disconnected, notifier: Option<BootId>) {

@@ -36,13 +36,13 @@ impl Hub {
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry = self
             .state
-            .rules()
+            .rules
             .message_ids()
-            .and_then(|rules| self.state.message_ids().last_expiry(rules));
+            .and_then(|rules| self.state.message_ids.last_expiry(rules));
         self.producer_count() > 0
             || self.subscription_count() > 0
             || last_expiry > Some(now)
-            || self.state.history().outlasts(now)
+            || self.state.history.outlasts(now)
             || self
                 .state
                 .retained_log()
@@ -57,13 +57,13 @@ impl Hub {
 
     /// Returns the size of the hub's history.
     pub fn history_size(&self) -> HistorySize {
-        self.state.history().size()
+        self.state.history.size()
     }
 
     /// Returns the hub's rules.
     pub fn rules_status(&self) -> RulesStatus {
         self.state
-            .rules()
+            .rules
             .status(self.state.is_shared(), self.role.leads(&self.state))
     }
 
@@ -103,12 +103,12 @@ impl Hub {
 
     /// Returns the number of remembered message ids, which may include some that have just expired.
     pub fn message_id_count(&self) -> usize {
-        self.state.message_ids().len()
+        self.state.message_ids.len()
     }
 
     /// Returns the number of producers.
     pub fn producer_count(&self) -> usize {
-        self.state.producers().len()
+        self.state.producers.len()
     }
 
     /// Returns the number of subscriptions.
@@ -165,13 +165,13 @@ impl Hub {
 
     /// Returns the number of open streams in the whole hub.
     pub fn open_stream_count(&self) -> usize {
-        self.state.streams().len()
+        self.state.streams.len()
     }
 
     /// Returns the delivery audit's counts of published messages and duplicate requests. They include the
     /// duplicates that this gateway has answered without a record, and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {
-        let mut counts = self.state.counts();
+        let mut counts = self.state.audit;
         let unlogged = self.reports.unlogged_duplicates(&self.proposals);
         counts.suppressed = counts.suppressed.saturating_add(unlogged);
         counts
@@ -180,7 +180,7 @@ impl Hub {
     /// Returns the delivery audit's counts for some of the live and ended sessions, and the `cursor` for the
     /// next call. Start with a `cursor` of 0, and add up the counts until the returned cursor is `None`.
     pub fn audit_sessions(&self, cursor: u16) -> (DeliveryCounts, Option<u16>) {
-        self.features.ended_counts.audit(&self.sessions, cursor)
+        self.features.audit.audit(&self.sessions, cursor)
     }
 
     /// Returns the delivery audit's counts for one session. Returns `None` if there is no such session.
@@ -260,10 +260,7 @@ impl Hub {
     /// Returns true if the hub remembers the request with this key at `now`, so that it would not be executed
     /// again.
     pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
-        matches!(
-            self.state.requests().look_up(key, now),
-            Lookup::Duplicate(_)
-        )
+        matches!(self.state.dedup.look_up(key, now), Lookup::Duplicate(_))
     }
 
     /// Returns the `AppendKey` that identifies the record which the hub has proposed for the command `id`.
@@ -278,12 +275,12 @@ impl Hub {
 
     /// Returns true if no ack floor update is queued or in flight.
     pub fn are_ack_floors_flushed(&self) -> bool {
-        self.features.ack_floors.is_flushed()
+        self.features.ack_floor.is_flushed()
     }
 
     /// Returns the number of pending `disconnected` notifications.
     pub fn pending_notifications(&self) -> usize {
-        self.features.notifications.len()
+        self.features.webhooks.len()
     }
 
     /// Returns the number of `joined` and `left` events for event handlers that the log does not record as
@@ -294,7 +291,7 @@ impl Hub {
 
     /// Returns true if there is capacity for another `disconnected` notification.
     pub fn has_notification_capacity(&self) -> bool {
-        self.features.notifications.has_capacity()
+        self.features.webhooks.has_capacity()
     }
 
     /// Returns the gateways that share the log, including those that are gone.

@@ -155,14 +155,17 @@ impl Stats {
 
     /// Counts the response to a request if it is an ack or answers an invocation.
     pub(in crate::hub) fn record_response(&mut self, response: &Downstream) {
-        let error = match response {
-            Downstream::Ack { error, .. } => error,
-            Downstream::InvokeResponse(response) if response.is_duplicate => {
-                return self.invocations_replayed += 1;
+        if let Downstream::InvokeResponse(response) = response {
+            if response.is_duplicate {
+                self.invocations_replayed += 1;
+            } else {
+                self.invocations_executed += 1;
             }
-            Downstream::InvokeResponse(_) => return self.invocations_executed += 1,
-            Downstream::InvokeFailed { .. } => return self.invocations_failed += 1,
-            _ => return,
+        } else if let Downstream::InvokeFailed { .. } = response {
+            self.invocations_failed += 1;
+        }
+        let Downstream::Ack { error, .. } = response else {
+            return;
         };
         self.rewinds_compacted += u64::from(
             error

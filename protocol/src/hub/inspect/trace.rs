@@ -45,7 +45,11 @@ pub fn observe(
     let fold_observer = observer.on_apply(record, proposer.is_own_key(&record.key.append))?;
     let candidates: Vec<&SessionKey> = match classify(&record.body) {
         RecordClass::Delivery(MessageSource::Published(published)) => {
-            let excluded = validated.session.filter(|_| published.no_echo);
+            let excluded = if published.no_echo {
+                validated.session
+            } else {
+                None
+            };
             let members = published
                 .groups
                 .iter()
@@ -56,7 +60,10 @@ pub fn observe(
                 .take(CANDIDATES_MAX)
                 .collect()
         }
-        _ => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
+        RecordClass::Plain
+        | RecordClass::Conditional(_)
+        | RecordClass::Delivery(_)
+        | RecordClass::Bulk(..) => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
     };
     let receivers = candidates
         .into_iter()

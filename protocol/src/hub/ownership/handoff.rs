@@ -4,10 +4,10 @@
 //! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
-use crate::hub::features::{history, invocations, reports, streams, subscriptions};
+use crate::hub::features::{history, invocations, reports};
 use crate::hub::sessions::user_limit;
 use crate::hub::sessions::{end, expiry, requests};
-use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
+use crate::hub::{Features, LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
 use crate::session::{Phase, ack_for_applied};
 
@@ -90,12 +90,11 @@ pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
 }
 
 /// Reacts to a reliable session passing to a new boot, because a gateway without a cluster has restarted.
-/// Detaches the session with `detach_from_gone_boot`, restarts its retention period, and does any work that
-/// is due for its streams.
+/// Detaches the session with `detach_from_gone_boot`, restarts its retention period, and tells the features.
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
-    streams::run_due_work(ctx, key);
+    Features::on_ownership_changed(ctx, key);
 }
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
@@ -147,10 +146,9 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         }
     }
     // The ack goes to the session's newest socket (R6).
-    if let Some(ack) = record
-        .key
-        .ack
-        .filter(|_| author != ctx.boot && validated.takes_effect())
+    if let Some(ack) = record.key.ack
+        && author != ctx.boot
+        && validated.takes_effect()
         && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
         && session.ownership.is_held_by(ctx.boot)
         && !ctx.handoffs.is_attaching(session)
@@ -173,14 +171,15 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
 ///   requests and event handler calls.
 /// * If this boot is responsible for the session (R5), has its outbox limits checked. Also starts its
 ///   retention period if it has no socket and the period is not running.
-/// * If the session has workers but no socket here, makes them leave their subscriptions.
-/// * Does the work that is due for its streams and invocations, and answers the requests whose outcome is
-///   known.
+/// * Tells the features, and answers the requests whose outcome is known.
 /// * If the session is held here but has lost its socket, tells the other gateways.
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);
-        let Some(session) = ctx.sessions.get_mut(key).filter(|_| ctx.role.is_live()) else {
+        if !ctx.role.is_live() {
+            continue;
+        }
+        let Some(session) = ctx.sessions.get_mut(key) else {
             continue;
         };
         if !session.ownership.is_held_by(ctx.boot) && !is_unconfirmed {
@@ -208,11 +207,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 expiry::start_retention(ctx, key, ctx.now);
             }
         }
-        if ctx.sessions[key].has_workers && !ctx.sessions[key].outbox.lock().is_attached() {
-            subscriptions::sockets::on_socket_ended(ctx, key);
-        }
-        streams::run_due_work(ctx, key);
-        invocations::start_waiting(ctx, key);
+        Features::on_ownership_changed(ctx, key);
         requests::respond_to_resolved(ctx, key);
         expiry::report_lost_socket(ctx, key);
     }

@@ -208,7 +208,9 @@ pub fn on_attachment_resolved(
         has_newer_socket,
     } = attachment;
     let held_key = ctx.sessions.key_if_held_by(id, ctx.boot);
-    if let Some(lost_key) = ctx.sessions.key_of(id).filter(|_| held_key.is_none()) {
+    if held_key.is_none()
+        && let Some(lost_key) = ctx.sessions.key_of(id)
+    {
         drop_socket(ctx, lost_key);
     }
     match (waiting_resume, outcome, held_key) {
@@ -232,9 +234,9 @@ pub fn on_attachment_resolved(
 /// after that one.
 pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let author = validated.record.key.append.boot;
-    if let Some(key) = validated
-        .session
-        .filter(|_| author != ctx.boot && validated.takes_effect())
+    if let Some(key) = validated.session
+        && author != ctx.boot
+        && validated.takes_effect()
         && ctx.handoffs.is_attaching(&ctx.sessions[key])
         && ctx.sessions[key].ownership.is_held_and_owned_by(author)
         && !matches!(validated.record.body, Body::Attached { .. })

@@ -109,16 +109,15 @@ impl Role {
         if let Body::Booted { .. } = body {
             self.is_live = author == self.boot;
         }
-        let orphans = || {
-            sessions
-                .keys_where(|session| session.ownership.holder.is_none())
-                .into_iter()
-        };
+        let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none());
         if is_own_join {
-            (self.is_live, self.has_joined) = (true, true);
+            self.is_live = true;
+            self.has_joined = true;
             // A resume check tests the client's next sequence ack for signs of a log rollback (R12). Orphans
             // restored from a checkpoint have no such check yet, so start one here.
-            orphans().for_each(|key| sessions[key].outbox.lock().start_resume_check(true));
+            for key in orphans() {
+                sessions[key].outbox.lock().start_resume_check(true);
+            }
         }
         if validated.gone_boot == Some(self.boot) {
             self.is_live = false;
@@ -126,7 +125,9 @@ impl Role {
         }
         if self.leader_since.is_none() && state.nodes().leader() == Some(self.boot) {
             self.leader_since = Some(validated.offset);
-            orphans().for_each(|key| handoffs.mark_changed(key));
+            for key in orphans() {
+                handoffs.mark_changed(key);
+            }
         }
     }
 }

@@ -197,10 +197,9 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     if let Some(expiry) = session.token_expiry {
         ctx.timers.cancel(expiry.time(), Timer::TokenExpiry(key));
     }
-    session
-        .requests
-        .unresolved_records()
-        .for_each(|record| ctx.proposer.resolve(record.key.append.counter));
+    for record in session.requests.unresolved_records() {
+        ctx.proposer.resolve(record.key.append.counter);
+    }
 }
 
 /// Closes the socket to report that a request was not executed, and drops the session's queued requests. The

@@ -131,9 +131,9 @@ impl Eviction {
 
     /// Ends the pause that follows a round without victims.
     pub fn end_pause(&self) {
-        self.participant
-            .iter()
-            .for_each(EvictionParticipant::end_pause);
+        if let Some(participant) = &self.participant {
+            participant.end_pause();
+        }
     }
 
     /// Ends this hub's victims. Returns the report to fill, if a round asks for a usage scan.

@@ -50,13 +50,10 @@ impl Expiry {
         while !self.is_paused
             && let Some(key) = self.waiting.pop_front()
         {
-            let Some(session) = ctx
-                .sessions
-                .get(key)
-                .filter(|_| ctx.is_responsible_for(key))
-            else {
+            if !ctx.is_responsible_for(key) {
                 continue;
-            };
+            }
+            let session = &ctx.sessions[key];
             let has_resumed = session.expires_at.is_some() || session.outbox.lock().is_attached();
             if has_resumed || session.phase != Phase::Live {
                 continue;
@@ -184,7 +181,10 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
 /// Does nothing if the log is not shared, if the log already records the loss of the socket, or if
 /// `is_evictable` returns false.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else {
+    if !ctx.state.is_shared() {
+        return;
+    }
+    let Some(session) = ctx.sessions.get(key) else {
         return;
     };
     if session.ownership.is_held_by(ctx.boot)

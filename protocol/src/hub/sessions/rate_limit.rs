@@ -21,18 +21,19 @@ pub fn queue_requests(
 ) {
     let session = &mut ctx.sessions[key];
     if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
-        return requests
-            .into_iter()
-            .for_each(|request| session.requests.push(arrival, request));
+        for request in requests {
+            session.requests.push(arrival, request);
+        }
+        return;
     }
     let count = requests.len();
     let user = &session.identity.user_id;
     let throttle = session
         .throttle
         .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-    requests
-        .into_iter()
-        .for_each(|request| throttle.push(arrival, request));
+    for request in requests {
+        throttle.push(arrival, request);
+    }
     release_throttled(ctx, key);
     ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;
 }
@@ -57,12 +58,11 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         // still in the backlog. It takes a request for a retry only if the request arrived on a newer socket
         // than the original. So tell it which socket the oldest delayed request arrived on. Otherwise it
         // would learn that only when the request is put into a batch.
-        throttle
-            .oldest_arrival()
-            .iter()
-            .for_each(|arrival| retry_guard.switch_socket(arrival.socket));
+        if let Some(arrival) = throttle.oldest_arrival() {
+            retry_guard.switch_socket(arrival.socket);
+        }
     }
-    let period_ms = ctx.state.rules().guard_period_ms();
+    let period_ms = ctx.state.rules.guard_period_ms();
     let mut claimed_ahead = BTreeSet::new();
     let is_retry = |request: &Upstream, arrival| {
         retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead)

@@ -43,7 +43,7 @@ pub fn receive(
         session.retry_guard.set_reading_stopped(
             ctx.now,
             is_stopped,
-            ctx.state.rules().guard_period_ms(),
+            ctx.state.rules.guard_period_ms(),
         );
     }
     let arrival = Arrival {
@@ -136,7 +136,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     };
     let mut check = |body: &Body| {
         ctx.state
-            .check_proposal(body, ctx.now, ctx.budget)
+            .admit(body, ctx.now, ctx.budget)
             .inspect_err(|why| ctx.stats.record_rejection(*why))
     };
     let plan_rewind = |Join {
@@ -174,8 +174,8 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)
         },
-        guard_period_ms: ctx.state.rules().guard_period_ms(),
-        open_streams: ctx.state.streams().of(&session.identity.connection_id),
+        guard_period_ms: ctx.state.rules.guard_period_ms(),
+        open_streams: ctx.state.streams.of(&session.identity.connection_id),
     };
     let NextBatch {
         records,
@@ -186,10 +186,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         ctx.timers.set_pause(ctx.now, key);
     }
     let batch = session.requests.batch_number();
-    records
-        .last()
-        .into_iter()
-        .for_each(|last| ctx.backpressure.on_append(last.key.append.counter));
+    if let Some(last) = records.last() {
+        ctx.backpressure.on_append(last.key.append.counter);
+    }
     ctx.append(
         AppendId::Batch {
             session: key,
@@ -267,7 +266,9 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             );
             AppendOutcome::Rejected(rejection, original)
         }
-        _ => rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused),
+        Verdict::TakesEffect | Verdict::Ignored(_) => {
+            rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused)
+        }
     };
     if !session
         .requests
@@ -355,9 +356,10 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let mut unlogged_duplicates = 0;
     while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
         outbox.resolve_requests(1, resolved.bytes);
-        if let Some(response) = resolved.stream_response.filter(|_| !is_unconfirmed)
+        if let Some(response) = resolved.stream_response
+            && !is_unconfirmed
             && streams::is_still_valid(
-                ctx.state.streams().of(&session.identity.connection_id),
+                ctx.state.streams.of(&session.identity.connection_id),
                 &response,
             )
         {
@@ -379,7 +381,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
         if let Some(streams) = &mut session.streams {
-            let open = ctx.state.streams().of(&session.identity.connection_id);
+            let open = ctx.state.streams.of(&session.identity.connection_id);
             streams.finish_batch(open, |response| {
                 ctx.wakers.extend(session.outbox.lock().reply(response))
             });
@@ -387,7 +389,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
         session.on_batch_resolved(ctx.now);
         append_next_batch(ctx, key);
     }
-    (0..unlogged_duplicates).for_each(|_| reports::count_duplicate(ctx));
+    for _ in 0..unlogged_duplicates {
+        reports::count_duplicate(ctx);
+    }
 }
 
 /// Ends the session now if it is finishing, and its batch waits for a call of an event handler. The call may

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use super::user_limit;
 use super::{end, expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
-use crate::hub::features::{history, retry_guard, subscriptions};
+use crate::hub::features::{history, retry_guard};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
-    Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output,
-    Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
+    Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
+    Output, Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, TokenExpiry};
 use crate::session::{
@@ -231,10 +231,9 @@ fn acknowledge_before_redelivery(
         return false;
     }
     outbox.cancel_resume_check();
-    options
-        .acknowledged
-        .into_iter()
-        .for_each(|id| outbox.sequence_ack(attach_id, id));
+    if let Some(id) = options.acknowledged {
+        outbox.sequence_ack(attach_id, id);
+    }
     true
 }
 
@@ -321,7 +320,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);
-    subscriptions::sockets::on_socket_ended(ctx, key);
+    Features::on_socket_ended(ctx, key);
     requests::end_if_awaiting_call(ctx, key);
     requests::append_next_batch(ctx, key);
 }
@@ -334,7 +333,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
 /// * Pauses the timeout within which the client must retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
-    subscriptions::sockets::on_socket_ended(ctx, key);
+    Features::on_socket_ended(ctx, key);
     let session = &mut ctx.sessions[key];
     let first_unacked_id = session
         .outbox

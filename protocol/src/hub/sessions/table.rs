@@ -294,10 +294,9 @@ impl SessionTable {
             .entry(session.chunk)
             .or_default()
             .insert(key);
-        session
-            .groups
-            .iter()
-            .for_each(|group| indexes.add_member(group, key, &session.outbox, &mut session.owed));
+        for group in session.groups.iter() {
+            indexes.add_member(group, key, &session.outbox, &mut session.owed);
+        }
         self.steps_used += INDEXING_STEPS * session.groups.len();
         key
     }
@@ -315,10 +314,9 @@ impl SessionTable {
             remove_from_set(&mut indexes.by_user, user_id, key);
         }
         remove_from_set(&mut indexes.by_chunk, &session.chunk, key);
-        session
-            .groups
-            .iter()
-            .for_each(|group| indexes.remove_member(group, key, &mut session.owed));
+        for group in session.groups.iter() {
+            indexes.remove_member(group, key, &mut session.owed);
+        }
         self.steps_used += INDEXING_STEPS * session.groups.len();
         Some(session)
     }

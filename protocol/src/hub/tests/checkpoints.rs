@@ -16,8 +16,7 @@ use crate::log::{
     CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, RememberedRequest,
     SessionCheckpoint,
 };
-use crate::wire::SequenceId;
-use crate::wire::{ConnectionId, GroupName};
+use crate::wire::{ConnectionId, GroupName, SequenceId};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
@@ -414,7 +413,7 @@ fn state(hub: &Hub) -> SessionStates {
 /// Returns the pending `disconnected` notifications, sorted by connection id.
 fn pending_notifications(hub: &Hub) -> Vec<Disconnected> {
     let mut notifications: Vec<_> = (0..CHUNKS)
-        .flat_map(|chunk| hub.features.notifications.in_chunk(chunk))
+        .flat_map(|chunk| hub.features.webhooks.in_chunk(chunk))
         .cloned()
         .collect();
     assert_eq!(notifications.len(), hub.pending_notifications());

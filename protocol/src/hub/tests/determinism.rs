@@ -133,7 +133,7 @@ fn outcome(hub: &Hub) -> Outcome {
             counts.waiting,
         ]),
     );
-    for disconnected in (0..CHUNKS).flat_map(|chunk| hub.features.notifications.in_chunk(chunk)) {
+    for disconnected in (0..CHUNKS).flat_map(|chunk| hub.features.webhooks.in_chunk(chunk)) {
         let handler_state = disconnected
             .subject
             .state

@@ -364,9 +364,9 @@ fn a_hundred_thousand_ids_fit_in_10_mib_of_memory_and_4_mib_of_checkpoint() {
         fingerprint: 1,
     };
     (0..=100_000).for_each(|n| ids.insert(digest(n), &rules, Offset(1_000 * n), Time(2 * n)));
-    assert_eq!(ids.check(digest(0), &rules, Time(200_000)), Ok(()));
+    assert_eq!(ids.check_digest(digest(0), &rules, Time(200_000)), Ok(()));
     assert_eq!(
-        ids.check(digest(1), &rules, Time(200_000)),
+        ids.check_digest(digest(1), &rules, Time(200_000)),
         Err(Rejection::DuplicateMessage)
     );
     assert!(

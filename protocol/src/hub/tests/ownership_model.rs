@@ -9,8 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use crate::hub::Hub;
-use crate::hub::{HubState, Verdict};
+use crate::hub::{Hub, HubState, Verdict};
 use crate::log::{
     AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time,
 };
@@ -119,7 +118,7 @@ impl Model {
             let seen = Offset(node.into());
             let started = Hub::node_started_record(boot(node), name, seen, Time(0), false);
             assert_eq!(
-                state.validate(Offset(node.into()), &started),
+                state.fold(Offset(node.into()), &started),
                 Verdict::TakesEffect
             );
         }
@@ -130,7 +129,7 @@ impl Model {
             let offset = self.offset(index_in_log);
             let record = record(kind, node, key);
             let ended = state.boot_ended_by(&record);
-            let takes_effect = match state.validate(offset, &record) {
+            let takes_effect = match state.fold(offset, &record) {
                 Verdict::TakesEffect => true,
                 Verdict::Ignored(_) => {
                     self.disabled == DisabledSafeguard::Fence

@@ -482,7 +482,11 @@ fn beyond_the_notification_limit_disconnected_is_not_sent() {
     for n in 2..PENDING_NOTIFICATIONS_MAX {
         let mut other = notification.clone();
         other.subject.identity.connection_id = ConnectionId::new(&n.to_string());
-        world.hub.features.notifications.restore(vec![other]);
+        let mut checkpoint = crate::log::ChunkCheckpoint {
+            pending_notifications: vec![other],
+            ..Default::default()
+        };
+        world.hub.features.restore_chunk(0, &mut checkpoint);
     }
     world.close(&bob, SocketEnd::ClosedNormally);
     world.commit_all();

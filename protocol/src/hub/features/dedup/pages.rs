@@ -85,7 +85,10 @@ impl RequestPages {
     /// Removes and returns the oldest request, with its number.
     pub fn pop_first(&mut self) -> Option<(u64, RememberedRequest)> {
         let number = self.numbers.first;
-        let request = *self.get(number).filter(|_| number < self.numbers.next)?;
+        if number == self.numbers.next {
+            return None;
+        }
+        let request = *self.get(number)?;
         self.numbers.first += 1;
         if self.numbers.first.is_multiple_of(REQUESTS_PER_PAGE) {
             self.pages.pop_front();

@@ -4,10 +4,13 @@
 //! an earlier request, the *original*. A `RequestDigest` holds the hashes of both id and content.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::requests::Lookup;
+use crate::hub::features::hooks::Feature;
 use crate::hub::{CommandError, CommandId, CommandOutcome, CommandResult};
 use crate::log::{IdempotencyKey, ProducerEpoch, RequestDigest};
+use crate::session::MemoryBudget;
 
 /// A duplicate command that waits for the original's outcome, and the producer epoch that it presents.
 pub type Waiter = (CommandId, Option<ProducerEpoch>);
@@ -17,6 +20,12 @@ pub type Waiter = (CommandId, Option<ProducerEpoch>);
 pub struct PendingRequests {
     /// For each request, the duplicate commands that wait for its outcome.
     duplicates: BTreeMap<RequestDigest, Vec<Waiter>>,
+}
+
+impl Feature for PendingRequests {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
+    }
 }
 
 impl PendingRequests {

@@ -13,14 +13,14 @@
 //!
 //! This test uses only the application's timestamps, not the gateway's clock.
 
-use std::sync::Arc;
-
 use super::index::QueueIndex;
 use super::pages::RequestPages;
 use super::window::Window;
+use crate::hub::features::state::{Entry, State, StoredState};
+use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    BootId, IdempotencyKey, Offset, Refusal, RememberedRequest, RequestDigest, RequestKind,
-    RequestPage, RequestRange, RequestsCheckpoint, Time,
+    BootId, HubCheckpoint, IdempotencyKey, Offset, Refusal, RememberedRequest, RequestDigest,
+    RequestKind, RequestPage, Time,
 };
 
 /// The deduplication window for application requests.
@@ -57,9 +57,8 @@ pub enum Lookup {
     OutcomeUnknown,
 }
 
-impl RequestWindow {
-    /// Returns an empty window. `boot` only seeds a hash function.
-    pub fn new(boot: BootId) -> Self {
+impl State for RequestWindow {
+    fn new(boot: BootId) -> Self {
         Self {
             plain: RequestSet::new(RequestPages::default(), 0, boot),
             repeatable: RequestSet::new(RequestPages::default(), 0, boot),
@@ -67,20 +66,67 @@ impl RequestWindow {
         }
     }
 
-    /// Returns the state in checkpoint form, without the pages of requests, which are stored separately. The
-    /// `message_ids` range is left empty, because the window holds no message ids.
-    pub fn to_checkpoint(&self) -> RequestsCheckpoint {
-        RequestsCheckpoint {
-            plain: self.plain.window.pages().numbers(),
-            repeatable: self.repeatable.window.pages().numbers(),
-            message_ids: RequestRange::default(),
-            evicted_first_sent_at: self.evicted_first_sent,
-            downtime_ms: self.plain.window.downtime_ms(),
+    fn save(&self, checkpoint: &mut HubCheckpoint) {
+        let requests = &mut checkpoint.requests;
+        requests.plain = self.plain.window.pages().numbers();
+        requests.repeatable = self.repeatable.window.pages().numbers();
+        requests.evicted_first_sent_at = self.evicted_first_sent;
+        requests.downtime_ms = self.plain.window.downtime_ms();
+    }
+
+    fn restore(stored: &StoredState) -> Option<Self> {
+        let requests = &stored.hub.requests;
+        let restore_set = |kind, numbers| {
+            let page = |number| {
+                stored
+                    .request_pages
+                    .get(&RequestPage { kind, number })
+                    .cloned()
+            };
+            let pages = RequestPages::restore(numbers, page)?;
+            Some(RequestSet::new(pages, requests.downtime_ms, stored.boot))
+        };
+        Some(Self {
+            plain: restore_set(RequestKind::Plain, requests.plain)?,
+            repeatable: restore_set(RequestKind::Repeatable, requests.repeatable)?,
+            evicted_first_sent: requests.evicted_first_sent_at,
+        })
+    }
+
+    #[inline]
+    fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+        let Some(request) = &entry.record.key.request else {
+            return Ok(());
+        };
+        // A single gateway refuses a reused id, or a request that is too old, before the append (R4).
+        // So only a shared log needs those two checks.
+        let is_shared = state.is_shared();
+        let is_strict = request.is_strict || request.is_repeatable();
+        match state.dedup.look_up(request, state.time()) {
+            Lookup::Duplicate(refusal) => Err(IgnoreReason::DuplicateRequest(refusal)),
+            Lookup::IdConflict if is_shared && is_strict => Err(IgnoreReason::IdConflict),
+            Lookup::OutcomeUnknown if is_shared => Err(IgnoreReason::OutcomeUnknown),
+            Lookup::New | Lookup::IdConflict | Lookup::OutcomeUnknown => Ok(()),
         }
     }
 
+    #[inline]
+    fn apply(state: &mut HubState, entry: &Entry) {
+        if let Some(downtime_ms) = entry.downtime_ms() {
+            state.dedup.add_downtime(downtime_ms);
+        }
+        if let Some(request) = &entry.record.key.request {
+            let refusal = entry.record.body.refusal();
+            state
+                .dedup
+                .insert(request, entry.offset, state.time(), refusal);
+        }
+    }
+}
+
+impl RequestWindow {
     /// Excludes a downtime from the age of all remembered requests, so that they expire that much later.
-    pub fn add_downtime(&mut self, downtime_ms: u64) {
+    fn add_downtime(&mut self, downtime_ms: u64) {
         self.plain.window.add_downtime(downtime_ms);
         self.repeatable.window.add_downtime(downtime_ms);
     }
@@ -101,25 +147,6 @@ impl RequestWindow {
     /// Returns the offset of the record that executed or refused this request, if the request is remembered.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
         Some(self.set_of(key).find(key.digest)?.offset)
-    }
-
-    /// Restores the window from a checkpoint. `page` looks up a stored page of requests. Returns `None` if a
-    /// page is missing or too short.
-    pub fn restore(
-        stored: &RequestsCheckpoint,
-        page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
-        boot: BootId,
-    ) -> Option<Self> {
-        let restore_set = |kind, numbers| {
-            let pages =
-                RequestPages::restore(numbers, |number| page(RequestPage { kind, number }))?;
-            Some(RequestSet::new(pages, stored.downtime_ms, boot))
-        };
-        Some(Self {
-            plain: restore_set(RequestKind::Plain, stored.plain)?,
-            repeatable: restore_set(RequestKind::Repeatable, stored.repeatable)?,
-            evicted_first_sent: stored.evicted_first_sent_at,
-        })
     }
 
     /// Looks up a request that arrives at `time`. A remembered plain request no longer matches once it is
@@ -153,7 +180,7 @@ impl RequestWindow {
     /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
     /// The request's record is at `offset`, and is applied at the fold's `time`. `refusal` is `None` if the
     /// request was executed.
-    pub fn insert(
+    fn insert(
         &mut self,
         key: &IdempotencyKey,
         offset: Offset,
@@ -224,6 +251,8 @@ fn index_key(digest: RequestDigest) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     const DUPLICATE: Lookup = Lookup::Duplicate(None);
@@ -358,13 +387,28 @@ mod tests {
                 Some(Refusal::TooManyPermissionEntries),
             );
         }
-        let page = |page: RequestPage| {
-            window.pages()[page.kind as usize]
-                .page(page.number)
-                .cloned()
+        let mut request_pages = BTreeMap::new();
+        for (kind, pages) in RequestKind::ALL.into_iter().zip(window.pages()) {
+            for number in pages.numbers().pages() {
+                request_pages.insert(
+                    RequestPage { kind, number },
+                    pages.page(number).unwrap().clone(),
+                );
+            }
+        }
+        let saved = |window: &RequestWindow| {
+            let mut checkpoint = HubCheckpoint::default();
+            window.save(&mut checkpoint);
+            checkpoint
         };
-        let restored = RequestWindow::restore(&window.to_checkpoint(), page, BootId(1)).unwrap();
-        assert_eq!(restored.to_checkpoint(), window.to_checkpoint());
+        let stored = StoredState {
+            hub: &saved(&window),
+            request_pages: &request_pages,
+            history_pages: &BTreeMap::new(),
+            boot: BootId(1),
+        };
+        let restored = RequestWindow::restore(&stored).unwrap();
+        assert_eq!(saved(&restored), saved(&window));
         assert_eq!(restored.look_up(&key(2, 2), Time(9)), DUPLICATE);
         assert_eq!(
             restored.look_up(&repeatable(2, 2), Time(9)),

@@ -82,7 +82,7 @@ pub struct History {
     /// The number of messages that were pruned to stay within `history_bytes_max`.
     pub(super) evicted_count: u64,
     /// The work done since the last call of `take_steps`, in steps.
-    steps_used: usize,
+    pub(super) steps_used: usize,
 }
 
 #[derive(Debug, Default)]
@@ -146,7 +146,7 @@ impl<'a> HistoryView<'a> {
 
 impl History {
     /// Restores the history from a checkpoint. Returns `None` if a page is missing or inconsistent.
-    pub fn restore(
+    pub fn from_checkpoint(
         stored: &HistoryCheckpoint,
         pages: &StoredHistoryPages,
         rules: &HubRules,
@@ -215,9 +215,9 @@ impl History {
     /// does not depend on the division into pages, which may differ.
     pub fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
-        self.empty
-            .iter()
-            .for_each(|(group, (_, mark))| (group, mark).hash(&mut hasher));
+        for (group, (_, mark)) in &self.empty {
+            (group, mark).hash(&mut hasher);
+        }
         for (group, buffer) in &self.buffers {
             for (_, kept) in &buffer.entries {
                 (
@@ -263,11 +263,6 @@ impl History {
     /// Returns true if the history may have a message that has not expired by `now`.
     pub fn outlasts(&self, now: Time) -> bool {
         self.message_count > 0 && self.last_expiry > now
-    }
-
-    /// Returns the steps spent on adding and pruning messages since the last call.
-    pub fn take_steps(&mut self) -> usize {
-        std::mem::take(&mut self.steps_used)
     }
 
     /// Returns a group's history without the messages that have expired by `time`, or `None` if the group has
@@ -397,7 +392,7 @@ impl History {
     }
 
     /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
-    pub fn on_rules_changed(&mut self, old: &Rules, new: &Rules) {
+    pub fn adapt_to_rules(&mut self, old: &Rules, new: &Rules) {
         fn patterns(rules: &Rules) -> (Vec<&String>, Vec<&String>) {
             let history = rules.history.iter().map(|rule| &rule.groups).collect();
             (
@@ -412,7 +407,8 @@ impl History {
             self.default_pruned_mark = self.last_message;
         }
         if !self.buffers.is_empty() || !self.empty.is_empty() {
-            (self.adapt_from, self.last_expiry) = (Some(Bound::Unbounded), Time(0));
+            self.adapt_from = Some(Bound::Unbounded);
+            self.last_expiry = Time(0);
         }
     }
 

@@ -56,8 +56,7 @@ impl RewindCheck<'_> {
         if views.is_empty() && asked.is_none() {
             return Ok(None);
         }
-        if views.is_empty()
-            && (!groups.is_empty() || self.state.rules().current().history.is_empty())
+        if views.is_empty() && (!groups.is_empty() || self.state.rules.current().history.is_empty())
         {
             return Err(RewindError::NoHistory);
         }
@@ -127,13 +126,13 @@ pub(super) fn views<'a>(
     is_new: impl Fn(&GroupName) -> bool,
 ) -> Vec<(HistoryView<'a>, bool)> {
     let mut seen = BTreeSet::new();
-    let view = |group| {
-        Some((
-            state
-                .history_view(group, time)
-                .filter(|_| seen.insert(group))?,
-            is_new(group),
-        ))
-    };
-    groups.iter().filter_map(view).collect()
+    let mut views = Vec::new();
+    for group in groups {
+        if let Some(view) = state.history_view(group, time)
+            && seen.insert(group)
+        {
+            views.push((view, is_new(group)));
+        }
+    }
+    views
 }

@@ -2,7 +2,8 @@
 //! message. A group has history if one of the hub's *history rules* matches its name. That rule says how many
 //! messages the group keeps, and for how long.
 //!
-//! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
+//! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints,
+//!   and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
 //! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
@@ -14,11 +15,15 @@ pub mod pages;
 pub mod positions;
 pub mod rewind;
 mod selection;
+mod state;
+
+pub use buffers::History;
 
 use std::sync::Arc;
 
+use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, SessionKey, Timer, ValidatedRecord};
+use crate::hub::{Change, LiveContext, SessionKey, Timer, ValidatedRecord};
 use crate::log::{Body, Time};
 use crate::session::{MemoryBudget, ShareCharge, Throttle};
 use crate::wire::RewindOutcome;
@@ -44,8 +49,8 @@ pub struct HistoryUpkeep {
     timer: Option<Time>,
 }
 
-impl HistoryUpkeep {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+impl Feature for HistoryUpkeep {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
             charge: ShareCharge::history(budget),
             reported_evictions: 0,
@@ -53,17 +58,39 @@ impl HistoryUpkeep {
         }
     }
 
-    /// Updates the memory charge, the statistics and the timer after records have been applied. `was_live` is
-    /// false if those records were replayed at startup, in which case the messages that they pruned are left
-    /// out of the statistics.
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Rewound {
+            key,
+            outcome,
+            is_by_client,
+        } = *change
+        {
+            on_rewound(ctx, key, outcome, is_by_client);
+        }
+    }
+
+    /// Lets the socket's writer send the messages that a client's join has rewound. They are held back so that
+    /// the join's ack goes first, and that ack is queued by now.
     #[inline]
-    pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
-        let history = ctx.state.history();
+    fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Body::Joined {
+            rewind: Some(_), ..
+        } = validated.record.body
+            && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
+        {
+            ctx.wakers.extend(session.outbox.lock().release_messages());
+        }
+    }
+
+    /// Updates the memory charge, the timer and the statistics, which leave out the pruning of a replay.
+    #[inline]
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+        let history = &ctx.state.history;
         if history.memory_bytes() == 0 && self.charge.bytes() == 0 {
             return;
         }
         self.charge.set(history.memory_bytes());
-        if was_live {
+        if batch.was_live {
             ctx.stats.history_evicted += history.evicted_count - self.reported_evictions;
         }
         self.reported_evictions = history.evicted_count;
@@ -72,20 +99,27 @@ impl HistoryUpkeep {
 
     /// Proposes a `Report` record, even an empty one, if this gateway leads the hub, a message may be overdue
     /// for pruning, and no report is in flight. Then sets the timer again.
-    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer != FeatureTimer::History {
+            return;
+        }
         self.timer = None;
         if ctx.role.leads(ctx.state) && prune_time(ctx).is_some_and(|time| time <= ctx.now) {
             super::reports::propose_unless_in_flight(ctx);
         }
         self.set_timer(ctx);
     }
+}
 
+impl HistoryUpkeep {
     /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
     /// now. Does nothing if the timer is already set for an earlier time, the history has no message, or the
     /// hub is not *live*: this boot's start record has not taken effect yet, or the boot is gone.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
-        let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
-        if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
+        if ctx.role.is_live()
+            && let Some(time) = prune_time(ctx)
+        {
+            let deadline = time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS));
             ctx.timers.set_earlier(
                 &mut self.timer,
                 deadline,
@@ -98,7 +132,7 @@ impl HistoryUpkeep {
 /// Returns the earliest time at which a message may be overdue for pruning, which is `PRUNE_DELAY_MS` after
 /// its expiry. Returns `None` if the history has no message.
 fn prune_time(ctx: &LiveContext) -> Option<Time> {
-    Some(ctx.state.history().first_expiry()?.plus_ms(PRUNE_DELAY_MS))
+    Some(ctx.state.history.first_expiry()?.plus_ms(PRUNE_DELAY_MS))
 }
 
 /// Adds a rewind to the statistics, and charges it to the session's rate limit on joins. Does nothing unless
@@ -107,12 +141,7 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
 /// Every `MESSAGES_PER_JOIN` rewound messages count as one extra join. Their number is known only after the
 /// join, so the charge delays later joins. `is_by_client` is false if the application added the session to
 /// the groups, in which case nothing is charged.
-pub fn on_rewound(
-    ctx: &mut LiveContext,
-    key: SessionKey,
-    outcome: RewindOutcome,
-    is_by_client: bool,
-) {
+fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
@@ -131,19 +160,5 @@ pub fn on_rewound(
         let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
         let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
         throttle.charge_joins(ctx.now, rates, joins.into());
-    }
-}
-
-/// Lets the socket's writer send the messages that a client's join has rewound. They are held back so that
-/// the join's ack goes first, so call this once that ack is queued. Does nothing unless `validated` is a
-/// `Joined` record with a rewind.
-#[inline]
-pub fn release_rewound(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    if let Body::Joined {
-        rewind: Some(_), ..
-    } = validated.record.body
-        && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
-    {
-        ctx.wakers.extend(session.outbox.lock().release_messages());
     }
 }

@@ -59,7 +59,7 @@ pub fn of_original(
     published
         .groups
         .iter()
-        .find_map(|group| state.rules().history_rule(group.as_str()))?;
+        .find_map(|group| state.rules.history_rule(group.as_str()))?;
     Some(Position::new(epoch, state.offset_of_message_id(body)?))
 }
 
@@ -70,7 +70,7 @@ pub fn of_original(
 ///   reports the result of the rewind, if the session has a receipt for it.
 /// * The record sends a message to a group, and that group has history or the hub has log retention.
 pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
-    let rules = ctx.state.rules();
+    let rules = &ctx.state.rules;
     let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();
     let rewind = if let Body::Added {
         selection, groups, ..

@@ -60,9 +60,10 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     // * A new session's initial groups are rewound. The `connected` message reports them. The client needs
     //   the position's epoch to recognise messages that it got in an earlier session, because revisions can
     //   be compared only within one epoch.
-    let needs_receipt_without_ack = match &record.body {
-        Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
-        _ => is_opened && plan.is_wanted(),
+    let needs_receipt_without_ack = if let Body::Added { selection, .. } = &record.body {
+        matches!(selection.audience, Audience::Connection(_))
+    } else {
+        is_opened && plan.is_wanted()
     };
     if needs_receipt_without_ack {
         session
@@ -84,13 +85,12 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     ctx.sessions.add_steps(
         groups
             .iter()
-            .map(|group| state.rules().history_rule_steps(group.as_str()))
+            .map(|group| state.rules.history_rule_steps(group.as_str()))
             .sum(),
     );
-    selected
-        .messages
-        .into_iter()
-        .for_each(|kept| ctx.deliver_from_history(kept, key));
+    for kept in selected.messages {
+        ctx.deliver_from_history(kept, key);
+    }
     if plan.is_wanted() {
         ctx.report(Change::Rewound {
             key,

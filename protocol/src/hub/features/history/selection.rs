@@ -68,7 +68,7 @@ pub fn select<'a>(
                     view.has_evicted && current.take(count as usize).count() < count as usize,
                 )
             }
-            _ => (
+            RewindStart::Since(_) | RewindStart::After(_) => (
                 usize::MAX,
                 view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time),
             ),
@@ -98,7 +98,8 @@ pub fn select<'a>(
         }
         bytes += kept.message.content_bytes() as u64;
         if messages.len() >= plan.messages_max as usize || bytes > plan.bytes_max {
-            (is_complete, is_clipped) = (false, true);
+            is_complete = false;
+            is_clipped = true;
             break;
         }
         messages.push(kept);

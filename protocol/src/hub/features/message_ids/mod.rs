@@ -5,13 +5,15 @@
 
 pub mod state;
 
+pub use state::MessageIds;
+
 use std::sync::Arc;
 
+use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Timer};
 use crate::log::Time;
-use crate::session::{MemoryBudget, ShareCharge};
-use state::MESSAGE_ID_BYTES;
+use crate::session::MemoryBudget;
 
 /// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. To sweep is to append a
 /// `Report` record, which may be empty: the fold removes expired ids whenever it applies a report. A busy hub
@@ -20,59 +22,49 @@ const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// Charges the hub's message ids, producers and open streams to the memory budget. Together they are the
-/// *publish state*: the hub-wide state that publishes are checked against.
-///
-/// Also frees the expired ids of an idle hub by appending empty `Report` records. The fold's time advances
+/// Frees the expired ids of an idle hub by appending empty `Report` records. The fold's time advances
 /// only with records, so an idle hub would otherwise keep those ids forever.
-#[derive(Debug)]
-pub struct PublishStateUpkeep {
-    charge: ShareCharge,
+#[derive(Debug, Default)]
+pub struct MessageIdUpkeep {
     /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
     /// True while the timer for the next sweep is set.
     has_timer: bool,
 }
 
-impl PublishStateUpkeep {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self {
-            charge: ShareCharge::hub_state(budget),
-            reported_evictions: 0,
-            has_timer: false,
-        }
+impl Feature for MessageIdUpkeep {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
     }
 
-    /// Updates the memory charge, the statistics and the sweep timer after records have been applied.
-    /// `was_live` is false if those records were replayed at startup, in which case the ids that they evicted
-    /// are left out of the statistics.
+    /// Updates the statistics, which leave out the evictions of a replay, and the sweep timer.
     #[inline]
-    pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
-        let ids = ctx.state.message_ids();
-        let bytes = ids.len() * MESSAGE_ID_BYTES
-            + ctx.state.producers().memory_bytes()
-            + ctx.state.streams().memory_bytes();
-        if bytes == 0 && self.charge.bytes() == 0 {
-            return;
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+        let evictions = ctx.state.message_ids.evicted_early;
+        if batch.was_live {
+            ctx.stats.message_ids_evicted_early += evictions - self.reported_evictions;
         }
-        self.charge.set(bytes);
-        if was_live {
-            ctx.stats.message_ids_evicted_early += ids.evicted_early - self.reported_evictions;
+        self.reported_evictions = evictions;
+        if ctx.state.message_ids.len() > 0 {
+            self.set_timer(ctx);
         }
-        self.reported_evictions = ids.evicted_early;
-        self.set_timer(ctx);
     }
 
     /// Proposes a sweep if this gateway leads the hub, an id is overdue for removal, and no report is in
     /// flight. Then sets the timer again.
-    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer != FeatureTimer::MessageIds {
+            return;
+        }
         self.has_timer = false;
         if ctx.role.leads(ctx.state) && sweep_time(ctx).is_some_and(|time| time <= ctx.now) {
             super::reports::propose_unless_in_flight(ctx);
         }
         self.set_timer(ctx);
     }
+}
 
+impl MessageIdUpkeep {
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         if !self.has_timer
             && ctx.role.is_live()
@@ -92,8 +84,8 @@ impl PublishStateUpkeep {
 fn sweep_time(ctx: &LiveContext) -> Option<Time> {
     Some(
         ctx.state
-            .message_ids()
-            .first_expiry(ctx.state.rules().message_ids()?)?
+            .message_ids
+            .first_expiry(ctx.state.rules.message_ids()?)?
             .plus_ms(SWEEP_DELAY_MS),
     )
 }

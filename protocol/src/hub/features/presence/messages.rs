@@ -87,7 +87,7 @@ impl MessageSender {
     pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue, applied: Offset) {
         if self.members.is_none() {
             self.members = Some(list_members(ctx));
-            self.resume_candidates = ctx.state.suspended_groups().iter().cloned().collect();
+            self.resume_candidates = ctx.state.presence.iter().cloned().collect();
         }
         if self.is_appending {
             return;
@@ -117,7 +117,7 @@ impl MessageSender {
             bytes_max,
         };
         while let Some(group) = self.resume_candidates.pop_first() {
-            if ctx.state.suspended_groups().contains(&group)
+            if ctx.state.presence.contains(&group)
                 && let Some(companion) = builder.companion_of(&group)
                 && !builder.is_too_large(&group)
             {
@@ -132,7 +132,7 @@ impl MessageSender {
 fn list_members(ctx: &LiveContext) -> MemberLists {
     let mut lists = MemberLists::default();
     for (group, members) in ctx.sessions.groups() {
-        if ctx.state.rules().presence_rule(group.as_str()).is_none() {
+        if ctx.state.rules.presence_rule(group.as_str()).is_none() {
             continue;
         }
         for key in members.keys() {
@@ -156,13 +156,13 @@ impl RecordBuilder<'_> {
     /// Returns a group's companion group, or `None` if the group is not watched, or if its name plus the
     /// suffix is too long for a group name.
     fn companion_of(&self, group: &GroupName) -> Option<GroupName> {
-        let rule = self.ctx.state.rules().presence_rule(group.as_str())?;
+        let rule = self.ctx.state.rules.presence_rule(group.as_str())?;
         GroupName::new(&format!("{group}{}", rule.suffix)).ok()
     }
 
     /// Returns true if a watched group must be suspended.
     fn is_too_large(&self, group: &GroupName) -> bool {
-        let rule = self.ctx.state.rules().presence_rule(group.as_str());
+        let rule = self.ctx.state.rules.presence_rule(group.as_str());
         rule.is_some_and(|rule| self.members.count(group) > rule.members_max as usize)
             || self.members.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > self.bytes_max
     }
@@ -208,29 +208,35 @@ impl RecordBuilder<'_> {
             let group = &entry.notification.group;
             let kind = entry.notification.kind;
             let is_first = sent.removed_for_watchers.is_empty();
-            let is_suspended = self.ctx.state.suspended_groups().contains(group);
+            let is_suspended = self.ctx.state.presence.contains(group);
             // A `Suspended` notification is meant for a suspended group, and the other kinds for a group that
             // is not. If the group is now in the other state, the notification is outdated and gets no
             // message: the watchers are told when a group is suspended or resumed, and get a new list when it
             // is resumed.
             let is_outdated = is_suspended != (kind == PresenceKind::Suspended);
-            let companion = self.companion_of(group).filter(|_| !is_outdated);
-            if let Some(companion) = companion
-                .clone()
-                .filter(|_| !is_suspended && self.is_too_large(group))
+            let companion = if is_outdated {
+                None
+            } else {
+                self.companion_of(group)
+            };
+            if let Some(companion) = companion.clone()
+                && !is_suspended
+                && self.is_too_large(group)
             {
                 if is_first {
                     return Some(self.suspension(group.clone(), companion, true));
                 }
                 break;
             }
-            let list = lists
-                .get(group)
-                .copied()
-                .filter(|_| kind == PresenceKind::Present);
-            let message = companion
-                .filter(|_| list.is_none())
-                .and_then(|companion| self.message(entry, companion));
+            let list = if kind == PresenceKind::Present {
+                lists.get(group).copied()
+            } else {
+                None
+            };
+            let message = match companion {
+                Some(companion) if list.is_none() => self.message(entry, companion),
+                Some(_) | None => None,
+            };
             bytes += NOTIFICATION_OVERHEAD_BYTES + 2 * key.connection_id.as_str().len();
             bytes += message.as_ref().map_or(0, |message| {
                 message.json.len() + 2 * message.companion.as_str().len()

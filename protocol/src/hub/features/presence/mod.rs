@@ -15,7 +15,7 @@
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
 //! * `events`: sends them to event handlers.
 //! * `members`: the leader's lists of the watched groups' members.
-//! * `suspended`: the groups that are too large for presence messages.
+//! * `state`: the groups that are too large for presence messages.
 //! * `delivery`: applies the messages of a `NotificationsSent` record.
 
 pub mod delivery;
@@ -23,9 +23,14 @@ pub mod events;
 mod members;
 mod messages;
 mod queue;
-pub mod suspended;
+mod state;
 
+pub use state::SuspendedGroups;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use crate::hub::features::hooks::{Batch, Feature};
 
 use crate::hub::{ApplyContext, Change, LiveContext, ValidatedRecord};
 use crate::log::{
@@ -49,14 +54,14 @@ pub struct Presence {
     event_sender: EventSender,
     /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
-    /// Charges `watcher_queue` and the suspended groups to the memory share for hub-wide state.
+    /// Charges `watcher_queue` to the memory share for hub-wide state.
     hub_state_charge: ShareCharge,
     /// Charges `handler_queue` to the memory share for notifications.
     notification_charge: ShareCharge,
 }
 
-impl Presence {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+impl Feature for Presence {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
             watcher_queue: Queue::default(),
             handler_queue: Queue::default(),
@@ -68,22 +73,101 @@ impl Presence {
         }
     }
 
-    /// Returns the number of notifications for event handlers.
-    pub fn pending_events(&self) -> usize {
-        self.handler_queue.len()
-    }
-
-    pub fn is_idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.watcher_queue.len() + self.handler_queue.len() == 0
     }
 
     /// Makes the notifications for the joins and leaves of a record, and for the sessions that it has opened
     /// or ended.
     #[inline]
-    pub fn apply_memberships(&mut self, ctx: &mut ApplyContext) {
+    fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
         if ctx.sessions.has_membership_changes() || !ctx.changes().is_empty() {
             self.notify_of_memberships(ctx);
         }
+    }
+
+    /// Completes a record. Does nothing unless it is a `NotificationsSent` record,
+    /// in which case the notifications that it lists are removed from the queues. If the record resumes a
+    /// group, that group's watchers have missed changes, so they get a new list of members.
+    #[inline]
+    fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        let Body::NotificationsSent(sent) = &ctx.record.body else {
+            return;
+        };
+        for key in &sent.removed_for_watchers {
+            self.watcher_queue.remove(key);
+        }
+        for key in &sent.removed_for_handlers {
+            self.handler_queue.remove(key);
+        }
+        if !sent.changes_suspension {
+            return;
+        }
+        match sent.messages.first() {
+            // The record suspends the group. Members may have left while the record was in flight, so the
+            // group may already be small enough to be resumed.
+            Some(message) if message.is_suspended => {
+                self.message_sender.consider_resuming(&message.group)
+            }
+            Some(message) => self.refresh_watchers(ctx, &message.companion),
+            None => {}
+        }
+    }
+
+    fn add_chunks(&self, chunks: &mut BTreeSet<u16>) {
+        chunks.extend(self.watcher_queue.chunks());
+        chunks.extend(self.handler_queue.chunks());
+    }
+
+    /// Adds the notifications in `chunk` to that chunk's checkpoint.
+    fn save_chunk(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.presence_messages = self.watcher_queue.in_chunk(chunk).cloned().collect();
+        checkpoint.presence_events = self.handler_queue.in_chunk(chunk).cloned().collect();
+    }
+
+    /// Takes the notifications out of a chunk's checkpoint.
+    fn restore_chunk(&mut self, _: u16, checkpoint: &mut ChunkCheckpoint) {
+        for stored in checkpoint.presence_messages.drain(..) {
+            self.watcher_queue.insert(stored, None);
+        }
+        for stored in checkpoint.presence_events.drain(..) {
+            self.handler_queue.insert(stored, None);
+        }
+        self.is_used |= !self.is_idle();
+    }
+
+    /// Handles a record that this gateway has proposed, once it has been read back. If it is a
+    /// `NotificationsSent` record, the sender that proposed it, `event_sender` or `message_sender`, may
+    /// propose its next one.
+    #[inline]
+    fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        let Body::NotificationsSent(sent) = &validated.record.body else {
+            return;
+        };
+        if !sent.removed_for_handlers.is_empty() {
+            return self.event_sender.on_resolved();
+        }
+        self.message_sender.on_resolved();
+        if validated.takes_effect() {
+            ctx.stats.presence_messages += sent.messages.len() as u64;
+            ctx.stats.presence_suspensions +=
+                u64::from(matches!(sent.suspension(), Some((_, true))));
+        }
+    }
+
+    /// Updates the memory charges and, on the leader, sends notifications.
+    #[inline]
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+        if self.is_used || !ctx.state.rules.current().presence.is_empty() {
+            self.charge_and_send(ctx, batch.applied);
+        }
+    }
+}
+
+impl Presence {
+    /// Returns the number of notifications for event handlers.
+    pub fn pending_events(&self) -> usize {
+        self.handler_queue.len()
     }
 
     fn notify_of_memberships(&mut self, ctx: &mut ApplyContext) {
@@ -95,17 +179,18 @@ impl Presence {
             self.notify(ctx, &subject, &group, kind);
         }
         for change in ctx.changes() {
-            let (session, kind) = match change {
-                Change::Added(key) => (ctx.sessions.peek(*key), PresenceKind::Joined),
-                Change::Ended(ended) => (Some(&ended.session), PresenceKind::Left),
-                _ => continue,
+            let (session, kind) = if let Change::Added(key) = change {
+                (ctx.sessions.peek(*key), PresenceKind::Joined)
+            } else if let Change::Ended(ended) = change {
+                (Some(&ended.session), PresenceKind::Left)
+            } else {
+                continue;
             };
             let Some(session) = session else { continue };
             let subject = session.event_subject();
-            session
-                .groups
-                .iter()
-                .for_each(|group| self.notify(ctx, &subject, group, kind));
+            for group in session.groups.iter() {
+                self.notify(ctx, &subject, group, kind);
+            }
         }
     }
 
@@ -191,52 +276,19 @@ impl Presence {
     pub fn apply_configured(&mut self, ctx: &ApplyContext) {
         self.message_sender.on_configured();
         if !ctx.rules().current().presence.is_empty() {
-            ctx.sessions
-                .group_names()
-                .for_each(|group| self.refresh_watchers(ctx, group));
-        }
-    }
-
-    /// Completes a bulk record after its last batch. Does nothing unless it is a `NotificationsSent` record,
-    /// in which case the notifications that it lists are removed from the queues. If the record resumes a
-    /// group, that group's watchers have missed changes, so they get a new list of members.
-    pub fn finish_bulk(&mut self, ctx: &ApplyContext) {
-        let Body::NotificationsSent(sent) = &ctx.record.body else {
-            return;
-        };
-        sent.removed_for_watchers
-            .iter()
-            .for_each(|key| self.watcher_queue.remove(key));
-        sent.removed_for_handlers
-            .iter()
-            .for_each(|key| self.handler_queue.remove(key));
-        match sent.messages.first().filter(|_| sent.changes_suspension) {
-            // The record suspends the group. Members may have left while the record was in flight, so the
-            // group may already be small enough to be resumed.
-            Some(message) if message.is_suspended => {
-                self.message_sender.consider_resuming(&message.group)
+            for group in ctx.sessions.group_names() {
+                self.refresh_watchers(ctx, group);
             }
-            Some(message) => self.refresh_watchers(ctx, &message.companion),
-            None => {}
-        }
-    }
-
-    /// Updates the memory charges and, on the leader, sends notifications. `applied` is the offset of the
-    /// last record that has been applied completely. Nothing is sent if it is `None`.
-    #[inline]
-    pub fn after_batch(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
-        if self.is_used || !ctx.state.rules().current().presence.is_empty() {
-            self.charge_and_send(ctx, applied);
         }
     }
 
     fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         self.is_used = true;
-        let hub_state_bytes =
-            self.watcher_queue.bytes() + ctx.state.suspended_groups().memory_bytes();
-        self.hub_state_charge.set(hub_state_bytes);
+        self.hub_state_charge.set(self.watcher_queue.bytes());
         self.notification_charge.set(self.handler_queue.bytes());
-        if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
+        if let Some(applied) = applied
+            && ctx.role.leads(ctx.state)
+        {
             self.message_sender.send(ctx, &self.watcher_queue, applied);
             self.event_sender.send(ctx, &self.handler_queue);
         }
@@ -247,55 +299,11 @@ impl Presence {
     /// unless this gateway is the leader.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
         if ctx.role.leads(ctx.state) {
-            keys.into_iter()
-                .for_each(|key| self.event_sender.on_done(ctx, &self.handler_queue, key));
+            for key in keys {
+                self.event_sender.on_done(ctx, &self.handler_queue, key);
+            }
             self.event_sender.send(ctx, &self.handler_queue);
         }
-    }
-
-    /// Handles a record that this gateway has proposed, once it has been read back. If it is a
-    /// `NotificationsSent` record, the sender that proposed it, `event_sender` or `message_sender`, may
-    /// propose its next one.
-    #[inline]
-    pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        let Body::NotificationsSent(sent) = &validated.record.body else {
-            return;
-        };
-        if !sent.removed_for_handlers.is_empty() {
-            return self.event_sender.on_resolved();
-        }
-        self.message_sender.on_resolved();
-        if validated.takes_effect() {
-            ctx.stats.presence_messages += sent.messages.len() as u64;
-            ctx.stats.presence_suspensions +=
-                u64::from(matches!(sent.suspension(), Some((_, true))));
-        }
-    }
-
-    /// Returns the chunks that have notifications. A chunk may be repeated.
-    pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.watcher_queue
-            .chunks()
-            .chain(self.handler_queue.chunks())
-    }
-
-    /// Adds the notifications in `chunk` to that chunk's checkpoint.
-    pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
-        checkpoint.presence_messages = self.watcher_queue.in_chunk(chunk).cloned().collect();
-        checkpoint.presence_events = self.handler_queue.in_chunk(chunk).cloned().collect();
-    }
-
-    /// Takes the notifications out of a chunk's checkpoint.
-    pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
-        checkpoint
-            .presence_messages
-            .drain(..)
-            .for_each(|stored| self.watcher_queue.insert(stored, None));
-        checkpoint
-            .presence_events
-            .drain(..)
-            .for_each(|stored| self.handler_queue.insert(stored, None));
-        self.is_used |= !self.is_idle();
     }
 }
 

@@ -5,9 +5,13 @@
 
 pub mod pending;
 
+use std::sync::Arc;
+
+use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Purpose, Timer};
 use crate::log::{Body, Confirmation};
+use crate::session::MemoryBudget;
 use pending::in_flight;
 
 /// The time for which facts are collected, in milliseconds. A crash loses the facts that have not been
@@ -15,6 +19,32 @@ use pending::in_flight;
 pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
+
+/// The hooks of reports. Their state is in the `LiveContext`, because other features add to it.
+#[derive(Debug)]
+pub struct Reporter;
+
+impl Feature for Reporter {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self
+    }
+
+    /// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
+    /// report is still in flight.
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer != FeatureTimer::Report {
+            return;
+        }
+        ctx.reports.has_timer = false;
+        if !ctx.reports.is_empty() && !propose_unless_in_flight(ctx) {
+            set_timer(ctx);
+        }
+    }
+
+    fn flush(&mut self, ctx: &mut LiveContext) {
+        flush(ctx);
+    }
+}
 
 /// Counts, for the next report, a duplicate request that was answered without a record.
 pub fn count_duplicate(ctx: &mut LiveContext) {
@@ -48,15 +78,6 @@ pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
     is_free
 }
 
-/// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
-/// report is still in flight.
-pub fn on_timer(ctx: &mut LiveContext) {
-    ctx.reports.has_timer = false;
-    if !ctx.reports.is_empty() && !propose_unless_in_flight(ctx) {
-        set_timer(ctx);
-    }
-}
-
 /// Proposes the next report, and starts collecting a new one. The report is discarded if the hub is not
 /// live: this boot's start record has not taken effect yet, or the log has declared the boot gone.
 fn propose(ctx: &mut LiveContext) {
@@ -67,7 +88,8 @@ fn propose(ctx: &mut LiveContext) {
 }
 
 fn set_timer(ctx: &mut LiveContext) {
-    if !std::mem::replace(&mut ctx.reports.has_timer, true) {
+    if !ctx.reports.has_timer {
+        ctx.reports.has_timer = true;
         ctx.timers.set(
             ctx.now.plus_ms(REPORT_DELAY_MS),
             Timer::Feature(FeatureTimer::Report),

@@ -30,10 +30,10 @@ impl Reports {
 
 /// Iterates over the reports that are being appended.
 pub(super) fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
-    proposals
-        .values()
-        .filter_map(|proposal| match &proposal.record.body {
-            Body::Report(report) => Some(report),
-            _ => None,
-        })
+    proposals.values().filter_map(|proposal| {
+        let Body::Report(report) = &proposal.record.body else {
+            return None;
+        };
+        Some(report)
+    })
 }

@@ -5,21 +5,24 @@
 //! retained records expire or outgrow their size limit, but not past the oldest message that a subscription
 //! needs.
 //!
-//! * [`retained_log`]: the hub-wide state.
+//! * [`retained_log`]: the hub-wide state. `state` applies records to it.
 //! * `restarts`: the gateway restarts that lie within the retained log.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
 
 pub mod page;
 pub mod restarts;
 pub mod retained_log;
+mod state;
+
+pub use state::Retention;
 
 use std::sync::Arc;
 
+use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Purpose, Timer, ValidatedRecord};
 use crate::log::{Body, Time};
-use crate::session::{MemoryBudget, ShareCharge};
-use retained_log::RetainedLog;
+use crate::session::MemoryBudget;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
 
@@ -31,11 +34,9 @@ const CHECK_DELAY_MS: u64 = 5_000;
 /// `CHECK_DELAY_MS`.
 const CHECK_BYTES: u64 = 1 << 20;
 
-/// Charges the retained log's in-memory bookkeeping to the memory budget, and raises the log start when that
-/// is due.
-#[derive(Debug)]
+/// Raises the log start when that is due.
+#[derive(Debug, Default)]
 pub struct RetentionUpkeep {
-    charge: ShareCharge,
     /// True while a `LogStart` record is in flight.
     is_appending: bool,
     /// The total size of the applied records (`HubState::applied_bytes`) when the log start was last checked.
@@ -44,23 +45,23 @@ pub struct RetentionUpkeep {
     deadline: Option<Time>,
 }
 
-impl RetentionUpkeep {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self {
-            charge: ShareCharge::hub_state(budget),
-            is_appending: false,
-            checked_bytes: 0,
-            deadline: None,
+impl Feature for RetentionUpkeep {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
+    }
+
+    /// Notes that a record of this gateway has been read back. If it is a `LogStart` record, the next one may
+    /// be proposed.
+    fn on_resolved(&mut self, _: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Body::LogStart(_) = validated.record.body {
+            self.is_appending = false;
         }
     }
 
-    /// Updates the memory charge after records have been applied. On the leader, also checks whether the log
-    /// start can rise, or schedules that check.
+    /// In the leader, checks whether the log start can rise, or schedules that check.
     #[inline]
-    pub fn after_batch(&mut self, ctx: &mut LiveContext) {
-        let log = ctx.state.readable_log();
-        self.charge.set(log.map_or(0, RetainedLog::memory_bytes));
-        if log.is_none() || !ctx.role.leads(ctx.state) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, _: Batch) {
+        if ctx.state.readable_log().is_none() || !ctx.role.leads(ctx.state) {
             return;
         }
         if ctx.state.subscriptions().is_some()
@@ -73,29 +74,27 @@ impl RetentionUpkeep {
         }
     }
 
-    /// Notes that a record of this gateway has been read back. If it is a `LogStart` record, the next one may
-    /// be proposed.
-    pub fn on_resolved(&mut self, validated: &ValidatedRecord) {
-        self.is_appending &= !matches!(validated.record.body, Body::LogStart(_));
-    }
-
-    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer != FeatureTimer::LogStart {
+            return;
+        }
         self.deadline = None;
         self.raise_start_if_due(ctx);
     }
+}
 
+impl RetentionUpkeep {
     /// Proposes a higher log start if one is due, or else sets the timer for the expiry of the oldest span.
     /// Does nothing while a `LogStart` record is in flight, or unless this gateway leads the hub.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
-        let Some(log) = ctx
-            .state
-            .readable_log()
-            .filter(|_| ctx.role.leads(ctx.state) && !self.is_appending)
-        else {
+        if self.is_appending || !ctx.role.leads(ctx.state) {
+            return;
+        }
+        let Some(log) = ctx.state.readable_log() else {
             return;
         };
         self.checked_bytes = ctx.state.applied_bytes();
-        let rule = ctx.state.rules().current().log_retention;
+        let rule = ctx.state.rules.current().log_retention;
         let start = rule.map_or(log.end(), |rule| {
             log.start_within(rule.bytes_max, ctx.config.is_log_in_memory)
                 .max(log.unexpired_start(rule, ctx.now))

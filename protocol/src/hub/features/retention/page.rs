@@ -325,18 +325,21 @@ impl PageReader {
 
         let progress = &mut self.progress;
         if progress.left_to_find > 0 {
-            (progress.until, progress.next) = (end, progress.next.min(MessageRef::after(end)));
+            progress.until = end;
+            progress.next = progress.next.min(MessageRef::after(end));
             let top = progress.next;
             let older = buffered().rev().filter(|message| message.message_ref < top);
             for message in older.take(progress.left_to_find as usize) {
-                (progress.next, progress.left_to_find) =
-                    (message.message_ref, progress.left_to_find - 1);
+                progress.next = message.message_ref;
+                progress.left_to_find -= 1;
             }
         }
         if progress.left_to_find > 0 {
             let to = progress.next.min(buffer_start);
             progress.next = to;
-            if let Some(log) = log.filter(|_| to > oldest) {
+            if let Some(log) = log
+                && to > oldest
+            {
                 let from =
                     MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
                 return Ok(self.start_scan(log, from, to));
@@ -363,7 +366,9 @@ impl PageReader {
         if next < oldest || next >= MessageRef::after(end) || self.is_full {
             return Ok(None);
         }
-        if let Some(log) = log.filter(|_| next < buffer_start) {
+        if let Some(log) = log
+            && next < buffer_start
+        {
             let to = log
                 .offset_after(next.offset, SCAN_BYTES)
                 .map_or(buffer_start, MessageRef::at)

@@ -4,7 +4,7 @@
 //! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
 //! those are, so this state lists them in the *skip list*.
 //!
-//! The list has only the records that hub-wide validation (`HubState::validate`) ignores. A record can also
+//! The list has only the records that hub-wide validation (`HubState::fold`) ignores. A record can also
 //! be ignored because of its session's state. Such records need not be listed, because they have no messages
 //! for a group. The one exception would be a publish that repeats an ack id, but that is never appended (R7).
 
@@ -168,8 +168,8 @@ impl RetainedLog {
     }
 
     /// Adds the next record of the log to the spans, whether it took effect or not. Only a `LogStart` record
-    /// that takes effect is left out. Also notes the record if it deletes a group's history, and adds it to
-    /// the skip list if it was ignored and has a message for a group.
+    /// that takes effect is left out. Also adds the record to the skip list
+    /// if it was ignored and has a message for a group.
     ///
     /// `time` is the fold's time. `period_ms` is about the time for which records are retained, which sets
     /// the duration of spans.
@@ -181,24 +181,17 @@ impl RetainedLog {
         time: Time,
         period_ms: u64,
     ) {
-        match &record.body {
+        if takes_effect && matches!(record.body, Body::LogStart(_)) {
             // If this record were added to a span, that span would expire and cause another `LogStart`
             // record, so an idle hub would never stop writing.
-            Body::LogStart(_) if takes_effect => return,
-            Body::HistoryDeleted(group) if takes_effect => {
-                if self.deletions.insert(group.to_string(), offset.0).is_none() {
-                    self.deletion_bytes += DELETION_BYTES + group.as_str().len();
-                }
+            return;
+        }
+        if has_group_message(&record.body) {
+            if takes_effect {
+                self.last_message = offset;
+            } else {
+                self.skip(offset);
             }
-            body if !has_group_message(body) => {}
-            _ if takes_effect => self.last_message = offset,
-            _ => match self.skipped.back_mut() {
-                Some(range) if range.end == offset.0 => range.end += 1,
-                _ => self.skipped.push_back(OffsetRange {
-                    start: offset.0,
-                    end: offset.0 + 1,
-                }),
-            },
         }
         let span_ms = (period_ms / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
         let span_bytes = (self.bytes / SPAN_DIVISOR).clamp(SPAN_BYTES_MIN, SPAN_BYTES_MAX);
@@ -221,6 +214,16 @@ impl RetainedLog {
             }
         }
         self.total_bytes = self.total_bytes.saturating_add(added.bytes);
+    }
+
+    fn skip(&mut self, Offset(offset): Offset) {
+        match self.skipped.back_mut() {
+            Some(range) if range.end == offset => range.end += 1,
+            Some(_) | None => self.skipped.push_back(OffsetRange {
+                start: offset,
+                end: offset + 1,
+            }),
+        }
     }
 
     /// Raises the log start to `start`, if that is higher, and forgets everything about earlier records.
@@ -280,7 +283,8 @@ impl RetainedLog {
             {
                 break;
             }
-            (start, bytes) = (span.end, bytes.saturating_sub(span.bytes));
+            start = span.end;
+            bytes = bytes.saturating_sub(span.bytes);
         }
         if self.skipped.len() >= SKIPPED_RANGES_MAX {
             // Give up about 1/`SPAN_DIVISOR` of the ranges at once. If only the oldest were given up, every
@@ -300,17 +304,21 @@ impl RetainedLog {
         )
     }
 
-    /// Copies the latest deletion of a group's history to `earlier_deletions`, so that `is_deleted_between`
-    /// still finds it. Call this before `add` records another deletion for the group.
-    pub fn keep_deletion(&mut self, group: &GroupName) {
-        if let Some(&offset) = self.deletions.get(group.as_str()) {
-            self.earlier_deletions.insert(offset, group.to_string());
-            self.deletion_bytes += DELETION_BYTES + group.as_str().len();
+    /// Notes that a group's history was deleted at `offset`. With `keeps_previous`, `is_deleted_between`
+    /// still finds the group's previous deletion.
+    pub fn add_deletion(&mut self, group: &GroupName, offset: Offset, keeps_previous: bool) {
+        match self.deletions.insert(group.to_string(), offset.0) {
+            Some(previous) if keeps_previous => {
+                self.earlier_deletions.insert(previous, group.to_string());
+            }
+            Some(_) => return,
+            None => {}
         }
+        self.deletion_bytes += DELETION_BYTES + group.as_str().len();
     }
 
     /// Returns true if a group's history was deleted at an offset in `after..before`. Only the group's latest
-    /// deletion and those saved by `keep_deletion` are considered.
+    /// deletion and those saved by `add_deletion` are considered.
     pub fn is_deleted_between(&self, group: &GroupName, after: Offset, before: Offset) -> bool {
         let range = after.0..before.0;
         match self.deletions.get(group.as_str()) {

@@ -13,22 +13,25 @@
 //! the end of a stream that its client may not have learned of. An end is reported in a `StreamClosed`
 //! message, and is confirmed by the pong to a later ping.
 
-pub mod open;
+mod state;
+
+pub use state::OpenStreams;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    ApplyContext, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle, SessionKey,
-    Timer, ValidatedRecord, Verdict,
+    ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle,
+    SessionKey, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
     Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange,
     Streamed, Time,
 };
-use crate::session::{Ping, Rejection, Session, stream_closed};
+use crate::session::{MemoryBudget, Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
 
 /// The time from sending a `StreamClosed` to the ping whose pong confirms it, in milliseconds. Also the
@@ -38,6 +41,13 @@ pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
 /// stays open while its session has pending requests that arrived before the deadline.
 const IDLE_RECHECK_MS: u64 = 100;
 
+/// Applies a `Streamed` record that has at most one part, and so needs no batches.
+pub fn apply(ctx: &mut ApplyContext) {
+    let mut next_part = 0;
+    let mut steps = usize::MAX;
+    advance(ctx, &mut next_part, &mut steps);
+}
+
 /// Delivers the messages of a `Streamed` record from index `next_part` on, until `steps`, the work left in
 /// this batch, runs out. Updates both values. Once all messages are delivered, updates the publisher's
 /// session and returns true.
@@ -46,7 +56,11 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         return true;
     };
     let Streamed { stream, change, .. } = streamed;
-    let excluded = ctx.session.filter(|_| stream.options.no_echo);
+    let excluded = if stream.options.no_echo {
+        ctx.session
+    } else {
+        None
+    };
     while (*next_part as usize) < streamed.message_count() {
         if *steps == 0 {
             return false;
@@ -91,6 +105,102 @@ pub struct StreamEnds {
     is_isolated: bool,
 }
 
+impl Feature for StreamEnds {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self::default()
+    }
+
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Ended(ended) = change {
+            self.on_session_ended(ctx, ended);
+        } else if let Change::BootsChanged { .. } = change {
+            self.on_boots_changed(ctx);
+        }
+    }
+
+    #[inline]
+    fn on_applied(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Body::Streamed(streamed) = &validated.record.body {
+            self.after_streamed(ctx, validated, streamed);
+        }
+    }
+
+    /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
+    /// responsible for the session. Then calls `run_due_work`.
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        let FeatureTimer::Streams(key) = timer else {
+            return;
+        };
+        let Some(session) = ctx.sessions.get_mut(key) else {
+            return;
+        };
+        let oldest_pending = session.oldest_pending_arrival();
+        let is_responsible = ctx.role.is_responsible_for(session);
+        let streams = session.streams.get_or_insert_default();
+        streams.deadline = None;
+        if self.is_isolated {
+            streams.reset_idle_timeouts();
+        }
+        if !is_responsible {
+            return run_due_work(ctx, key);
+        }
+        let open_streams = ctx.state.streams.of(&session.identity.connection_id);
+        for open in open_streams.values() {
+            let progress = ctx.sessions[key]
+                .streams
+                .get_or_insert_default()
+                .progress(&open.stream.id);
+            let deadline = progress.active_at.map(|since| idle_deadline(open, since));
+            // Don't end the stream while a request that arrived by the deadline is pending. It may be a part
+            // that is waiting for the log or for a rate limit.
+            if deadline
+                .is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
+                && !progress.is_ending
+            {
+                progress.is_ending = true;
+                let message = "The stream had no part or keepalive within its idle timeout.";
+                propose_end(ctx, open, StreamError::new(ErrorName::IdleTimeout, message));
+            }
+        }
+        run_due_work(ctx, key);
+    }
+
+    /// Handles the pong for `ping`. It proves that the client has received the `StreamClosed` messages sent
+    /// before that ping, so those ends are now confirmed.
+    fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+        let Some(session) = ctx.sessions.get_mut(handle.key) else {
+            return;
+        };
+        // A pending request may have been sent before the client learned of the ends. So a start request that has
+        // arrived by now may still be a retry for an ended stream, and not a new stream with the same id.
+        let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
+        if let Some(streams) = &mut session.streams {
+            streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
+        }
+    }
+
+    /// Suspends the streams' idle timeouts while the gateway is isolated, and restarts them afterwards.
+    fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        let was_isolated = std::mem::replace(&mut self.is_isolated, is_isolated);
+        if was_isolated && !is_isolated {
+            for session in ctx.state.streams.sessions() {
+                let Some(key) = ctx.sessions.key_of(session) else {
+                    continue;
+                };
+                ctx.sessions[key]
+                    .streams
+                    .get_or_insert_default()
+                    .reset_idle_timeouts();
+                run_due_work(ctx, key);
+            }
+        }
+    }
+
+    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+        run_due_work(ctx, key);
+    }
+}
+
 impl StreamEnds {
     /// Reacts to a `Streamed` record that was applied or ignored:
     ///
@@ -101,7 +211,7 @@ impl StreamEnds {
     /// * If a start took effect, sends the publisher a `StreamAck`.
     /// * If an end took effect, sends a `StreamAck` if one is still owed and the stream has not failed. Then
     ///   reports the end.
-    pub fn after_record(
+    fn after_streamed(
         &mut self,
         ctx: &mut LiveContext,
         validated: &ValidatedRecord,
@@ -115,12 +225,12 @@ impl StreamEnds {
         let is_own = validated.resolves_append_of(ctx.proposer)
             && validated.verdict != Verdict::Ignored(IgnoreReason::DuplicateAppend);
         let own_end = match change {
-            StreamChange::End { start_offset, .. } => start_offset.filter(|_| is_own),
-            StreamChange::Start | StreamChange::Parts(_) => None,
+            StreamChange::End { start_offset, .. } if is_own => *start_offset,
+            StreamChange::End { .. } | StreamChange::Start | StreamChange::Parts(_) => None,
         };
-        own_end
-            .into_iter()
-            .for_each(|start_offset| _ = self.cancelling.remove(&start_offset));
+        if let Some(start_offset) = own_end {
+            self.cancelling.remove(&start_offset);
+        }
         let Some(key) = validated.session else {
             return self.cancel_without_session(ctx, &stream.connection_id);
         };
@@ -136,11 +246,7 @@ impl StreamEnds {
         if !validated.takes_effect() {
             // An end that this gateway proposed is ignored if further parts reached the log before it. The
             // stream is then still open, and may have to be ended again.
-            let open = ctx
-                .state
-                .streams()
-                .of(&stream.connection_id)
-                .get(&stream.id);
+            let open = ctx.state.streams.of(&stream.connection_id).get(&stream.id);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key]
                     .streams
@@ -180,7 +286,7 @@ impl StreamEnds {
 
     /// Cancels the stream timer of a session that a record has ended. The leader also proposes an end for
     /// each of that session's open streams.
-    pub fn on_session_ended(
+    fn on_session_ended(
         &mut self,
         ctx: &mut LiveContext,
         EndedSession { key, session, .. }: &EndedSession,
@@ -199,14 +305,14 @@ impl StreamEnds {
     /// Proposes an end with the error `Cancelled` for each open stream of a session that no longer exists,
     /// unless one is in flight. Does nothing unless this gateway is the leader.
     fn cancel_without_session(&mut self, ctx: &mut LiveContext, session: &ConnectionId) {
-        let open = ctx.state.streams().of(session);
+        let open = ctx.state.streams.of(session);
         if open.is_empty() || !ctx.role.leads(ctx.state) || ctx.sessions.key_of(session).is_some() {
             return;
         }
-        for open in open
-            .values()
-            .filter(|open| self.cancelling.insert(open.start_offset))
-        {
+        for open in open.values() {
+            if !self.cancelling.insert(open.start_offset) {
+                continue;
+            }
             propose_end(
                 ctx,
                 open,
@@ -221,64 +327,10 @@ impl StreamEnds {
     /// Handles a change in the hub's live boots. If this gateway is the leader, it ends all open streams
     /// whose session has ended. The previous leader, or this gateway before a restart, may not have got to
     /// them.
-    pub fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
-        for session in ctx.state.streams().sessions() {
+    fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
+        for session in ctx.state.streams.sessions() {
             self.cancel_without_session(ctx, session);
         }
-    }
-
-    /// Suspends the streams' idle timeouts while the gateway is isolated, and restarts them afterwards.
-    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
-        if std::mem::replace(&mut self.is_isolated, is_isolated) && !is_isolated {
-            for session in ctx.state.streams().sessions() {
-                let Some(key) = ctx.sessions.key_of(session) else {
-                    continue;
-                };
-                ctx.sessions[key]
-                    .streams
-                    .get_or_insert_default()
-                    .reset_idle_timeouts();
-                run_due_work(ctx, key);
-            }
-        }
-    }
-
-    /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
-    /// responsible for the session. Then calls `run_due_work`.
-    pub fn on_timer(&self, ctx: &mut LiveContext, key: SessionKey) {
-        let Some(session) = ctx.sessions.get_mut(key) else {
-            return;
-        };
-        let oldest_pending = session.oldest_pending_arrival();
-        let is_responsible = ctx.role.is_responsible_for(session);
-        let streams = session.streams.get_or_insert_default();
-        streams.deadline = None;
-        if self.is_isolated {
-            streams.reset_idle_timeouts();
-        }
-        for open in ctx
-            .state
-            .streams()
-            .of(&session.identity.connection_id)
-            .values()
-            .filter(|_| is_responsible)
-        {
-            let progress = ctx.sessions[key]
-                .streams
-                .get_or_insert_default()
-                .progress(&open.stream.id);
-            let deadline = progress.active_at.map(|since| idle_deadline(open, since));
-            // Don't end the stream while a request that arrived by the deadline is pending. It may be a part
-            // that is waiting for the log or for a rate limit.
-            if deadline
-                .is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
-                && !std::mem::replace(&mut progress.is_ending, true)
-            {
-                let message = "The stream had no part or keepalive within its idle timeout.";
-                propose_end(ctx, open, StreamError::new(ErrorName::IdleTimeout, message));
-            }
-        }
-        run_due_work(ctx, key);
     }
 }
 
@@ -290,7 +342,7 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else {
         return;
     };
-    let open = ctx.state.streams().of(&session.identity.connection_id);
+    let open = ctx.state.streams.of(&session.identity.connection_id);
     if open.is_empty() && session.streams.is_none() {
         return;
     }
@@ -302,9 +354,12 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
             .get_or_insert_default()
             .progress(&open.stream.id);
         progress.active_at = is_responsible.then(|| progress.active_at.unwrap_or(ctx.now));
-        let Some(since) = progress.active_at.filter(|_| !progress.is_ending) else {
+        let Some(since) = progress.active_at else {
             continue;
         };
+        if progress.is_ending {
+            continue;
+        }
         if let Some(error) = progress.failure.clone() {
             progress.is_ending = true;
             propose_end(ctx, open, error);
@@ -351,7 +406,7 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     );
     streams.confirm_old_ends(retention_start);
     let has_streams = streams.has_unconfirmed_end() || has_open_streams;
-    if let Some(token) = resume_token.take_if(|_| has_streams) {
+    if has_streams && let Some(token) = resume_token.take() {
         let SessionIdentity {
             connection_id,
             user_id,
@@ -398,20 +453,6 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     )
 }
 
-/// Handles the pong for `ping`. It proves that the client has received the `StreamClosed` messages sent
-/// before that ping, so those ends are now confirmed.
-pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-    let Some(session) = ctx.sessions.get_mut(handle.key) else {
-        return;
-    };
-    // A pending request may have been sent before the client learned of the ends. So a start request that has
-    // arrived by now may still be a retry for an ended stream, and not a new stream with the same id.
-    let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
-    if let Some(streams) = &mut session.streams {
-        streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
-    }
-}
-
 /// Handles the definite failure of the append of the session's batch, by failing each stream that has a
 /// record in that batch. The protocol can ask for parts again, with a `StreamNack` response, but the official
 /// JavaScript client would not resend them.
@@ -452,14 +493,18 @@ fn fail(
         reply(ctx, key, closed);
     } else if ctx
         .state
-        .streams()
+        .streams
         .of(&stream.connection_id)
         .contains_key(&stream.id)
         && let progress = streams.progress(&stream.id)
         && progress.failure.is_none()
     {
         progress.failure = Some(error);
-        progress.reported_to = outbox.lock().attached_socket().filter(|_| !is_unconfirmed);
+        progress.reported_to = if is_unconfirmed {
+            None
+        } else {
+            outbox.lock().attached_socket()
+        };
         reply(ctx, key, closed);
         run_due_work(ctx, key);
     }

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::queue::Subscription;
-use super::table::Subscriptions;
+use super::state::Subscriptions;
 use crate::hub::HubState;
 use crate::hub::apply::messages::MessageSource;
 use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
@@ -145,7 +145,9 @@ impl Backpressure {
         {
             match self.counts.get_mut(&created) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => _ = self.counts.remove(&created),
+                Some(_) | None => {
+                    self.counts.remove(&created);
+                }
             }
         }
     }
@@ -199,7 +201,9 @@ impl<'a> Admission<'a, '_> {
             }
             _ => return Ok(()),
         };
-        if let Some(subscription) = self.oversized.filter(|_| settlements.is_empty()) {
+        if let Some(subscription) = self.oversized
+            && settlements.is_empty()
+        {
             return Err((subscription, BacklogLimit::Bytes));
         }
         let Backpressure {
@@ -223,9 +227,9 @@ impl<'a> Admission<'a, '_> {
                 admitted.push(subscription.created());
             }
         }
-        admitted[earlier..]
-            .iter()
-            .for_each(|created| *counts.entry(*created).or_default() += 1);
+        for created in &admitted[earlier..] {
+            *counts.entry(*created).or_default() += 1;
+        }
         Ok(())
     }
 }

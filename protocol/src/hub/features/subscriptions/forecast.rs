@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use super::table::Subscriptions;
+use super::state::Subscriptions;
 use crate::log::{Body, Offset, WorkerChange};
 use crate::wire::Outcome;
 
@@ -49,47 +49,38 @@ impl Forecast {
 /// Predicts the capacity that a record will add if it takes effect. Calls `add` with a subscription's id and
 /// the capacity, for each worker that the record adds and each delivery that it completes.
 pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
-    match body {
-        Body::Worker(WorkerChange::Join {
-            subscription,
-            credit,
-            ..
-        }) => {
-            if let Some(subscription) = subscriptions.get(subscription) {
-                add(
-                    subscription.created(),
-                    Capacity {
-                        credit: *credit as usize,
-                        openable_count: 0,
-                    },
-                );
-            }
-        }
+    if let Body::Worker(WorkerChange::Join {
+        subscription,
+        credit,
+        ..
+    }) = body
+        && let Some(subscription) = subscriptions.get(subscription)
+    {
+        let capacity = Capacity {
+            credit: *credit as usize,
+            openable_count: 0,
+        };
+        add(subscription.created(), capacity);
+    }
+    let Body::Transaction(transaction) = body else {
+        return;
+    };
+    for settlement in &transaction.settlements {
         // Only completions count. After another outcome, such as `abandon`, the same message may have to be
         // delivered again before the next waiting one.
-        Body::Transaction(transaction) => {
-            for settlement in transaction
-                .settlements
-                .iter()
-                .filter(|settlement| settlement.outcome == Outcome::Complete)
-            {
-                if let Some(subscription) = subscriptions.get(&settlement.subscription)
-                    && let Some(open) = subscription.leased(settlement.delivery)
-                {
-                    let is_subscribed = open
-                        .connection_id
-                        .as_ref()
-                        .is_some_and(|id| subscription.workers.has_session(id));
-                    add(
-                        subscription.created(),
-                        Capacity {
-                            credit: is_subscribed.into(),
-                            openable_count: 1,
-                        },
-                    );
-                }
-            }
+        if settlement.outcome == Outcome::Complete
+            && let Some(subscription) = subscriptions.get(&settlement.subscription)
+            && let Some(open) = subscription.leased(settlement.delivery)
+        {
+            let is_subscribed = open
+                .connection_id
+                .as_ref()
+                .is_some_and(|id| subscription.workers.has_session(id));
+            let capacity = Capacity {
+                credit: is_subscribed.into(),
+                openable_count: 1,
+            };
+            add(subscription.created(), capacity);
         }
-        _ => {}
     }
 }

@@ -8,8 +8,9 @@ use super::forecast::{self, Forecast};
 use super::plan::{Plan, Planner};
 use super::queue::Subscription;
 use super::scan::LogScan;
-use super::table::Subscriptions;
+use super::state::Subscriptions;
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
 use crate::log::{BacklogPolicy, Body, MessageRef, Offset, Time};
@@ -212,9 +213,9 @@ impl Leader {
     /// Restarts the *grace period*, in which no lease expires. Call it when workers may have been unable to
     /// renew their leases.
     pub fn restart_grace(&mut self, now: Time) {
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.available_since = now);
+        for entry in self.entries.values_mut() {
+            entry.available_since = now;
+        }
         self.changed.extend(self.entries.keys());
     }
 
@@ -235,18 +236,19 @@ impl Leader {
             ..
         } = self;
         let known = *forecast_through;
-        let newest_first = ctx.outputs.iter().rev().flat_map(|output| match output {
-            Output::Append { records, .. } => records.iter().rev(),
-            _ => [].iter().rev(),
+        let newest_first = ctx.outputs.iter().rev().flat_map(|output| {
+            let Output::Append { records, .. } = output else {
+                return [].iter().rev();
+            };
+            records.iter().rev()
         });
         for record in newest_first.take_while(|record| record.key.append.counter > known) {
             let counter = record.key.append.counter;
             *forecast_through = counter.max(*forecast_through);
             forecast::predict(&record.body, subscriptions, |id, capacity| {
-                entries
-                    .get_mut(&id)
-                    .into_iter()
-                    .for_each(|entry| entry.forecast.add(counter, capacity));
+                if let Some(entry) = entries.get_mut(&id) {
+                    entry.forecast.add(counter, capacity);
+                }
                 changed.insert(id);
             });
         }
@@ -270,7 +272,9 @@ impl Leader {
         }
         // A subscription may start at an offset before its own creation. Leave out the messages whose group's
         // history was deleted after they were published and before the subscription was created.
-        if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
+        if let Some(log) = ctx.state.readable_log()
+            && scan.wanted.is_none()
+        {
             scan.messages.retain(|message| {
                 !log.is_deleted_between(&message.group, message.origin.offset, id)
             });
@@ -329,10 +333,9 @@ impl Leader {
             .subscriptions()
             .and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
         let Some((subscriptions, subscription, log)) = found else {
-            entry
-                .deadline
-                .into_iter()
-                .for_each(|deadline| ctx.timers.cancel(deadline, timer));
+            if let Some(deadline) = entry.deadline {
+                ctx.timers.cancel(deadline, timer);
+            }
             self.entries.remove(&id);
             return;
         };
@@ -379,7 +382,7 @@ impl Leader {
             let bytes = body.encoded_bytes();
             self.appending.insert(id, bytes);
             self.appending_bytes += bytes;
-            ctx.propose(body, Purpose::Subscription(id));
+            ctx.propose(body, Purpose::Feature(FeaturePurpose::Subscription(id)));
         }
         if let Some(deadline) = deadline.filter(|deadline| *deadline < Time(u64::MAX)) {
             ctx.timers.set_earlier(&mut entry.deadline, deadline, timer);

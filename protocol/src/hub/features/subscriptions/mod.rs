@@ -8,7 +8,7 @@
 //!
 //! The hub-wide state:
 //!
-//! * [`table`]: all subscriptions, and the validation of their records. `index` finds them by group.
+//! * [`state`]: all subscriptions, and the validation of their records. `index` finds them by group.
 //! * [`queue`]: one subscription. `workers` chooses among its workers, and [`settings`] has its limits.
 //!
 //! The live side:
@@ -33,16 +33,20 @@ pub mod queue;
 pub mod scan;
 pub mod settings;
 pub mod sockets;
+pub mod state;
 pub mod status;
-pub mod table;
 pub mod workers;
+
+pub use state::Subscriptions;
 
 use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::timer::APPEND_RETRY_MS;
-use crate::hub::{ApplyContext, LiveContext, ValidatedRecord};
-use crate::log::{Assigned, FailureCertainty, Offset, Time};
+use crate::hub::features::hooks::Feature;
+use crate::hub::proposals::FeaturePurpose;
+use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
+use crate::hub::{AppendId, ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
+use crate::log::{Assigned, FailureCertainty, Time};
 use crate::session::{MemoryBudget, ShareCharge};
 use leader::Leader;
 use pulls::Pulls;
@@ -77,11 +81,12 @@ pub struct SubscriptionUpkeep {
     /// True once the hub knows the log's epoch, which may be only after this boot's start record. The
     /// leader does no work until then, because delivery ids and dead letters contain the epoch.
     pub has_epoch: bool,
+    /// Charges the leader's buffers to the memory share for hub-wide state.
     charge: ShareCharge,
 }
 
-impl SubscriptionUpkeep {
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+impl Feature for SubscriptionUpkeep {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
         let charge = ShareCharge::hub_state(budget);
         Self {
             pulls: Pulls::default(),
@@ -94,7 +99,7 @@ impl SubscriptionUpkeep {
     }
 
     /// Returns true if no pull or scan is in flight.
-    pub fn is_idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.pulls.is_empty()
             && !self
                 .leader
@@ -109,12 +114,111 @@ impl SubscriptionUpkeep {
     /// Validation has already counted the record's messages as waiting in their subscriptions. The leader may
     /// plan its next record between those batches, so its buffers must have the messages by then.
     #[inline]
-    pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.is_used || ctx.state.subscriptions().is_some() {
             self.observe(ctx, validated);
         }
     }
 
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Ended(ended) = change
+            && ended.session.has_workers
+        {
+            sockets::remove_workers(ctx, &ended.session.identity.connection_id);
+        }
+    }
+
+    #[inline]
+    fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        sockets::on_resolved(ctx, validated);
+    }
+
+    fn on_outcome(
+        &mut self,
+        ctx: &mut LiveContext,
+        purpose: FeaturePurpose,
+        validated: Option<&ValidatedRecord>,
+    ) {
+        if let FeaturePurpose::Pull(id) = purpose {
+            self.pulls.on_resolved(ctx, id, validated);
+        } else if let FeaturePurpose::Subscription(id) = purpose
+            && let Some(leader) = &mut self.leader
+        {
+            let paused_until = match validated {
+                Some(_) => Time(0),
+                None => ctx.now.plus_ms(APPEND_RETRY_MS),
+            };
+            leader.on_resolved(id, paused_until);
+        }
+    }
+
+    /// Does the leader's work that has become due.
+    #[inline]
+    fn after_input(&mut self, ctx: &mut LiveContext) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        if self.has_epoch && ctx.role.leads(ctx.state) {
+            leader.run(ctx, self.is_isolated);
+            self.charge.set(leader.memory_bytes());
+        } else {
+            self.charge.set(0);
+        }
+    }
+
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if let FeatureTimer::Pull(id) = timer {
+            self.pulls.end_wait(ctx, id);
+        } else if let FeatureTimer::Subscription(id) = timer
+            && let Some(leader) = &mut self.leader
+        {
+            leader.on_timer(id);
+        }
+    }
+
+    /// Notes that an append of this gateway has failed, whether or not it concerned a subscription.
+    fn on_append_failed(
+        &mut self,
+        ctx: &mut LiveContext,
+        _: AppendId,
+        certainty: FailureCertainty,
+    ) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        leader.discard_forecasts();
+        // If the append's outcome is unknown, the store may be unreachable, so that workers can't renew their
+        // leases. Start a grace period, in which no lease expires. Don't do so after a definite failure,
+        // which may mean that the store is full: leases must then still expire, so that the backlog can
+        // shrink.
+        if certainty == FailureCertainty::Indefinite {
+            leader.restart_grace(ctx.now);
+        }
+    }
+
+    /// No lease expires during isolation, or in the grace period after it.
+    fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        if self.is_isolated != is_isolated
+            && let Some(leader) = &mut self.leader
+        {
+            leader.restart_grace(ctx.now);
+        }
+        self.is_isolated = is_isolated;
+    }
+
+    fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
+        sockets::on_socket_ended(ctx, key);
+    }
+
+    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+        let session = &ctx.sessions[key];
+        if session.has_workers && !session.outbox.lock().is_attached() {
+            sockets::on_socket_ended(ctx, key);
+        }
+    }
+}
+
+impl SubscriptionUpkeep {
     fn observe(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.is_used = true;
         self.pulls.on_validated(ctx, validated);
@@ -127,80 +231,9 @@ impl SubscriptionUpkeep {
         }
     }
 
-    /// Does the leader's work that has become due, and updates the memory charge. Call it after each input.
-    #[inline]
-    pub fn after_input(&mut self, ctx: &mut LiveContext) {
-        if self.is_used {
-            self.run(ctx);
-        }
-    }
-
-    fn run(&mut self, ctx: &mut LiveContext) {
-        let mut bytes = ctx
-            .state
-            .subscriptions()
-            .map_or(0, table::Subscriptions::memory_bytes);
-        if let Some(leader) = self
-            .leader
-            .as_mut()
-            .filter(|_| self.has_epoch && ctx.role.leads(ctx.state))
-        {
-            leader.run(ctx, self.is_isolated);
-            bytes += leader.memory_bytes();
-        }
-        self.charge.set(bytes);
-    }
-
-    /// Notes that the leader's record for the subscription `id` has been read back.
-    pub fn on_resolved(&mut self, id: Offset) {
-        self.leader
-            .iter_mut()
-            .for_each(|leader| leader.on_resolved(id, Time(0)));
-    }
-
-    /// Notes that the leader's record for the subscription `id` has definitely not been stored. The next one
-    /// waits for `APPEND_RETRY_MS`.
-    pub fn on_not_stored(&mut self, id: Offset, now: Time) {
-        self.leader
-            .iter_mut()
-            .for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
-    }
-
-    /// Handles the timer of the subscription `id`, so that the leader plans its work again.
-    pub fn on_timer(&mut self, id: Offset) {
-        self.leader
-            .iter_mut()
-            .for_each(|leader| leader.on_timer(id));
-    }
-
     pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
         if let Some(leader) = &mut self.leader {
             leader.on_scanned(ctx, scan);
-        }
-    }
-
-    /// Notes that an append of this gateway has failed, whether or not it concerned a subscription.
-    pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
-        let Some(leader) = &mut self.leader else {
-            return;
-        };
-        leader.discard_forecasts();
-        // If the append's outcome is unknown, the store may be unreachable, so that workers can't renew their
-        // leases. Start a grace period, in which no lease expires. Don't do so after a definite failure,
-        // which may mean that the store is full: leases must then still expire, so that the backlog can
-        // shrink.
-        if certainty == FailureCertainty::Indefinite {
-            leader.restart_grace(now);
-        }
-    }
-
-    /// Sets whether the gateway is isolated from its cluster. No lease expires during isolation, or in the
-    /// grace period after it.
-    pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
-        if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
-            self.leader
-                .iter_mut()
-                .for_each(|leader| leader.restart_grace(now));
         }
     }
 }

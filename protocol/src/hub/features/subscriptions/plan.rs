@@ -65,10 +65,10 @@ impl<'a> Planner<'a> {
         let is_in_memory = ctx.config.is_log_in_memory;
         let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
             && ctx.state.backlog_bytes(subscription, is_in_memory) > skip_above_bytes(subscription);
-        let log = ctx.state.readable_log().filter(|_| must_skip);
-        let skip_before = log.map_or(Offset(0), |log| {
-            log.start_within(settings.backlog_bytes_max, is_in_memory)
-        });
+        let skip_before = match ctx.state.readable_log() {
+            Some(log) if must_skip => log.start_within(settings.backlog_bytes_max, is_in_memory),
+            Some(_) | None => Offset(0),
+        };
         Self {
             ctx,
             subscription,
@@ -230,7 +230,7 @@ impl<'a> Planner<'a> {
         }
         let origins = open.iter().map(|(open, _)| open.delivery.message);
         let subscriptions = self.ctx.state.subscriptions()?;
-        let rules = self.ctx.state.rules();
+        let rules = &self.ctx.state.rules;
         let group = self.subscription.settings().dead_letter_group.as_ref();
         let Some(group) = group.filter(|group| subscriptions.is_stored(group, rules)) else {
             return self.skip(origins.chain(waiting.map(|message| message.origin)));
@@ -346,18 +346,19 @@ impl<'a> Planner<'a> {
                 ..message.clone()
             });
         }
-        epoch_prefix
-            .filter(|_| !messages.is_empty())
-            .map(|epoch_prefix| {
-                Body::Assigned(Box::new(Assigned {
-                    subscription: self.subscription.name().clone(),
-                    previous: self.subscription.previous(),
-                    epoch_prefix,
-                    wait_seconds: self.subscription.settings().ack_wait_seconds,
-                    cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
-                    messages,
-                }))
-            })
+        if messages.is_empty() {
+            return None;
+        }
+        epoch_prefix.map(|epoch_prefix| {
+            Body::Assigned(Box::new(Assigned {
+                subscription: self.subscription.name().clone(),
+                previous: self.subscription.previous(),
+                epoch_prefix,
+                wait_seconds: self.subscription.settings().ack_wait_seconds,
+                cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
+                messages,
+            }))
+        })
     }
 
     /// Returns a record that moves the cursor over a stretch of the log that has no message for the

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
     CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest,
@@ -82,7 +83,7 @@ impl Pulls {
             credit: messages_max.clamp(1, PULL_MESSAGES_MAX),
             bytes_max: u64::MAX,
         });
-        if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
+        if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
             return answer(ctx, id, Err(error_of(rejection)));
         }
         let deadline = ctx.now.plus_ms(wait_ms);
@@ -95,7 +96,7 @@ impl Pulls {
                 deadline: Some(deadline),
             },
         );
-        ctx.propose(body, Purpose::Pull(id));
+        ctx.propose(body, Purpose::Feature(FeaturePurpose::Pull(id)));
     }
 
     /// Handles a pull's `Join` record that has been read back, or whose append has definitely failed, in
@@ -171,9 +172,9 @@ impl Pulls {
             }
             _ => {}
         }
-        answers
-            .into_iter()
-            .for_each(|(id, outcome)| self.finish(ctx, id, outcome));
+        for (id, outcome) in answers {
+            self.finish(ctx, id, outcome);
+        }
     }
 
     fn finish(&mut self, ctx: &mut LiveContext, id: CommandId, outcome: PullResult) {
@@ -183,12 +184,12 @@ impl Pulls {
         else {
             return;
         };
-        worker
-            .into_iter()
-            .for_each(|worker| _ = self.by_worker.remove(&worker));
-        deadline
-            .into_iter()
-            .for_each(|deadline| ctx.timers.cancel(deadline, timer(id)));
+        if let Some(worker) = worker {
+            self.by_worker.remove(&worker);
+        }
+        if let Some(deadline) = deadline {
+            ctx.timers.cancel(deadline, timer(id));
+        }
         answer(ctx, id, outcome);
     }
 }

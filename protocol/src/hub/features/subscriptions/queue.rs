@@ -141,9 +141,9 @@ impl Subscription {
         } = stored;
         let mut workers = Workers::restore(&stored.workers);
         for open in stored.open.iter().filter(|open| open.is_leased()) {
-            open.connection_id
-                .iter()
-                .for_each(|id| workers.add_lease(id, open.bytes));
+            if let Some(id) = &open.connection_id {
+                workers.add_lease(id, open.bytes);
+            }
         }
         let open = stored
             .open
@@ -329,9 +329,9 @@ impl Subscription {
                 connection_id: connection_id.clone(),
                 state: OpenState::Leased { until },
             };
-            connection_id
-                .iter()
-                .for_each(|id| self.workers.add_lease(id, open.bytes));
+            if let Some(id) = &connection_id {
+                self.workers.add_lease(id, open.bytes);
+            }
             self.counts.delivered += 1;
             match self.open.insert(message.origin, open) {
                 Some(_) => self.counts.redelivered += 1,
@@ -361,9 +361,10 @@ impl Subscription {
                 }
             };
             let is_in_order = last.replace(message.origin) < Some(message.origin);
-            let worker = picker
-                .pick(lease_bytes(message))
-                .filter(|_| is_available && is_in_order)?;
+            let worker = picker.pick(lease_bytes(message))?;
+            if !is_available || !is_in_order {
+                return None;
+            }
             Some(Lessee {
                 worker: worker.joined,
                 connection_id: worker.connection_id.clone(),
@@ -403,9 +404,9 @@ impl Subscription {
             .map(|open| open.delivery.message)
             .collect();
         self.counts.expired_leases += expired.len() as u64;
-        expired
-            .into_iter()
-            .for_each(|message| self.abandon(message, None, time));
+        for message in expired {
+            self.abandon(message, None, time);
+        }
         for &message in &advanced.ended {
             if message >= self.cursor {
                 self.take_waiting(message);

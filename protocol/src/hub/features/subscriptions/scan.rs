@@ -75,7 +75,7 @@ impl LogScan {
             .skipped
             .get(self.skipped.partition_point(|range| range.end <= offset.0));
         let takes_effect = offset <= self.last && range.is_none_or(|range| range.start > offset.0);
-        if let Some(source) = MessageSource::published_by(&record.body).filter(|_| takes_effect) {
+        if takes_effect && let Some(source) = MessageSource::published_by(&record.body) {
             for (part, group) in source.queued_parts() {
                 let origin = MessageRef { offset, part };
                 let is_wanted = self
@@ -86,7 +86,8 @@ impl LogScan {
                     continue;
                 }
                 if self.bytes_left == 0 {
-                    (self.next, self.next_published_at) = (origin, Some(record.time));
+                    self.next = origin;
+                    self.next_published_at = Some(record.time);
                     return false;
                 }
                 if let Some(message) = source.queued_message(origin, record.time) {

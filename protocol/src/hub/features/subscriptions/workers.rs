@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
 
-use crate::log::{Offset, SubscriptionError, Worker};
+use crate::log::{Offset, Worker};
 use crate::wire::ConnectionId;
 
 /// The maximum number of workers of a subscription. All gateways must ignore the same records, so changing
@@ -76,21 +76,22 @@ impl Workers {
             .find(|worker| worker.connection_id.as_ref() == Some(id))
     }
 
+    /// Returns true if another worker may join. `session` is that worker's, or `None` for a pull. At
+    /// `WORKERS_MAX`, only a session that is a worker already may.
+    pub fn has_room_for(&self, session: Option<&ConnectionId>) -> bool {
+        self.queue.len() < WORKERS_MAX || session.is_some_and(|id| self.sessions.contains(id))
+    }
+
     /// Adds a worker at the back of the queue. If its session is a worker already, the new worker replaces
-    /// the old one. Otherwise this fails if the subscription already has `WORKERS_MAX` workers.
-    pub fn add(&mut self, worker: Worker) -> Result<(), SubscriptionError> {
-        if worker
-            .connection_id
-            .as_ref()
-            .is_some_and(|id| self.sessions.contains(id))
+    /// the old one.
+    pub fn add(&mut self, worker: Worker) {
+        if let Some(id) = &worker.connection_id
+            && self.sessions.contains(id)
         {
             self.remove_where(|other| other.connection_id == worker.connection_id);
-        } else if self.queue.len() >= WORKERS_MAX {
-            return Err(SubscriptionError::TooManyWorkers);
         }
         self.sessions.extend(worker.connection_id.clone());
         self.queue.push_back(worker);
-        Ok(())
     }
 
     pub fn remove_where(&mut self, is_removed: impl Fn(&Worker) -> bool) {
@@ -132,7 +133,9 @@ impl Workers {
                     bytes: load.bytes.saturating_sub(bytes.into()),
                 };
             }
-            _ => _ = self.loads.remove(id),
+            Some(_) | None => {
+                self.loads.remove(id);
+            }
         }
     }
 

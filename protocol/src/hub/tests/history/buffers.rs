@@ -59,7 +59,7 @@ struct Sent {
 
 /// Prunes the naive list by rule, age and count, and then by bytes.
 fn prune(list: &mut [Sent], world: &World) {
-    let rules = world.hub.state.rules();
+    let rules = &world.hub.state.rules;
     for name in GROUPS {
         let newest_first = list
             .iter_mut()
@@ -123,10 +123,10 @@ proptest! {
             prop_assert_eq!(messages, kept().count());
             prop_assert_eq!(bytes, kept().map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum::<usize>());
         }
-        let before = world.hub.state.history().digest();
+        let before = world.hub.state.history.digest();
         world.start();
         world.apply();
-        prop_assert_eq!(world.hub.state.history().digest(), before, "a replay gives the same buffers");
+        prop_assert_eq!(world.hub.state.history.digest(), before, "a replay gives the same buffers");
     }
 }
 

@@ -141,11 +141,11 @@ impl Stored {
                         .map(|receipts| receipts.to_checkpoint(&session.ack_window)),
                 )
             });
-            let mut history = hub.state.history().to_checkpoint();
+            let mut history = hub.state.history.to_checkpoint();
             history.pages.clear();
             (
                 history,
-                hub.state.history().digest(),
+                hub.state.history.digest(),
                 outboxes.collect::<Vec<_>>(),
             )
         };
@@ -233,7 +233,7 @@ proptest! {
             }
         }
         stored.finish_rounds(3);
-        prop_assert_eq!(stored.history_pages().count(), stored.world.hub.state.history().pages().len());
+        prop_assert_eq!(stored.history_pages().count(), stored.world.hub.state.history.pages().len());
     }
 }
 

@@ -21,12 +21,17 @@
 //! session's queue of requests. It is `append_next_batch` that starts the next invocation, or releases a
 //! session that has moved away.
 
+mod live;
+
+pub use live::InvocationUpkeep;
+
 use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::reports;
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::proposals::FeaturePurpose;
 use crate::hub::{
     ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose,
     SessionKey, UserEvent,
@@ -42,7 +47,10 @@ pub const RUNNING_INVOCATIONS_MAX: usize = 16;
 
 /// Stores an invocation's id and response, and the session's new connection state.
 pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
-    let reply = invoked.reply.as_ref().filter(|_| ctx.session.is_some());
+    if ctx.session.is_none() {
+        return;
+    }
+    let reply = invoked.reply.as_ref();
     let body = reply.and_then(|reply| ctx.build_message(MessageSource::Reply(reply), 0));
     ctx.update_session(|session| {
         let response = (!invoked.is_reply_dropped).then_some(body);
@@ -212,13 +220,13 @@ pub fn on_call_done(
     };
     ctx.propose(
         Body::Invoked(invoked),
-        Purpose::Invoke(call.session, invocation),
+        Purpose::Feature(FeaturePurpose::Invoke(call.session, invocation)),
     );
 }
 
 /// Answers an invocation whose `Invoked` record is resolved. `is_stored` is true if the record took effect,
 /// and false if the fold ignored it or its append definitely failed.
-pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
+fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
     let not_stored =
         "The response could not be stored. The invocation may be repeated with the same id.";
     let outcome = if is_stored {
@@ -303,24 +311,23 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
         cancels.retain(|id, _| !invocations.is_answered(xxh3_64(id.as_bytes())));
     }
     let mut cancelled = abort_calls(ctx, key, |id| cancels.contains_key(id));
-    let mut keep = |request: &Request, position: Option<usize>| match &request.message {
-        Upstream::Invoke { invocation_id, .. }
-            if position < cancels.get(invocation_id).copied() =>
+    let mut keep = |request: &Request, position: Option<usize>| {
+        if let Upstream::Invoke { invocation_id, .. } = &request.message
+            && position < cancels.get(invocation_id).copied()
         {
             cancelled.push((invocation_id.clone(), request.bytes));
-            false
+            return false;
         }
-        _ => true,
+        true
     };
     let session = &mut ctx.sessions[key];
     session
         .requests
         .invocations
         .retain(|request| keep(request, None));
-    session
-        .throttle
-        .iter_mut()
-        .for_each(|throttle| throttle.retain(|request| keep(request, None)));
+    if let Some(throttle) = &mut session.throttle {
+        throttle.retain(|request| keep(request, None));
+    }
     let mut positions = 0..;
     requests.retain(|request| keep(request, positions.next()));
     for (id, bytes) in cancelled {

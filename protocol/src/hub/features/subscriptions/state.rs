@@ -5,15 +5,17 @@ use std::ops::Bound;
 
 use super::index::PrefixIndex;
 use super::queue::{Lessee, Patterns, Subscription, reserved_bytes};
-use crate::hub::IgnoreReason;
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
 use crate::hub::features::rules::HubRules;
+use crate::hub::features::state::{Entry, State, StoredState, require_memory};
+use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Advanced, Assigned, Body, BootId, MessageRef, Offset, Record, Settlement, SubscriptionChange,
-    SubscriptionCheckpoint, SubscriptionError, SubscriptionSettings, SubscriptionStart, Time,
-    Transaction, Worker, WorkerChange,
+    Body, BootId, HubCheckpoint, MessageRef, Offset, Settlement, SubscriptionChange,
+    SubscriptionError, SubscriptionSettings, SubscriptionStart, Time, Transaction, Worker,
+    WorkerChange,
 };
-use crate::session::Rejection;
+use crate::session::{MemoryBudget, Rejection};
 use crate::wire::{ConnectionId, GroupName, SubscriptionName};
 
 /// The maximum number of subscriptions in a hub. All gateways must ignore the same records, so changing this
@@ -52,26 +54,141 @@ pub struct RecordEffects {
     pub lessees: Vec<Lessee>,
 }
 
+impl RecordEffects {
+    fn clear(&mut self) {
+        self.changed.clear();
+        self.received.clear();
+        self.lessees.clear();
+    }
+}
+
 impl From<SubscriptionError> for IgnoreReason {
     fn from(error: SubscriptionError) -> Self {
         Self::Rejected(Rejection::Subscription(error))
     }
 }
 
+impl State for Subscriptions {
+    fn save(&self, checkpoint: &mut HubCheckpoint) {
+        checkpoint.subscriptions = self.iter().map(Subscription::to_checkpoint).collect();
+    }
+
+    fn restore(stored: &StoredState) -> Option<Self> {
+        let mut subscriptions = Self::default();
+        for stored in &stored.hub.subscriptions {
+            subscriptions.insert(Subscription::restore(stored.clone()));
+        }
+        Some(subscriptions)
+    }
+
+    /// Creating or enlarging a subscription takes memory.
+    #[inline]
+    fn admit(
+        state: &HubState,
+        body: &Body,
+        _: Time,
+        budget: &MemoryBudget,
+    ) -> Result<(), Rejection> {
+        let Body::Subscription(change) = body else {
+            return Ok(());
+        };
+        let old = state.subscriptions.get(&change.name);
+        let old_bytes = old.map(|old| reserved_bytes(old.settings()));
+        if change.settings.as_ref().map(reserved_bytes) > old_bytes {
+            return require_memory(budget);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+        let all = &state.subscriptions;
+        //CHECK
+        match &entry.record.body {
+            Body::Transaction(transaction) => all.check_transaction(transaction),
+            Body::Subscription(change) => {
+                Ok(all.check_change(entry.offset, change, log_start(state, entry), &state.rules)?)
+            }
+            Body::Worker(change) => Ok(all.check_worker(change)?),
+            Body::Assigned(assigned) => {
+                all.check_previous(&assigned.subscription, assigned.previous)
+            }
+            Body::Advanced(advanced) => {
+                all.check_previous(&advanced.subscription, advanced.previous)
+            }
+            _ => Ok(()),
+        }
+        //END
+    }
+
+    #[inline]
+    fn apply(state: &mut HubState, entry: &Entry) {
+        if state.subscriptions().is_some() || matches!(entry.record.body, Body::Subscription(_)) {
+            let log_start = log_start(state, entry);
+            state
+                .subscriptions
+                .apply_record(entry, log_start, state.time());
+        }
+    }
+
+    fn on_ignored(state: &mut HubState, _: &Entry, _: IgnoreReason) {
+        state.subscriptions.last_record.clear();
+    }
+
+    fn share_bytes(&self) -> usize {
+        self.reserved_bytes + self.worker_count * WORKER_BYTES
+    }
+
+    fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps)
+    }
+}
+
+/// Returns the first offset that can be read, which is the earliest at which a new subscription may start.
+fn log_start(state: &HubState, entry: &Entry) -> Offset {
+    state
+        .readable_log()
+        .map_or(entry.offset, RetainedLog::start)
+}
+
+/// Returns the first offset of the subscription that the record at `offset` creates.
+fn first_offset(start: SubscriptionStart, offset: Offset, log_start: Offset) -> Offset {
+    match start {
+        SubscriptionStart::New => offset,
+        SubscriptionStart::First => log_start,
+        SubscriptionStart::After(after) => Offset(after.0.saturating_add(1)),
+    }
+}
+
+impl HubState {
+    /// Returns the subscriptions, or `None` if the hub has none.
+    #[inline]
+    pub fn subscriptions(&self) -> Option<&Subscriptions> {
+        (self.subscriptions.len() > 0).then_some(&self.subscriptions)
+    }
+
+    /// Returns the size of a subscription's backlog, as counted against its `backlog_bytes_max`. This is the
+    /// larger of two amounts, both for the part of the log that the subscription keeps from being trimmed:
+    ///
+    /// * The approximate size of that part, in bytes. If `is_log_in_memory`, each record has an overhead.
+    /// * A charge for each range of ignored records in that part. The skip list keeps these ranges in memory,
+    ///   and the charge makes the backlog limit bound their number too. `SKIPPED_RANGES_MAX` ranges are
+    ///   charged half of `backlog_bytes_max`.
+    pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
+        let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else {
+            return 0;
+        };
+        let range_bytes = subscription
+            .settings()
+            .backlog_bytes_max
+            .div_ceil(2 * SKIPPED_RANGES_MAX as u64);
+        let skip_list_bytes = range_bytes.saturating_mul(log.skipped_ranges_from(offset) as u64);
+        log.bytes_from(offset, is_log_in_memory)
+            .max(skip_list_bytes)
+    }
+}
+
 impl Subscriptions {
-    /// Restores the state from a checkpoint. Returns `None` if there are no subscriptions.
-    pub fn restore(stored: &[SubscriptionCheckpoint]) -> Option<Box<Self>> {
-        let mut subscriptions = Box::<Self>::default();
-        stored
-            .iter()
-            .for_each(|stored| subscriptions.insert(Subscription::restore(stored.clone())));
-        (!stored.is_empty()).then_some(subscriptions)
-    }
-
-    pub fn to_checkpoint(&self) -> Vec<SubscriptionCheckpoint> {
-        self.iter().map(Subscription::to_checkpoint).collect()
-    }
-
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -132,117 +249,107 @@ impl Subscriptions {
         self.iter().filter_map(Subscription::first_needed).min()
     }
 
-    /// Returns the approximate memory of this state, in bytes.
-    pub fn memory_bytes(&self) -> usize {
-        self.reserved_bytes + self.worker_count * WORKER_BYTES
-    }
-
     /// Returns the changes that the last validated record has made.
     pub fn last_record(&self) -> &RecordEffects {
         &self.last_record
     }
 
-    /// Forgets the changes of the last record. Call it before each record.
-    pub fn begin_record(&mut self) {
-        let RecordEffects {
-            changed,
-            received,
-            lessees,
-        } = &mut self.last_record;
-        changed.clear();
-        received.clear();
-        lessees.clear();
-    }
-
-    /// Returns the steps spent on matching group names since the last call.
-    pub fn take_steps(&mut self) -> usize {
-        std::mem::take(&mut self.steps)
-    }
-
-    /// Applies a record that concerns only subscriptions. `log_start` is the first offset that can be read,
-    /// and so the earliest at which a new subscription may start. `time` is the fold's time. Fails if the
-    /// record must be ignored.
-    pub fn apply(
-        &mut self,
-        offset: Offset,
-        record: &Record,
-        log_start: Offset,
-        rules: &HubRules,
-        time: Time,
-    ) -> Result<(), IgnoreReason> {
+    /// Applies a record that takes effect. `time` is the fold's time.
+    fn apply_record(&mut self, entry: &Entry, log_start: Offset, time: Time) {
+        self.last_record.clear();
+        let Entry { offset, record, .. } = *entry;
+        let boot = record.key.append.boot;
+        //APPLY
         match &record.body {
-            Body::Subscription(change) => Ok(self.change(offset, change, log_start, rules)?),
-            Body::Worker(change) => {
-                Ok(self.change_worker(offset, record.key.append.boot, change)?)
+            Body::Subscription(change) => self.change(offset, change, log_start),
+            Body::Worker(change) => self.change_worker(offset, boot, change),
+            Body::Assigned(assigned) => {
+                let lessees = self.update(&assigned.subscription, |found| {
+                    found.assign(offset, assigned, time)
+                });
+                self.last_record.lessees = lessees.unwrap_or_default();
             }
-            Body::Assigned(assigned) => self.assign(offset, assigned, time),
-            Body::Advanced(advanced) => self.advance(offset, advanced, time),
-            _ => Ok(()),
+            Body::Advanced(advanced) => {
+                self.update(&advanced.subscription, |found| {
+                    found.advance(offset, advanced, false, time)
+                });
+            }
+            _ => {}
         }
-    }
-
-    /// Applies a record that publishes and takes effect: adds its messages to the subscriptions that take
-    /// them. If it is a transaction, it must have passed `check_transaction`, and `apply_transaction` runs
-    /// first.
-    pub fn apply_publish(&mut self, offset: Offset, body: &Body, time: Time) {
-        if let Body::Transaction(transaction) = body {
+        //END
+        if let Body::Transaction(transaction) = &record.body {
             self.apply_transaction(offset, transaction, time);
         }
-        MessageSource::published_by(body)
-            .into_iter()
-            .for_each(|source| self.receive(offset, source));
+        if let Some(source) = MessageSource::published_by(&record.body) {
+            self.receive(offset, source);
+        }
+        if let Some(downtime_ms) = entry.downtime_ms() {
+            for subscription in self.by_id.values_mut() {
+                subscription.extend_leases(downtime_ms);
+            }
+        }
+        if let Some(gone_boot) = entry.gone_boot {
+            self.remove_workers(|other| other == gone_boot);
+        }
+        if let Body::Booted { .. } = record.body {
+            self.remove_workers(|other| other != boot);
+        }
     }
 
-    /// Applies the `Subscription` record at `offset`, which creates a subscription, replaces its settings or
-    /// deletes it.
-    fn change(
-        &mut self,
+    /// Checks the record at `offset`, which creates a subscription, replaces its settings or deletes it.
+    fn check_change(
+        &self,
         offset: Offset,
         change: &SubscriptionChange,
         log_start: Offset,
         rules: &HubRules,
     ) -> Result<(), SubscriptionError> {
         let Some(settings) = &change.settings else {
-            self.remove(&change.name);
             return Ok(());
         };
         let existing = self.get(&change.name);
         if existing.is_some_and(|existing| !has_same_groups(existing.settings(), settings)) {
             return Err(SubscriptionError::GroupsChanged);
         }
-        if settings
-            .dead_letter_group
-            .as_ref()
-            .is_some_and(|group| !self.is_stored(group, rules))
+        if let Some(group) = &settings.dead_letter_group
+            && !self.is_stored(group, rules)
         {
             return Err(SubscriptionError::DeadLettersNotKept);
         }
         if self.has_dead_letter_cycle(settings) {
             return Err(SubscriptionError::DeadLetterCycle);
         }
-        if let Some(mut subscription) = self.remove(&change.name) {
-            subscription.set_settings(settings.clone());
-            self.insert(subscription);
+        if existing.is_some() {
             return Ok(());
         }
         if self.len() >= SUBSCRIPTIONS_MAX {
             return Err(SubscriptionError::TooManySubscriptions);
         }
-        let start = match change.start {
-            SubscriptionStart::New => offset,
-            SubscriptionStart::First => log_start,
-            SubscriptionStart::After(after) => Offset(after.0.saturating_add(1)),
-        };
+        let start = first_offset(change.start, offset, log_start);
         if !(log_start..=offset).contains(&start) {
             return Err(SubscriptionError::Compacted);
         }
-        self.insert(Subscription::new(
-            change.name.clone(),
-            settings.clone(),
-            offset,
-            start,
-        ));
         Ok(())
+    }
+
+    /// Applies a record that has passed `check_change`.
+    fn change(&mut self, offset: Offset, change: &SubscriptionChange, log_start: Offset) {
+        let existing = self.remove(&change.name);
+        let Some(settings) = change.settings.clone() else {
+            return;
+        };
+        if let Some(mut subscription) = existing {
+            subscription.set_settings(settings);
+            self.insert(subscription);
+        } else {
+            let start = first_offset(change.start, offset, log_start);
+            self.insert(Subscription::new(
+                change.name.clone(),
+                settings,
+                offset,
+                start,
+            ));
+        }
     }
 
     /// Returns true if a subscription with these settings could get its own dead letters back, directly or as
@@ -300,14 +407,25 @@ impl Subscriptions {
         Some(result)
     }
 
-    /// Applies the `Worker` record that `boot` has appended at `offset`, which adds or removes a worker. Only
-    /// adding can fail.
-    fn change_worker(
-        &mut self,
-        offset: Offset,
-        boot: BootId,
-        change: &WorkerChange,
-    ) -> Result<(), SubscriptionError> {
+    /// Checks that a worker can join. Leaving never fails.
+    fn check_worker(&self, change: &WorkerChange) -> Result<(), SubscriptionError> {
+        let WorkerChange::Join {
+            subscription,
+            connection_id,
+            ..
+        } = change
+        else {
+            return Ok(());
+        };
+        let subscription = self.get(subscription).ok_or(SubscriptionError::NotFound)?;
+        if !subscription.workers.has_room_for(connection_id.as_ref()) {
+            return Err(SubscriptionError::TooManyWorkers);
+        }
+        Ok(())
+    }
+
+    /// Applies the `Worker` record that `boot` has appended at `offset`, which adds or removes a worker.
+    fn change_worker(&mut self, offset: Offset, boot: BootId, change: &WorkerChange) {
         match change {
             &WorkerChange::Join {
                 ref subscription,
@@ -322,8 +440,7 @@ impl Subscriptions {
                     credit,
                     bytes_max,
                 };
-                self.update(subscription, |found| found.workers.add(worker))
-                    .ok_or(SubscriptionError::NotFound)??;
+                self.update(subscription, |found| found.workers.add(worker));
             }
             WorkerChange::Unsubscribe {
                 subscription,
@@ -342,25 +459,17 @@ impl Subscriptions {
                 });
             }
         }
-        Ok(())
     }
 
     /// Removes the workers that were added by boots which are gone. The workers' leases stay valid.
-    pub fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
-        self.by_id
-            .values_mut()
-            .for_each(|found| found.workers.remove_where(|worker| is_gone(worker.boot)));
+    fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
+        for found in self.by_id.values_mut() {
+            found.workers.remove_where(|worker| is_gone(worker.boot));
+        }
         self.worker_count = self
             .iter()
             .map(|subscription| subscription.workers.len())
             .sum();
-    }
-
-    /// Makes all current leases last longer.
-    pub fn extend_leases(&mut self, extra_ms: u64) {
-        self.by_id
-            .values_mut()
-            .for_each(|found| found.extend_leases(extra_ms));
     }
 
     /// Checks that a record of the leader is not outdated. Each such record names, as `previous`, the offset
@@ -382,44 +491,13 @@ impl Subscriptions {
         }
     }
 
-    /// Applies the `Assigned` record at `offset`, with which the leader leases messages to workers.
-    fn assign(
-        &mut self,
-        offset: Offset,
-        assigned: &Assigned,
-        time: Time,
-    ) -> Result<(), IgnoreReason> {
-        self.check_previous(&assigned.subscription, assigned.previous)?;
-        let lessees = self.update(&assigned.subscription, |found| {
-            found.assign(offset, assigned, time)
-        });
-        self.last_record.lessees = lessees.unwrap_or_default();
-        Ok(())
-    }
-
-    /// Applies the `Advanced` record at `offset`, with which the leader ends leases that have run out, drops
-    /// messages and moves the cursor.
-    fn advance(
-        &mut self,
-        offset: Offset,
-        advanced: &Advanced,
-        time: Time,
-    ) -> Result<(), IgnoreReason> {
-        self.check_previous(&advanced.subscription, advanced.previous)?;
-        self.update(&advanced.subscription, |found| {
-            found.advance(offset, advanced, false, time)
-        });
-        Ok(())
-    }
-
     /// Checks a transaction's conditions on subscriptions:
     ///
     /// * Its settlements must be well-formed, and each must name a lease that is still current.
     /// * If it has `advanced`, it is the leader's transaction for publishing dead letters, and must pass
     ///   `check_previous`.
-    ///
-    /// This changes nothing, because another of the transaction's conditions may still fail.
-    pub fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
+
+    fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
         let Transaction {
             settlements,
             advanced,
@@ -436,9 +514,10 @@ impl Subscriptions {
         if !settlements.iter().all(is_current) || Settlement::validate_all(settlements).is_err() {
             return Err(SubscriptionError::Stale.into());
         }
-        advanced
-            .iter()
-            .try_for_each(|advanced| self.check_previous(&advanced.subscription, advanced.previous))
+        match advanced {
+            Some(advanced) => self.check_previous(&advanced.subscription, advanced.previous),
+            None => Ok(()),
+        }
     }
 
     /// Applies the settlements of a transaction that takes effect. If the transaction publishes dead letters,

@@ -1,0 +1,100 @@
+//! Sorts records by the special treatment that the fold gives them.
+
+use super::bulk::BulkChange;
+use super::messages::MessageSource;
+use super::verdict::Condition;
+use crate::log::{Body, Invoked, Selection};
+
+/// The special treatment that the fold gives a kind of record.
+#[derive(Debug, Clone, Copy)]
+pub enum RecordClass<'a> {
+    /// The record needs no special treatment.
+    Plain,
+    /// The record is ignored unless a condition on its session holds.
+    Conditional(Condition),
+    /// The record contains messages. A checkpoint may refer to such a message by its place in the log, so a
+    /// restore must be able to rebuild the message from the record.
+    Delivery(MessageSource<'a>),
+    /// The record changes each selected session. It is applied in batches, a limited number of sessions at a
+    /// time, and not by `apply_record`.
+    Bulk(&'a Selection, BulkChange<'a>),
+}
+
+impl<'a> RecordClass<'a> {
+    /// Returns the record's *selection*, if it has one: the application's description of the sessions that
+    /// the record addresses, such as all sessions of a user. Those sessions must be found before the record
+    /// is applied.
+    pub fn selection(self) -> Option<&'a Selection> {
+        match self {
+            Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
+            Self::Bulk(selection, _) => Some(selection),
+            Self::Delivery(
+                MessageSource::Published(_)
+                | MessageSource::Reply(_)
+                | MessageSource::Transaction(_)
+                | MessageSource::Presence(_)
+                | MessageSource::Assigned(_)
+                | MessageSource::Streamed(_),
+            ) => None,
+            Self::Plain | Self::Conditional(_) => None,
+        }
+    }
+}
+
+/// Returns the class of a record.
+pub fn classify(body: &Body) -> RecordClass<'_> {
+    use RecordClass::{Bulk, Conditional, Delivery, Plain};
+    match body {
+        Body::Published(published) => Delivery(MessageSource::Published(published)),
+        Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
+        Body::Transaction(transaction) => Delivery(MessageSource::Transaction(transaction)),
+        Body::Streamed(streamed) => Delivery(MessageSource::Streamed(streamed)),
+        Body::Handled {
+            reply: Some(reply), ..
+        }
+        | Body::Invoked(Invoked {
+            reply: Some(reply), ..
+        }) => Delivery(MessageSource::Reply(reply)),
+        Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
+        Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
+        Body::Ended {
+            attach_offset: Some(offset),
+            ..
+        } => Conditional(Condition::AttachedAt(*offset)),
+        Body::Added {
+            selection, groups, ..
+        } => Bulk(selection, BulkChange::Join(groups)),
+        Body::Removed { selection, groups } => Bulk(selection, BulkChange::Leave(groups)),
+        Body::Closed {
+            selection,
+            reason,
+            notify_disconnected,
+        } => Bulk(
+            selection,
+            BulkChange::Close {
+                reason,
+                notify: *notify_disconnected,
+            },
+        ),
+        Body::Opened(_)
+        | Body::Ended {
+            attach_offset: None,
+            ..
+        }
+        | Body::Refused(_) => Plain,
+        Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => {
+            Plain
+        }
+        Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => {
+            Plain
+        }
+        Body::Released { .. } | Body::Acked { .. } => Plain,
+        Body::Handled { reply: None, .. }
+        | Body::Invoked(Invoked { reply: None, .. })
+        | Body::Notified { .. } => Plain,
+        Body::LogStart(_) | Body::Subscription(_) | Body::Worker(_) | Body::Advanced(_) => Plain,
+        Body::Assigned(assigned) => Delivery(MessageSource::Assigned(assigned)),
+        Body::Configured { .. } | Body::Producer(_) => Plain,
+        Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
+    }
+}

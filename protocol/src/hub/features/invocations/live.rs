@@ -1,0 +1,36 @@
+//! The hooks of invocations.
+
+use std::sync::Arc;
+
+use crate::hub::features::hooks::Feature;
+use crate::hub::proposals::FeaturePurpose;
+use crate::hub::sessions::requests;
+use crate::hub::{LiveContext, SessionKey, ValidatedRecord};
+use crate::session::MemoryBudget;
+
+/// Continues a session's invocations. Their state is in the sessions.
+#[derive(Debug)]
+pub struct InvocationUpkeep;
+
+impl Feature for InvocationUpkeep {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self
+    }
+
+    fn on_outcome(
+        &mut self,
+        ctx: &mut LiveContext,
+        purpose: FeaturePurpose,
+        validated: Option<&ValidatedRecord>,
+    ) {
+        if let FeaturePurpose::Invoke(key, invocation) = purpose {
+            let is_stored = validated.is_some_and(ValidatedRecord::takes_effect);
+            super::on_resolved(ctx, key, invocation, is_stored);
+            requests::append_next_batch(ctx, key);
+        }
+    }
+
+    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+        super::start_waiting(ctx, key);
+    }
+}

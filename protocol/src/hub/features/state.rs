@@ -1,0 +1,294 @@
+//! The hub-wide state of the fold, and the hooks by which a feature takes part in it.
+//!
+//! This state depends only on the log, so it is the same on every gateway. It contains no sessions.
+
+use super::dedup::StoredPages;
+use super::history::buffers::StoredHistoryPages;
+use super::{HubState, each_state};
+use crate::hub::apply::state::LogState;
+use crate::hub::apply::verdict::{IgnoreReason, Verdict};
+use crate::hub::ownership::nodes::Nodes;
+use crate::log::{Body, BootId, HubCheckpoint, Offset, Record, Rules, Time};
+use crate::session::{MemoryBudget, Rejection};
+
+/// The hub-wide part of a feature.
+///
+/// A record takes effect only if it passes the `check` of all features. Then all of them `apply` it, and
+/// otherwise all get `on_ignored`. A hook that takes the whole `HubState` may read the other features'
+/// state. Those that come earlier in the list have already applied the record.
+pub trait State: Default {
+    /// Returns the state before the first record. `boot`, this gateway's boot, may only seed a hash
+    /// function.
+    fn new(_boot: BootId) -> Self {
+        Self::default()
+    }
+
+    /// Adds the state to the hub part of a checkpoint.
+    fn save(&self, checkpoint: &mut HubCheckpoint);
+
+    /// Restores the state. Returns `None` if a page that it needs is missing or invalid.
+    fn restore(stored: &StoredState) -> Option<Self>;
+
+    /// Checks a request's record before it is appended (R4). Unlike the other hooks, this one may depend
+    /// on the clock and on this gateway's memory.
+    fn admit(
+        _state: &HubState,
+        _body: &Body,
+        _now: Time,
+        _budget: &MemoryBudget,
+    ) -> Result<(), Rejection> {
+        Ok(())
+    }
+
+    /// Returns the reason to ignore a record, if there is one.
+    fn check(_state: &HubState, _entry: &Entry) -> Result<(), IgnoreReason> {
+        Ok(())
+    }
+
+    /// Applies a record that takes effect.
+    fn apply(_state: &mut HubState, _entry: &Entry) {}
+
+    /// Notes a record that is ignored.
+    fn on_ignored(_state: &mut HubState, _entry: &Entry, _reason: IgnoreReason) {}
+
+    /// Adapts the state to the hub's new rules.
+    fn on_rules_changed(_state: &mut HubState, _old: &Rules) {}
+
+    /// Returns the bytes to charge to the memory share for hub-wide state.
+    fn share_bytes(&self) -> usize {
+        0
+    }
+
+    /// Returns the work done since the last call, in steps (R15).
+    fn take_steps(&mut self) -> usize {
+        0
+    }
+}
+
+/// A record at its place in the log.
+pub struct Entry<'a> {
+    pub offset: Offset,
+    pub record: &'a Record,
+    /// The boot that is gone if the record takes effect. Only in a shared log.
+    pub gone_boot: Option<BootId>,
+}
+
+impl Entry<'_> {
+    /// Returns the time for which the hub was down before this record, in milliseconds, if it was. Nothing
+    /// that expires may age during that time.
+    pub fn downtime_ms(&self) -> Option<u64> {
+        let Body::Booted { downtime_ms, .. } = self.record.body else {
+            return None;
+        };
+        (downtime_ms > 0).then_some(downtime_ms)
+    }
+}
+
+/// The parts of a checkpoint that hold hub-wide state.
+pub struct StoredState<'a> {
+    pub hub: &'a HubCheckpoint,
+    /// The application requests and message ids that are remembered for deduplication.
+    pub request_pages: &'a StoredPages,
+    pub history_pages: &'a StoredHistoryPages,
+    /// This gateway's boot, as for `State::new`.
+    pub boot: BootId,
+}
+
+impl HubState {
+    /// Returns the state before the first record. `boot`, this gateway's boot, only seeds hash functions.
+    pub fn new(boot: BootId) -> Self {
+        let mut state = Self::default();
+        each_state!(part in &mut state => *part = State::new(boot));
+        state
+    }
+
+    /// Restores the state from a checkpoint taken at offset `applied`. Returns `None` if a page is missing
+    /// or invalid.
+    pub fn restore(applied: Offset, stored: &StoredState) -> Option<Self> {
+        let mut state = Self {
+            log: LogState::restore(applied, stored.hub),
+            ..Self::default()
+        };
+        each_state!(part in &mut state => *part = State::restore(stored)?);
+        Some(state)
+    }
+
+    /// Returns the state as the hub part of a checkpoint, without the pages. The fields that describe the
+    /// chunks are left for the checkpointer to fill in.
+    pub fn to_checkpoint(&self) -> HubCheckpoint {
+        let mut checkpoint = HubCheckpoint::default();
+        self.log.save(&mut checkpoint);
+        each_state!(part in &self => part.save(&mut checkpoint));
+        checkpoint
+    }
+
+    /// Checks a request's record before it is appended (R4).
+    pub fn admit(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
+        each_state!(type S => S::admit(self, body, now, budget)?);
+        Ok(())
+    }
+
+    /// Decides whether the next record of the log takes effect, and applies it to this state.
+    pub fn fold(&mut self, offset: Offset, record: &Record) -> Verdict {
+        let entry = Entry {
+            offset,
+            record,
+            gone_boot: self.boot_ended_by(record),
+        };
+        let advanced = self.log.advance(offset, record, entry.gone_boot);
+        if let Err(reason) = advanced.and_then(|()| self.check(&entry)) {
+            each_state!(type S => S::on_ignored(self, &entry, reason));
+            return Verdict::Ignored(reason);
+        }
+        each_state!(type S => S::apply(self, &entry));
+        Verdict::TakesEffect
+    }
+
+    fn check(&self, entry: &Entry) -> Result<(), IgnoreReason> {
+        each_state!(type S => S::check(self, entry)?);
+        Ok(())
+    }
+
+    /// Tells all features that the rules have changed.
+    pub(super) fn on_rules_changed(&mut self, old: &Rules) {
+        each_state!(type S => S::on_rules_changed(self, old));
+    }
+
+    /// Returns the bytes to charge to the memory share for hub-wide state.
+    pub fn share_bytes(&self) -> usize {
+        let mut bytes = 0;
+        each_state!(part in &self => bytes += part.share_bytes());
+        bytes
+    }
+
+    /// Returns the work that the features have done since the last call, in steps.
+    pub fn take_steps(&mut self) -> usize {
+        let mut steps = 0;
+        each_state!(part in &mut self => steps += part.take_steps());
+        steps
+    }
+
+    /// Returns the offset of the last validated record.
+    pub fn applied(&self) -> Option<Offset> {
+        self.log.applied
+    }
+
+    /// Returns the approximate bytes of the records validated since this state was created or restored.
+    pub fn applied_bytes(&self) -> u64 {
+        self.log.applied_bytes
+    }
+
+    /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live
+    /// boots count, including the `NodeStarted` that makes a boot live. The time never decreases, even with
+    /// clock skew.
+    pub fn time(&self) -> Time {
+        self.log.time
+    }
+
+    /// Returns the gateways that share the log.
+    pub fn nodes(&self) -> &Nodes {
+        &self.log.nodes
+    }
+
+    /// Returns true if several gateways may write the log.
+    pub fn is_shared(&self) -> bool {
+        !self.log.nodes.is_empty()
+    }
+
+    /// Returns true if the record at `offset` has already been validated.
+    pub fn is_validated(&self, offset: Offset) -> bool {
+        self.log.applied.is_some_and(|applied| offset <= applied)
+    }
+
+    /// Returns the boot that is gone if `record` takes effect.
+    pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
+        self.log.boot_ended_by(record)
+    }
+}
+
+/// Fails if the memory share for hub-wide state is full.
+pub fn require_memory(budget: &MemoryBudget) -> Result<(), Rejection> {
+    if budget.hub_state_bytes() >= budget.hub_state_bytes_max() {
+        return Err(Rejection::NoMemory);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
+
+    fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
+        let boot = AppendKey {
+            boot: BootId(1),
+            counter,
+            resolved_below: 0,
+        };
+        let request = request.map(|id| IdempotencyKey {
+            digest: RequestDigest { id, fingerprint: 0 },
+            window_seconds: 1,
+            window_size: 10,
+            is_strict: false,
+            first_sent_at: None,
+        });
+        let body = Body::Notified {
+            connection_ids: Vec::new(),
+        };
+        Record {
+            key: Key {
+                append: boot,
+                ack: None,
+                request,
+            },
+            time: Time(time),
+            sequence_ack: None,
+            body,
+            producer: None,
+        }
+    }
+
+    #[test]
+    fn time_never_decreases_whatever_the_record_timestamps() {
+        let mut state = HubState::default();
+        assert_eq!(
+            state.fold(Offset(0), &record(500, 1, Some(1))),
+            Verdict::TakesEffect
+        );
+        assert_eq!(
+            state.fold(Offset(1), &record(20, 2, Some(2))),
+            Verdict::TakesEffect
+        );
+        assert_eq!(state.time(), Time(500));
+        // Remembered as of 500, not of 20.
+        state.fold(Offset(2), &record(1_400, 3, None));
+        let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
+        assert_eq!(
+            state.fold(Offset(3), &record(1_400, 4, Some(2))),
+            duplicate_request
+        );
+    }
+
+    #[test]
+    fn a_duplicate_append_is_distinguished_from_a_duplicate_request() {
+        let mut state = HubState::default();
+        assert_eq!(
+            state.fold(Offset(0), &record(1, 1, Some(1))),
+            Verdict::TakesEffect
+        );
+        let duplicate_append = Verdict::Ignored(IgnoreReason::DuplicateAppend);
+        assert_eq!(
+            state.fold(Offset(1), &record(1, 1, Some(1))),
+            duplicate_append
+        );
+        let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
+        assert_eq!(
+            state.fold(Offset(2), &record(1, 2, Some(1))),
+            duplicate_request
+        );
+        assert_eq!(
+            (state.applied(), state.is_validated(Offset(3))),
+            (Some(Offset(2)), false)
+        );
+    }
+}
