@@ -286,6 +286,21 @@ fn the_apply_side_and_the_features_see_only_their_context() {
     }
 }
 
+/// The hooks of `State` get no context, and the files that implement them must not need one either.
+#[test]
+fn hub_wide_state_sees_neither_sessions_nor_settings() {
+    for (file, text) in rust_files("protocol/src/hub/features") {
+        if !file.ends_with("/state.rs") {
+            continue;
+        }
+        for (number, line) in production_lines(&file, &text) {
+            for word in ["ApplyContext", "LiveContext", "HubConfig", "SessionTable"] {
+                assert!(!names_word(line, word), "{file}:{number} uses {word}");
+            }
+        }
+    }
+}
+
 /// Returns true if `word` is a whole identifier in `line`.
 fn names_word(line: &str, word: &str) -> bool {
     line.split(|c: char| !c.is_alphanumeric() && c != '_')

@@ -7,7 +7,8 @@ use std::task::Waker;
 use bytes::BytesMut;
 use oncewire_protocol::hub::{Hub, HubConfig, Input, OpenId, Output, ResumeOptions, ResumeRequest};
 use oncewire_protocol::log::{
-    Body, BootId, FailureCertainty, Offset, Record, Time, TransactionItem,
+    Body, BootId, FailureCertainty, MessageRecord, Offset, Record, SessionRecord,
+    SubscriptionRecord, Time, TransactionItem, WebhookRecord,
 };
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, TransmitStatus};
 use oncewire_protocol::wire::{
@@ -43,7 +44,7 @@ pub fn log(data: &[u8]) {
     let names: Vec<_> = log
         .iter()
         .filter_map(|(_, record)| match &record.body {
-            Body::Opened(opened) => Some((
+            Body::Session(SessionRecord::Opened(opened)) => Some((
                 opened.identity.connection_id.to_string(),
                 opened.identity.subprotocol,
             )),
@@ -80,17 +81,21 @@ fn is_publishable(record: &Record) -> bool {
     let is_valid_item =
         |item: &TransactionItem| is_valid(&item.message.payload, &item.message.metadata);
     match &record.body {
-        Body::Published(published) => is_valid(&published.payload, &published.metadata),
-        Body::Sent(sent) => is_valid(&sent.payload, &sent.metadata),
-        Body::Handled {
+        Body::Message(MessageRecord::Published(published)) => {
+            is_valid(&published.payload, &published.metadata)
+        }
+        Body::Message(MessageRecord::Sent(sent)) => is_valid(&sent.payload, &sent.metadata),
+        Body::Webhook(WebhookRecord::Handled {
             reply: Some(reply), ..
-        } => is_valid(&reply.payload, &reply.metadata),
-        Body::Transaction(transaction) => transaction.items.iter().all(is_valid_item),
-        Body::Assigned(assigned) => assigned
+        }) => is_valid(&reply.payload, &reply.metadata),
+        Body::Message(MessageRecord::Transaction(transaction)) => {
+            transaction.items.iter().all(is_valid_item)
+        }
+        Body::Subscription(SubscriptionRecord::Assigned(assigned)) => assigned
             .messages
             .iter()
             .all(|it| is_valid(&it.payload, &it.metadata)),
-        Body::Streamed(streamed) => streamed
+        Body::Message(MessageRecord::Streamed(streamed)) => streamed
             .parts()
             .iter()
             .all(|part| is_valid(part, &streamed.stream.options.metadata)),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::hub::{Hub, RulesStatus, WantedRules};
-use oncewire_protocol::log::Rules;
+use oncewire_protocol::log::{Body, MessageRecord, Rules};
 use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -378,19 +378,22 @@ impl Engine {
     pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
         let rules = || self.0.current_config.get().rules(name.as_str());
         match action {
-            Action::ChangeProducer(producer) => !producer.is_removed,
-            Action::Send(sent) => {
+            Action::Append(Body::Producer(producer)) => !producer.is_removed,
+            Action::Append(Body::Message(MessageRecord::Sent(sent))) => {
                 let rules = rules();
                 let id = rules
                     .message_id_key()
                     .and_then(|key| sent.metadata.get_ignoring_case(key));
                 id.is_some_and(|id| !id.is_empty()) || rules.keeps(sent)
             }
-            Action::Transact { items, .. } => {
+            Action::Append(Body::Message(MessageRecord::Transaction(transaction))) => {
                 let rules = rules();
-                items.iter().any(|item| rules.keeps(&item.message))
+                transaction
+                    .items
+                    .iter()
+                    .any(|item| rules.keeps(&item.message))
             }
-            _ => false,
+            Action::Append(_) | Action::Add { .. } | Action::Close { .. } => false,
         }
     }
 }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::{Audience, Producer, Selection, Sent};
+use oncewire_protocol::log::{self, Audience, HistoryRecord, Producer, Selection, Sent};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::audit::RequestAudit;
@@ -38,25 +38,21 @@ pub(super) async fn run(
             groups: vec![call.group()?],
             rewind: query.rewind()?,
         },
-        OperationKind::RemoveFromGroup => Action::Remove {
-            selection: selection(),
-            groups: vec![call.group()?],
-        },
-        OperationKind::RemoveFromAllGroups => Action::Remove {
-            selection: selection(),
-            groups: Vec::new(),
-        },
-        OperationKind::DeleteHistory => Action::DeleteHistory(call.group()?),
-        OperationKind::RemoveProducer => Action::ChangeProducer(Producer {
+        OperationKind::RemoveFromGroup => Action::remove(selection(), vec![call.group()?]),
+        OperationKind::RemoveFromAllGroups => Action::remove(selection(), Vec::new()),
+        OperationKind::DeleteHistory => Action::Append(log::Body::History(
+            HistoryRecord::HistoryDeleted(call.group()?),
+        )),
+        OperationKind::RemoveProducer => Action::Append(log::Body::Producer(Producer {
             name_hash: call.producer()?.to_hash(),
             is_removed: true,
-        }),
-        OperationKind::FenceProducer => Action::ChangeProducer(Producer {
+        })),
+        OperationKind::FenceProducer => Action::Append(log::Body::Producer(Producer {
             name_hash: call.producer()?.to_hash(),
             is_removed: false,
-        }),
+        })),
         OperationKind::DeleteSubscription => {
-            Action::DeleteSubscription(call.subscription()?.clone())
+            Action::delete_subscription(call.subscription()?.clone())
         }
         OperationKind::PutSubscription => {
             return subscriptions::put(api, request, body, audit).await;
@@ -104,7 +100,7 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
         None
     };
     let metadata = body::metadata(&head.headers, id_key.as_deref())?;
-    let action = Action::Send(Sent {
+    let action = Action::send(Sent {
         selection,
         ttl_seconds,
         payload,
@@ -142,7 +138,7 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     if !settlements.is_empty() {
         caller.authorize(Right::SubscriptionConsume, call.hub.as_str())?;
     }
-    let action = Action::Transact { items, settlements };
+    let action = Action::transact(items, settlements);
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
@@ -188,7 +184,7 @@ async fn change_groups_in_bulk(
             groups,
             rewind: None,
         },
-        _ => Action::Remove { selection, groups },
+        _ => Action::remove(selection, groups),
     };
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
@@ -233,12 +229,12 @@ async fn change_permission(
     allow: bool,
 ) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
-    let action = Action::ChangePermission {
-        connection_id: call.connection_id()?,
-        permission: call.permission()?,
-        group: target_name(query)?,
+    let action = Action::change_permission(
+        call.connection_id()?,
+        call.permission()?,
+        target_name(query)?,
         allow,
-    };
+    );
     match execute(api, request, action, &[]).await? {
         // Revoking a permission from an unknown connection succeeds.
         Err(CommandError::UnknownConnection) if !allow => {

@@ -227,16 +227,12 @@ pub(super) async fn put(
             .chain(dead_letter_group),
     );
     let start = Start::parse(&settings.from)?;
-    let mut settings = Box::new(settings.validate()?);
+    let mut settings = settings.validate()?;
     let CommandTarget::Hub(hub) = api.find_hub(request, || true).await? else {
         return Err(RestError::unavailable());
     };
     settings.backlog_bytes_max = api.engine.backlog_bytes_max(&request.call.hub, &hub);
-    let action = Action::PutSubscription {
-        name: name.clone(),
-        settings,
-        start: start.in_log(hub.epoch()),
-    };
+    let action = Action::put_subscription(name.clone(), settings, start.in_log(hub.epoch()));
     let outcome = execute(api, request, action, &body.bytes).await?;
     let ActionOutcome {
         is_created,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::StoragePressure;
-use oncewire_protocol::log::{Body, FailureCertainty, Record, Time};
+use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
@@ -126,7 +126,7 @@ impl FaultInjector {
     fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
         if !records
             .iter()
-            .any(|record| matches!(record.body, Body::Published(_)))
+            .any(|record| matches!(record.body, Body::Message(MessageRecord::Published(_))))
         {
             return None;
         }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use lru::LruCache;
 use oncewire_protocol::hub::{FoldObserver, Observer};
-use oncewire_protocol::log::{AppendKey, Body, FailureCertainty, Record, SessionIdentity};
+use oncewire_protocol::log::{
+    AppendKey, Body, FailureCertainty, MessageRecord, Record, SessionIdentity,
+};
 use oncewire_protocol::session::DeliveryObserver;
 use oncewire_protocol::wire::HubName;
 use opentelemetry::trace::{SpanBuilder, SpanKind};
@@ -149,7 +151,7 @@ impl MessageTracer {
     /// Returns the ids of the root span if `record` is a client's publish and is sampled. `hash` is the hash
     /// of the record's key, and becomes the trace id.
     fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
-        if !matches!(record.body, Body::Published(_)) {
+        if !matches!(record.body, Body::Message(MessageRecord::Published(_))) {
             return None;
         }
         self.tracer.sample(hash)

@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{CheckpointChange, NatsStore, Store, StoreErrorCause};
 use oncewire_protocol::log::{
-    Body, BootId, CheckpointKey, Offset, Proposer, Published, Record, Time,
+    Body, BootId, CheckpointKey, HistoryRecord, MessageRecord, Offset, Proposer, Published, Record,
+    Time,
 };
 use oncewire_protocol::wire::{HubName, Metadata, Payload, PayloadKind};
 use oncewire_test_nats::Nats;
@@ -105,7 +106,7 @@ fn record(body: Body) -> Arc<Record> {
 }
 
 fn published(bytes: usize) -> Arc<Record> {
-    record(Body::Published(Published {
+    record(Body::Message(MessageRecord::Published(Published {
         publisher: None,
         user_id: None,
         groups: Vec::new(),
@@ -116,7 +117,7 @@ fn published(bytes: usize) -> Arc<Record> {
             bytes: vec![7; bytes].into(),
         },
         metadata: Metadata::default(),
-    }))
+    })))
 }
 
 #[tokio::test]
@@ -138,9 +139,11 @@ async fn a_burst_leaves_room_for_the_records_that_free_space() {
         .map(|outcome| outcome.err().map(|error| error.cause));
     let full = Some(StoreErrorCause::LogFull { bytes_max: 4 << 20 });
     assert_eq!(Vec::from_iter(causes), [full.clone(), None, full, None]);
-    log.append(vec![record(Body::LogStart(Offset(1)))])
-        .await
-        .unwrap();
+    log.append(vec![record(Body::History(HistoryRecord::LogStart(
+        Offset(1),
+    )))])
+    .await
+    .unwrap();
 }
 
 #[tokio::test]

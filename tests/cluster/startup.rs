@@ -183,15 +183,9 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
         .unwrap();
     wait_until(async || {
         let selection = Selection::unfiltered(Audience::User(UserId::new("nobody")));
-        hub.execute(
-            Action::Remove {
-                selection,
-                groups: Vec::new(),
-            },
-            None,
-        )
-        .await
-        .unwrap();
+        hub.execute(Action::remove(selection, Vec::new()), None)
+            .await
+            .unwrap();
         hub_stream(&cluster)["state"]["first_seq"].as_u64() > published
     })
     .await;

@@ -44,12 +44,7 @@ async fn a_request_that_was_forbidden_is_executed_under_the_same_ack_id_once_per
     let rule = |allow| {
         let connection_id = connection_id.clone();
         let group = group.clone();
-        Action::ChangePermission {
-            connection_id,
-            permission: Permission::SendToGroup,
-            group,
-            allow,
-        }
+        Action::change_permission(connection_id, Permission::SendToGroup, group, allow)
     };
     hub.execute(rule(true), None).await.unwrap();
     publisher.request_ok(publish("g", 5, "hi")).await;
@@ -84,12 +79,7 @@ async fn grants_survive_a_recovery() {
     let group = GroupName::new("g").unwrap();
     let permission = Permission::JoinLeaveGroup;
     hub.execute(
-        Action::ChangePermission {
-            connection_id,
-            permission,
-            group,
-            allow: true,
-        },
+        Action::change_permission(connection_id, permission, group, true),
         None,
     )
     .await

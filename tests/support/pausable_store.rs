@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use oncewire::store::{
     Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, intercept,
 };
-use oncewire_protocol::log::{Body, FailureCertainty, Record};
+use oncewire_protocol::log::{Body, FailureCertainty, Record, SessionRecord};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -128,7 +128,7 @@ impl Interceptor for PausableAppends {
         let before = self.turn.lock().replace(turn);
         let ends = records
             .iter()
-            .any(|record| matches!(record.body, Body::Ended { .. }));
+            .any(|record| matches!(record.body, Body::Session(SessionRecord::Ended { .. })));
         let failure = if ends && self.control.fails_session_ends.load(Ordering::SeqCst) {
             Some(Failure::Definite)
         } else {

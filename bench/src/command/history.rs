@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result};
 use oncewire::store::{OfflineStore, ScanItem};
-use oncewire_protocol::log::Body;
+use oncewire_protocol::log::{Body, SessionRecord};
 use oncewire_protocol::wire::HubName;
 use serde::Serialize;
 
@@ -215,7 +215,10 @@ impl Bench<'_> {
         let mut records = 0_u32;
         OfflineStore::open(&data)?.scan(&HubName::new(HUB)?, |item| {
             if let ScanItem::Record(_, record) = item {
-                records += u32::from(records > 0 || matches!(record.body, Body::Joined { .. }));
+                records += u32::from(
+                    records > 0
+                        || matches!(record.body, Body::Session(SessionRecord::Joined { .. })),
+                );
             }
         });
         Ok(f64::from(records) / (WATCHED_JOINS + 1) as f64)

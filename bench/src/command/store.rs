@@ -12,7 +12,7 @@ use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use oncewire::config::Durability;
 use oncewire::store::{EmbeddedStore, MemoryStore, Store};
-use oncewire_protocol::log::{Body, BootId, Proposer, Published, Record, Time};
+use oncewire_protocol::log::{Body, BootId, MessageRecord, Proposer, Published, Record, Time};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, UserId,
 };
@@ -289,7 +289,7 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
         key: Proposer::first_key(BootId(u128::MAX)),
         time: Time(1_800_000_000_000),
         sequence_ack: None,
-        body: Body::Published(Published {
+        body: Body::Message(MessageRecord::Published(Published {
             publisher: Some(ConnectionId::new(&format!("bench-{number:026}"))),
             user_id: Some(UserId::new("user-000001")),
             groups: vec![GroupName::new("group")?],
@@ -300,7 +300,7 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
                 bytes: vec![b'x'; payload_bytes as usize].into(),
             },
             metadata: Metadata::default(),
-        }),
+        })),
         producer: None,
     })
 }

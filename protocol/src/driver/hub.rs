@@ -13,7 +13,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::hub::{AppendId, CheckpointStep, Hub, Input, Output, Stats};
-use crate::log::{Body, CheckpointChange, FailureCertainty, Offset, Record, ReserveClass, Time};
+use crate::log::{
+    Body, CheckpointChange, FailureCertainty, MessageRecord, Offset, Record, ReserveClass,
+    SessionRecord, Time,
+};
 use crate::session::APPEND_BYTES_MAX;
 
 /// Owns a hub and orders its inputs, appends, checkpoint steps, startup and shutdown.
@@ -228,7 +231,8 @@ impl HubDriver {
         let is_request = |record: &Arc<Record>| {
             matches!(
                 record.body,
-                Body::Published(_) | Body::Joined { .. } | Body::Left { .. }
+                Body::Message(MessageRecord::Published(_))
+                    | Body::Session(SessionRecord::Joined { .. } | SessionRecord::Left { .. })
             )
         };
         let mut is_mergeable = true;

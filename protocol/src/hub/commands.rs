@@ -23,15 +23,15 @@ use super::{
     ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Audience, Body, IdempotencyKey, Offset, Producer, Record, Refusal, RewindError, RewindPlan,
-    Selection, SubscriptionChange, SubscriptionStart, Transaction,
+    Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, Record, Refusal,
+    RewindError, RewindPlan, Selection, SessionRecord,
 };
 use crate::session::{
     Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session,
     group_name_bytes, membership_bytes, permission_entry_bytes,
 };
-use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
+use crate::wire::{ConnectionId, GroupName};
 
 /// Validates a command and asks the driver to append its record. A duplicate or refused command is answered
 /// without a record. The exception is a repeatable request that is refused because of the state of the
@@ -70,7 +70,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
             Err(error) => return respond(ctx, command, Err(CommandError::Rewind(error))),
         },
         Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => {
-            Body::Refused(refusal)
+            Body::Command(CommandRecord::Refused(refusal))
         }
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
@@ -294,16 +294,15 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
             &selection.audience,
             check_memberships(ctx.sessions, ctx.budget, selection, groups)?,
         ),
-        Action::ChangePermission {
+        Action::Append(Body::Session(SessionRecord::Granted {
             connection_id,
             group,
-            allow: true,
             ..
-        } => (
+        })) => (
             &Audience::Connection(connection_id.clone()),
             permission_entry_bytes(group),
         ),
-        _ => return Ok(None),
+        Action::Append(_) | Action::Close { .. } => return Ok(None),
     };
     let account = account_for(ctx.sessions, ctx.budget, audience);
     ctx.budget
@@ -323,61 +322,72 @@ fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audien
     })
 }
 
-/// Validates an action against the applied state (R4).
+/// Validates an action against the sessions (R4). Conditions on hub-wide state are left to the features.
 fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
-    match action {
-        Action::Add {
-            selection, groups, ..
-        } => {
-            let audience = &selection.audience;
-            match audience {
-                Audience::Connection(_) if !ctx.sessions.has_live_in(audience) => {
-                    return Err(Refusal::UnknownConnection);
-                }
-                Audience::User(_) if !ctx.sessions.has_live_in(audience) => {
-                    return Err(Refusal::UnknownUser);
-                }
-                Audience::All
-                | Audience::Group(_)
-                | Audience::User(_)
-                | Audience::Connection(_) => {}
-            }
+    if let Action::Append(Body::Session(record)) = action {
+        return check_permission_change(ctx, record);
+    }
+    let Action::Add {
+        selection, groups, ..
+    } = action
+    else {
+        return Ok(());
+    };
+    let audience = &selection.audience;
+    match audience {
+        Audience::Connection(_) if !ctx.sessions.has_live_in(audience) => {
+            Err(Refusal::UnknownConnection)
+        }
+        Audience::User(_) if !ctx.sessions.has_live_in(audience) => Err(Refusal::UnknownUser),
+        Audience::All | Audience::Group(_) | Audience::User(_) | Audience::Connection(_) => {
             check_group_limits(ctx.sessions, ctx.config, selection, groups)
         }
-        Action::ChangePermission {
-            connection_id: target_id,
-            permission: target_permission,
-            group,
-            allow,
-        } => {
-            let session = ctx
-                .sessions
-                .find_live(target_id)
-                .ok_or(Refusal::UnknownConnection)?;
-            let pending_changes = ctx.proposals.values().filter(|proposal| {
-                matches!(&proposal.record.body,
-                    Body::Granted { connection_id, permission, .. } | Body::Revoked { connection_id, permission, .. }
-                    if connection_id == target_id && permission == target_permission)
-            });
-            let result = session.permissions.check_change(
-                *target_permission,
-                group,
-                *allow,
-                pending_changes.count(),
-            );
-            result.map_err(|PermissionError::TooManyPermissionEntries| {
-                Refusal::TooManyPermissionEntries
-            })
-        }
-        Action::Send(_)
-        | Action::Transact { .. }
-        | Action::Remove { .. }
-        | Action::Close { .. } => Ok(()),
-        Action::DeleteHistory(_) => Ok(()),
-        // These actions depend on hub-wide state, which the fold checks when it reads their records.
-        Action::PutSubscription { .. } | Action::DeleteSubscription(_) => Ok(()),
-        Action::ChangeProducer(_) | Action::Configure { .. } => Ok(()),
     }
+}
+
+/// Checks that the session exists and has room for another entry, if `record` grants or revokes a
+/// permission.
+fn check_permission_change(ctx: &LiveContext, record: &SessionRecord) -> Result<(), Refusal> {
+    let Some((id, permission, group)) = permission_change(record) else {
+        return Ok(());
+    };
+    let session = ctx
+        .sessions
+        .find_live(id)
+        .ok_or(Refusal::UnknownConnection)?;
+    let mut pending_changes = 0;
+    for proposal in ctx.proposals.values() {
+        if let Body::Session(pending) = &proposal.record.body
+            && let Some((pending_id, pending_permission, _)) = permission_change(pending)
+            && pending_id == id
+            && pending_permission == permission
+        {
+            pending_changes += 1;
+        }
+    }
+    let allow = matches!(record, SessionRecord::Granted { .. });
+    session
+        .permissions
+        .check_change(permission, group, allow, pending_changes)
+        .map_err(|PermissionError::TooManyPermissionEntries| Refusal::TooManyPermissionEntries)
+}
+
+/// Returns the fields of a `Granted` or `Revoked` record.
+fn permission_change(record: &SessionRecord) -> Option<(&ConnectionId, Permission, &GroupName)> {
+    let (SessionRecord::Granted {
+        connection_id,
+        permission,
+        group,
+    }
+    | SessionRecord::Revoked {
+        connection_id,
+        permission,
+        group,
+    }) = record
+    else {
+        return None;
+    };
+    Some((connection_id, *permission, group))
 }
 
 /// Checks that the selected sessions can join `groups`. The application may fill a session to twice the
@@ -460,61 +470,18 @@ fn check_memberships(
 /// `notify_disconnected` only for `Action::Close`.
 fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
     match action {
-        Action::Send(sent) => Body::Sent(sent),
-        Action::Transact { items, settlements } => Body::Transaction(Transaction {
-            items,
-            settlements,
-            ..Transaction::default()
-        }),
-        Action::PutSubscription {
-            name,
-            settings,
-            start,
-        } => Body::Subscription(Box::new(SubscriptionChange {
-            name,
-            settings: Some(*settings),
-            start,
-        })),
-        Action::DeleteSubscription(name) => Body::Subscription(Box::new(SubscriptionChange {
-            name,
-            settings: None,
-            start: SubscriptionStart::New,
-        })),
-        Action::ChangeProducer(producer) => Body::Producer(producer),
-        Action::Configure { rules, previous } => Body::Configured { rules, previous },
+        Action::Append(body) => body,
         Action::Add {
             selection, groups, ..
-        } => Body::Added {
+        } => Body::Command(CommandRecord::Added {
             selection,
             groups,
             rewind,
-        },
-        Action::DeleteHistory(group) => Body::HistoryDeleted(group),
-        Action::Remove { selection, groups } => Body::Removed { selection, groups },
-        Action::Close { selection, reason } => Body::Closed {
+        }),
+        Action::Close { selection, reason } => Body::Command(CommandRecord::Closed {
             selection,
             reason,
             notify_disconnected,
-        },
-        Action::ChangePermission {
-            connection_id,
-            permission,
-            group,
-            allow: true,
-        } => Body::Granted {
-            connection_id,
-            permission,
-            group,
-        },
-        Action::ChangePermission {
-            connection_id,
-            permission,
-            group,
-            allow: false,
-        } => Body::Revoked {
-            connection_id,
-            permission,
-            group,
-        },
+        }),
     }
 }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::{LogScan, SessionKey};
 use crate::log::{
-    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch,
-    NotificationKey, Offset, Permission, Producer, ProducerEpoch, Record, Rewind, Rules, Selection,
-    Sent, SessionIdentity, Settlement, SubscriptionSettings, SubscriptionStart, TransactionItem,
+    Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
+    LogEpoch, MessageRecord, NotificationKey, Offset, Permission, ProducerEpoch, Record, Rewind,
+    Selection, Sent, SessionIdentity, SessionRecord, Settlement, SubscriptionChange,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
@@ -266,37 +267,11 @@ pub struct PullRequest {
 /// The operation that a command performs.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Send a message.
-    Send(Sent),
-    /// Send several messages and settle deliveries, all or nothing.
-    Transact {
-        /// The messages, in order.
-        items: Vec<TransactionItem>,
-        /// The settlements, which must have passed [`Settlement::validate_all`].
-        settlements: Vec<Settlement>,
-    },
-    /// Create a subscription, or replace its settings.
-    PutSubscription {
-        /// The subscription.
-        name: SubscriptionName,
-        /// The settings, which must have passed [`SubscriptionSettings::validate`].
-        settings: Box<SubscriptionSettings>,
-        /// The place at which the subscription starts. Ignored if it exists already.
-        start: SubscriptionStart,
-    },
-    /// Delete a subscription, if it exists, with its waiting and open messages.
-    DeleteSubscription(SubscriptionName),
-    /// Start a new epoch of a producer, or remove the producer.
-    ChangeProducer(Producer),
-    /// Replace the hub's rules, unless the current ones are no longer those that `previous` identifies (R14).
-    Configure {
-        /// The new rules.
-        rules: Rules,
-        /// The offset of the `Configured` record that set the rules to be replaced. `None` if the hub has had
-        /// no such record.
-        previous: Option<Offset>,
-    },
-    /// Add sessions to groups. If `selection` names a single session, that session must exist.
+    /// Append this record. It must be of a kind that the application may ask for, and so not one that a
+    /// gateway writes for itself or for a client.
+    Append(Body),
+    /// Add sessions to groups. The hub plans the rewind, and then makes the record. If `selection` names a
+    /// connection or a user, there must be such a session.
     Add {
         /// The sessions.
         selection: Selection,
@@ -305,33 +280,88 @@ pub enum Action {
         /// The earlier messages to deliver. If `None`, the history rules of the groups decide.
         rewind: Option<Rewind>,
     },
-    /// Delete a group's history: empty its buffer, and hide its earlier messages in the retained log.
-    DeleteHistory(GroupName),
-    /// Remove sessions from groups.
-    Remove {
-        /// The sessions.
-        selection: Selection,
-        /// The groups to leave. Empty means all groups.
-        groups: Vec<GroupName>,
-    },
-    /// Close sessions.
+    /// Close sessions. The hub decides whether the application is notified, and then makes the record.
     Close {
         /// The sessions.
         selection: Selection,
         /// The reason sent to the clients.
         reason: String,
     },
-    /// Grant or revoke a permission.
-    ChangePermission {
-        /// The session.
+}
+
+impl Action {
+    /// Sends a message.
+    pub fn send(sent: Sent) -> Self {
+        Self::Append(Body::Message(MessageRecord::Sent(sent)))
+    }
+
+    /// Sends several messages and settles deliveries, all or nothing. The settlements must have passed
+    /// [`Settlement::validate_all`].
+    pub fn transact(items: Vec<TransactionItem>, settlements: Vec<Settlement>) -> Self {
+        let transaction = Transaction {
+            items,
+            settlements,
+            ..Transaction::default()
+        };
+        Self::Append(Body::Message(MessageRecord::Transaction(transaction)))
+    }
+
+    /// Removes sessions from `groups`, or from all their groups if that list is empty.
+    pub fn remove(selection: Selection, groups: Vec<GroupName>) -> Self {
+        Self::Append(Body::Command(CommandRecord::Removed { selection, groups }))
+    }
+
+    /// Grants a permission for a group, or revokes it if `allow` is false.
+    pub fn change_permission(
         connection_id: ConnectionId,
-        /// The permission to change.
         permission: Permission,
-        /// The group that the permission applies to. It is a name, never a pattern.
         group: GroupName,
-        /// True to grant, false to revoke.
         allow: bool,
-    },
+    ) -> Self {
+        let record = if allow {
+            SessionRecord::Granted {
+                connection_id,
+                permission,
+                group,
+            }
+        } else {
+            SessionRecord::Revoked {
+                connection_id,
+                permission,
+                group,
+            }
+        };
+        Self::Append(Body::Session(record))
+    }
+
+    /// Creates a subscription at `start`, or replaces the settings of an existing one. They must have
+    /// passed [`SubscriptionSettings::validate`].
+    pub fn put_subscription(
+        name: SubscriptionName,
+        settings: SubscriptionSettings,
+        start: SubscriptionStart,
+    ) -> Self {
+        let change = SubscriptionChange {
+            name,
+            settings: Some(settings),
+            start,
+        };
+        Self::Append(Body::Subscription(SubscriptionRecord::Changed(Box::new(
+            change,
+        ))))
+    }
+
+    /// Deletes a subscription, if it exists, with its waiting and open messages.
+    pub fn delete_subscription(name: SubscriptionName) -> Self {
+        let change = SubscriptionChange {
+            name,
+            settings: None,
+            start: SubscriptionStart::New,
+        };
+        Self::Append(Body::Subscription(SubscriptionRecord::Changed(Box::new(
+            change,
+        ))))
+    }
 }
 
 /// Identifies an event handler call in flight.

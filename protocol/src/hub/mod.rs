@@ -22,6 +22,15 @@
 //! * `checkpoint`: saves and restores the state.
 //! * `inspect`: queries, listings, statistics and tracing.
 
+#![cfg_attr(
+    not(test),
+    deny(
+        clippy::wildcard_enum_match_arm,
+        clippy::match_wildcard_for_single_variants,
+        reason = "a new record must not get a default by accident"
+    )
+)]
+
 mod apply;
 mod checkpoint;
 mod commands;
@@ -89,7 +98,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::log::{
-    Body, BootId, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time,
+    Body, BootId, ClusterRecord, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION,
+    Record, Time,
 };
 use crate::session::{CloseRequest, MemoryBudget, RateLimits, ShareCharge, UserRates};
 use crate::wire::Close;
@@ -215,12 +225,12 @@ impl Hub {
         start_record(
             boot,
             now,
-            Body::Booted {
+            Body::Cluster(ClusterRecord::Booted {
                 notify_disconnected,
                 ends_all_sessions,
                 downtime_ms,
                 ended_epoch_prefix,
-            },
+            }),
         )
     }
 
@@ -243,7 +253,11 @@ impl Hub {
             record_version: RECORD_VERSION,
             notify_disconnected,
         };
-        start_record(boot, now, Body::NodeStarted(started))
+        start_record(
+            boot,
+            now,
+            Body::Cluster(ClusterRecord::NodeStarted(started)),
+        )
     }
 
     /// Sets the observer that selects the records to trace from now on.

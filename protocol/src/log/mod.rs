@@ -23,6 +23,15 @@
 //! * Readers must fail on an unknown variant. So an `Option` field that contains an enum, at any
 //!   depth, needs `decode_with = "cbor::strict"`.
 
+#![cfg_attr(
+    not(test),
+    deny(
+        clippy::wildcard_enum_match_arm,
+        clippy::match_wildcard_for_single_variants,
+        reason = "a new record must not get a default by accident"
+    )
+)]
+
 mod checkpoint;
 mod counter_set;
 #[cfg(test)]
@@ -50,17 +59,19 @@ pub use ownership::Ownership;
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
-    AckFloor, AckKey, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body, BodyInfo,
-    Confirmation, DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId,
-    EventSubject, Fingerprint, HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRule,
-    IdempotencyKey, Invoked, Key, LogRetention, MessageIdRules, NodeGone, NodeName, NodeNameError,
-    NodeStarted, NodeStatus, NotificationKey, NotificationsSent, OpenStream, OpenStreamsById,
-    Opened, Permission, PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification,
-    PresenceRule, Producer, ProducerEpoch, ProducerName, Published, QueuedMessage, RECORD_VERSION,
-    Record, RecordError, Refusal, Release, Report, RequestDigest, RequestParts, ReserveClass,
-    RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity, Settlement, SettlementError,
-    Stream, StreamChange, Streamed, SubscriptionChange, SubscriptionError, SubscriptionSettings,
-    SubscriptionStart, TokenExpiry, Transaction, TransactionItem, WorkerChange,
+    AckFloor, AckKey, AckRecord, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body,
+    BodyInfo, ClusterRecord, CommandRecord, Configured, Confirmation, DELAY_SECONDS_MAX,
+    DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
+    HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRecord, HistoryRule,
+    IdempotencyKey, Invoked, Key, LogRetention, MessageIdRules, MessageRecord, NodeGone, NodeName,
+    NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent, OpenStream,
+    OpenStreamsById, Opened, Permission, PresenceEventRule, PresenceKind, PresenceMessage,
+    PresenceNotification, PresenceRule, Producer, ProducerEpoch, ProducerName, Published,
+    QueuedMessage, RECORD_VERSION, Record, RecordError, Refusal, Release, Report, RequestDigest,
+    RequestParts, ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity,
+    SessionRecord, Settlement, SettlementError, Stream, StreamChange, Streamed, SubscriptionChange,
+    SubscriptionError, SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenExpiry,
+    Transaction, TransactionItem, WebhookRecord, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

@@ -16,9 +16,10 @@ use super::{
     Throttle, membership_bytes,
 };
 use crate::log::{
-    AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
-    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer,
-    Record, Rewind, SessionCheckpoint, SessionIdentity, Time, TokenExpiry, chunk_of,
+    AckKey, AckRecord, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint,
+    HandlerReply, HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch,
+    Proposer, Record, Rewind, SessionCheckpoint, SessionIdentity, SessionRecord, Time, TokenExpiry,
+    WebhookRecord, chunk_of,
 };
 use crate::wire::{AckError, Close, Downstream, Encoding, ErrorName, ReconnectionToken, Upstream};
 
@@ -454,7 +455,7 @@ impl Session {
             .requests
             .unresolved_records()
             .filter_map(|record| match record.body {
-                Body::RetrySuppressed { original, .. } => Some(original),
+                Body::Ack(AckRecord::RetrySuppressed { original, .. }) => Some(original),
                 _ => None,
             });
         self.retry_guard.on_append_failed(now, claimed);
@@ -645,10 +646,10 @@ impl Session {
                         let connection_id = identity.connection_id.clone();
                         return append(
                             Some(ack),
-                            Body::RetrySuppressed {
+                            Body::Ack(AckRecord::RetrySuppressed {
                                 connection_id,
                                 original,
-                            },
+                            }),
                         );
                     }
                 }
@@ -686,7 +687,9 @@ impl Session {
                             })
                         });
                         match (plan, &mut body) {
-                            (Ok(plan), Body::Joined { rewind, .. }) => *rewind = plan,
+                            (Ok(plan), Body::Session(SessionRecord::Joined { rewind, .. })) => {
+                                *rewind = plan
+                            }
                             (Ok(_), _) => {}
                             (Err(error), _) => {
                                 return Slot::Response(ack_id.map(|id| rewind_refusal(id, error)));
@@ -829,11 +832,11 @@ impl Session {
                 }
                 Ok((reply, state)) => {
                     let (key, time) = proposer.next_key(now, ack);
-                    let body = Body::Handled {
+                    let body = Body::Webhook(WebhookRecord::Handled {
                         connection_id: connection_id.clone(),
                         reply,
                         state,
-                    };
+                    });
                     let record = Arc::new(Record {
                         key,
                         time,

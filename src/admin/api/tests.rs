@@ -156,7 +156,7 @@ async fn an_audit_in_several_batches_counts_each_session_once() {
         payload,
         metadata,
     };
-    fixture.hub.execute(Action::Send(sent), None).await.unwrap();
+    fixture.hub.execute(Action::send(sent), None).await.unwrap();
     let row = json!({"hub": "chat", "published": 1, "suppressed": 0, "owed": 9000, "delivered": 9000,
                      "acknowledged": 0, "expired": 0, "waiting": 9000, "endedUnacknowledged": 0, "balanced": true});
     assert_eq!(

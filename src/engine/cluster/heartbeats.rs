@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
 use oncewire_protocol::log::{
-    Body, BootId, HealthStatus, Heartbeat, NodeStatus, Proposer, Record, Time,
+    Body, BootId, ClusterRecord, HealthStatus, Heartbeat, NodeStatus, Proposer, Record, Time,
 };
 use oncewire_protocol::wire::HubName;
 use tokio::time::{sleep, timeout};
@@ -119,7 +119,7 @@ impl ClusterTask<'_> {
             number,
             status,
         };
-        let body = Body::Heartbeat(Box::new(heartbeat));
+        let body = Body::Cluster(ClusterRecord::Heartbeat(Box::new(heartbeat)));
         let key = Proposer::first_key(self.engine.0.boot);
         Record {
             key,
@@ -133,7 +133,7 @@ impl ClusterTask<'_> {
     async fn read_heartbeats(self, mut tail: Tail) -> Result<(), FatalError> {
         while let Some(batch) = tail.next().await {
             for (_, record) in batch? {
-                if let Body::Heartbeat(heartbeat) = &record.body {
+                if let Body::Cluster(ClusterRecord::Heartbeat(heartbeat)) = &record.body {
                     let now = self.engine.0.clock.now();
                     self.node
                         .roster

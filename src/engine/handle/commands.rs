@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering;
 
 use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member};
 use oncewire_protocol::log::{
-    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, SubscriptionError,
+    Audience, Body, CommandRecord, IdempotencyKey, MessageRecord, Offset, Permission,
+    ProducerEpoch, SubscriptionError, SubscriptionRecord,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
@@ -72,25 +73,36 @@ impl CommandTarget {
 /// Returns the result of a command on a hub that does not exist, and so has no sessions. A command that would
 /// have to store something in the hub, such as a subscription, fails as `Unavailable`.
 fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandError> {
-    match action {
-        Action::ChangePermission { .. } => Err(CommandError::UnknownConnection),
-        Action::Add { selection, .. } => match selection.audience {
-            Audience::Connection(_) => Err(CommandError::UnknownConnection),
-            Audience::User(_) => Err(CommandError::UnknownUser),
-            Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
-        },
-        Action::Transact { settlements, .. } if !settlements.is_empty() => {
+    let body = match action {
+        Action::Append(body) => body,
+        Action::Add { selection, .. } => {
+            return match selection.audience {
+                Audience::Connection(_) => Err(CommandError::UnknownConnection),
+                Audience::User(_) => Err(CommandError::UnknownUser),
+                Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
+            };
+        }
+        Action::Close { .. } => return Ok(CommandOutcome::Executed),
+    };
+    match body {
+        Body::Session(_) => Err(CommandError::UnknownConnection),
+        Body::Message(MessageRecord::Transaction(transaction))
+            if !transaction.settlements.is_empty() =>
+        {
             Err(CommandError::Subscription(SubscriptionError::Stale))
         }
-        Action::Send(_)
-        | Action::Transact { .. }
-        | Action::Remove { .. }
-        | Action::Close { .. } => Ok(CommandOutcome::Executed),
-        Action::DeleteHistory(_) | Action::DeleteSubscription(_) => Ok(CommandOutcome::Executed),
-        Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
-        Action::ChangeProducer(_) | Action::PutSubscription { .. } | Action::Configure { .. } => {
-            Err(CommandError::Unavailable)
+        Body::Message(_) | Body::Command(_) | Body::History(_) => Ok(CommandOutcome::Executed),
+        Body::Subscription(SubscriptionRecord::Changed(change)) if change.settings.is_none() => {
+            Ok(CommandOutcome::Executed)
         }
+        Body::Producer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
+        Body::Subscription(_)
+        | Body::Producer(_)
+        | Body::Configured(_)
+        | Body::Cluster(_)
+        | Body::Webhook(_)
+        | Body::Ack(_)
+        | Body::NotificationsSent(_) => Err(CommandError::Unavailable),
     }
 }
 
@@ -169,7 +181,7 @@ impl HubHandle {
     async fn submit(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
         if matches!(
             command.action,
-            Action::Add { .. } | Action::ChangePermission { .. }
+            Action::Add { .. } | Action::Append(Body::Session(_))
         ) {
             // These are refused if their session is unknown, and another gateway may just have opened it.
             self.catch_up().await?;
@@ -223,19 +235,15 @@ impl HubHandle {
 /// Returns true if the action may take a long time for each of many sessions.
 fn is_costly(action: &Action) -> bool {
     let (selection, group_count) = match action {
-        Action::Send(message) => (&message.selection, 0),
+        Action::Append(Body::Message(MessageRecord::Sent(message))) => (&message.selection, 0),
         Action::Close { selection, .. } => (selection, 0),
         Action::Add {
             selection, groups, ..
         }
-        | Action::Remove { selection, groups } => (selection, groups.len()),
-        Action::ChangePermission { .. }
-        | Action::Transact { .. }
-        | Action::PutSubscription { .. }
-        | Action::DeleteSubscription(_)
-        | Action::ChangeProducer(_)
-        | Action::Configure { .. }
-        | Action::DeleteHistory(_) => return false,
+        | Action::Append(Body::Command(CommandRecord::Removed { selection, groups })) => {
+            (selection, groups.len())
+        }
+        Action::Append(_) => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

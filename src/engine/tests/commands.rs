@@ -13,7 +13,7 @@ fn filtered_send(values: usize) -> Action {
         .collect();
     let filter = Filter::parse(&parts.join(" and ")).unwrap();
     assert_eq!(filter.cost(), values);
-    Action::Send(Sent {
+    Action::send(Sent {
         selection: Selection {
             filter: Some(filter),
             ..Selection::unfiltered(Audience::All)

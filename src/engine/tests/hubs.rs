@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{
-    Audience, IdempotencyKey, RequestDigest, RequestParts, Selection, Sent,
+    Audience, ClusterRecord, IdempotencyKey, MessageRecord, RequestDigest, RequestParts, Selection,
+    Sent,
 };
 use oncewire_protocol::wire::UserId;
 use tempfile::TempDir;
@@ -126,7 +127,7 @@ async fn run_one_session(engine: &Engine, id: &str) {
 }
 
 fn send_to_all() -> Action {
-    Action::Send(Sent {
+    Action::send(Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,
         payload: Payload {
@@ -181,11 +182,13 @@ async fn commands_and_queries_do_not_create_a_hub() {
         groups: vec![group("g")],
         rewind: None,
     };
-    let rule = |allow| Action::ChangePermission {
-        connection_id: ConnectionId::new("a"),
-        permission: Permission::SendToGroup,
-        group: group("g"),
-        allow,
+    let rule = |allow| {
+        Action::change_permission(
+            ConnectionId::new("a"),
+            Permission::SendToGroup,
+            group("g"),
+            allow,
+        )
     };
     for (action, expected) in [
         (send_to_all(), Ok(CommandOutcome::Executed)),
@@ -197,10 +200,7 @@ async fn commands_and_queries_do_not_create_a_hub() {
             Ok(CommandOutcome::Executed),
         ),
         (
-            Action::Remove {
-                selection: Selection::unfiltered(connection.clone()),
-                groups: Vec::new(),
-            },
+            Action::remove(Selection::unfiltered(connection.clone()), Vec::new()),
             Ok(CommandOutcome::Executed),
         ),
         (add(Audience::All), Ok(CommandOutcome::Executed)),
@@ -386,8 +386,14 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
                 keys.insert((key.boot, key.counter)),
                 "a key is used twice: {record:?}"
             );
-            published += usize::from(matches!(record.body, Body::Published(_)));
-            boots += usize::from(matches!(record.body, Body::Booted { .. }));
+            published += usize::from(matches!(
+                record.body,
+                Body::Message(MessageRecord::Published(_))
+            ));
+            boots += usize::from(matches!(
+                record.body,
+                Body::Cluster(ClusterRecord::Booted { .. })
+            ));
         }
     }
     assert_eq!(

@@ -9,7 +9,9 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
 use oncewire_protocol::hub::{Attachment, Hub, OpenError, SocketEnd};
-use oncewire_protocol::log::{Body, FailureCertainty, Offset, Permission, Record, SessionIdentity};
+use oncewire_protocol::log::{
+    Body, FailureCertainty, MessageRecord, Offset, Permission, Record, SessionIdentity,
+};
 use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
     AckError, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata,
@@ -75,7 +77,7 @@ impl Interceptor for TestAppends {
     ) -> BoxFuture<'static, Result<(), StoreError>> {
         let has_publish = records
             .iter()
-            .any(|record| matches!(record.body, Body::Published(_)));
+            .any(|record| matches!(record.body, Body::Message(MessageRecord::Published(_))));
         let fault = if has_publish {
             self.0.faults.lock().pop()
         } else {
@@ -468,12 +470,7 @@ async fn change_rule(
     allow: bool,
 ) -> Result<CommandOutcome, CommandError> {
     hub.execute(
-        Action::ChangePermission {
-            connection_id,
-            permission,
-            group: group(name),
-            allow,
-        },
+        Action::change_permission(connection_id, permission, group(name), allow),
         None,
     )
     .await

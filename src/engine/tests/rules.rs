@@ -1,6 +1,6 @@
 //! The rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{Audience, Producer, Rewind, Selection, Sent, TransactionItem};
+use oncewire_protocol::log::{Audience, Body, Producer, Rewind, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
@@ -10,14 +10,14 @@ use super::*;
 use crate::config::{Limits, RequestIdWindow};
 use crate::store::conformance::CheckpointLookup;
 
-const FENCE: Action = Action::ChangeProducer(Producer {
+const FENCE: Action = Action::Append(Body::Producer(Producer {
     name_hash: 1,
     is_removed: false,
-});
-const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer {
+}));
+const REMOVE_PRODUCER: Action = Action::Append(Body::Producer(Producer {
     name_hash: 1,
     is_removed: true,
-});
+}));
 
 fn without_ids() -> Config {
     Config {
@@ -66,7 +66,7 @@ async fn start(
 }
 
 fn send_with(key: &str, id: &str) -> Action {
-    Action::Send(Sent {
+    Action::send(Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,
         payload: Payload {
@@ -164,13 +164,10 @@ async fn a_send_creates_a_hub_that_would_keep_its_message() {
         no_echo: false,
     });
     let actions = [
-        Action::Send(sent_to("room.1")),
-        Action::Transact {
-            items: items.to_vec(),
-            settlements: Vec::new(),
-        },
-        Action::Send(sent_to("other")),
-        Action::Send(for_some),
+        Action::send(sent_to("room.1")),
+        Action::transact(items.to_vec(), Vec::new()),
+        Action::send(sent_to("other")),
+        Action::send(for_some),
         send_with("to", "all"),
     ];
     for (settings, creating) in [("", 0), (HISTORY, 2), (RETENTION, 3)] {
@@ -243,7 +240,7 @@ async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
     for payload in [large.clone(), large, sent_to("room.1").payload] {
         execute(
             &engine,
-            Action::Send(Sent {
+            Action::send(Sent {
                 payload,
                 ..sent_to("room.1")
             }),
@@ -523,7 +520,7 @@ impl Interceptor for FullStore {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        let has_rules = matches!(records[0].body, Body::Configured { .. });
+        let has_rules = matches!(records[0].body, Body::Configured(_));
         assert!(!has_rules || records.iter().all(|record| record.body.is_essential()));
         if !self.0.1.load(Ordering::Relaxed) || !has_rules {
             return log.append(records);

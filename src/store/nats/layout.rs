@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::stream::{
     Config, DiscardPolicy, Republish, RetentionPolicy, StorageType,
 };
-use oncewire_protocol::log::{Body, LogEpoch, ReserveClass};
+use oncewire_protocol::log::{Body, LogEpoch, ReserveClass, SubscriptionRecord};
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
@@ -83,7 +83,11 @@ impl LogLimit {
             ReserveClass::Ordinary if start >= self.bytes_max => return false,
             // Crossing the limit is allowed, or a message that is larger than the limit could never be stored.
             ReserveClass::Ordinary => ORDINARY_SIXTEENTHS,
-            ReserveClass::Worker if matches!(body, Body::Assigned(_)) => DELIVERY_SIXTEENTHS,
+            ReserveClass::Worker
+                if matches!(body, Body::Subscription(SubscriptionRecord::Assigned(_))) =>
+            {
+                DELIVERY_SIXTEENTHS
+            }
             ReserveClass::Worker => 8,
             ReserveClass::Essential => 16,
             ReserveClass::Unconditional => return true,

@@ -177,10 +177,7 @@ async fn store_unbalanced_hub(store: Arc<EmbeddedStore>) {
     let engine = Engine::with_options(Arc::default(), store.clone(), BootId(1), options);
     let hub = engine.get_or_create_hub(&name).await.unwrap();
     while engine.counters().metrics.checkpoints.get() == 0 {
-        let remove = Action::Remove {
-            selection: Selection::unfiltered(Audience::All),
-            groups: Vec::new(),
-        };
+        let remove = Action::remove(Selection::unfiltered(Audience::All), Vec::new());
         hub.execute(remove, None).await.unwrap();
     }
     drop(hub);

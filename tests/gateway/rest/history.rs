@@ -11,7 +11,9 @@ use oncewire::config::{Config, Durability};
 use oncewire::engine::{Action, Engine, EngineOptions};
 use oncewire::store::{EmbeddedStore, Store as _};
 use oncewire_protocol::hub::{CheckpointConfig, PageStart};
-use oncewire_protocol::log::{Audience, BootId, Offset, Selection, Sent, Time};
+use oncewire_protocol::log::{
+    Audience, Body, BootId, HistoryRecord, Offset, Selection, Sent, Time,
+};
 use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
 
 use super::*;
@@ -256,7 +258,7 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
     let hub = engine.get_or_create_hub(&name).await.unwrap();
     let log = store.open(&name).await.unwrap();
     let group = GroupName::new("g").unwrap();
-    let send = Action::Send(Sent {
+    let send = Action::send(Sent {
         selection: Selection::unfiltered(Audience::Group(group.clone())),
         ttl_seconds: 0,
         payload: Payload::text(vec![b'x'; 1_000_000].into()).unwrap(),
@@ -271,7 +273,9 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
     let mut start = Some(PageStart::Since(Time(0)));
     let mut count = 0;
     hub.execute(
-        Action::DeleteHistory(GroupName::new("other").unwrap()),
+        Action::Append(Body::History(HistoryRecord::HistoryDeleted(
+            GroupName::new("other").unwrap(),
+        ))),
         None,
     )
     .await

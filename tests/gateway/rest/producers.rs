@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oncewire::engine::Action;
-use oncewire_protocol::log::{Producer, ProducerName};
+use oncewire_protocol::log::{Body, Producer, ProducerName};
 use oncewire_protocol::wire::HubName;
 
 use super::*;
@@ -274,10 +274,10 @@ async fn a_hub_has_at_most_10_000_producers() {
     for number in 2..10_000 {
         let name_hash = ProducerName::new(&format!("p{number}")).unwrap().to_hash();
         hub.execute(
-            Action::ChangeProducer(Producer {
+            Action::Append(Body::Producer(Producer {
                 name_hash,
                 is_removed: false,
-            }),
+            })),
             None,
         )
         .await

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::log::{Body, EndReason, FailureCertainty, Offset, Record};
+use oncewire_protocol::log::{
+    AckRecord, Body, ClusterRecord, CommandRecord, Configured, EndReason, FailureCertainty,
+    HistoryRecord, MessageRecord, Offset, Record, SessionRecord, SubscriptionRecord, WebhookRecord,
+};
 
 use crate::coverage::Path;
 use crate::log::{Append, AppendOutcome, Appender};
@@ -141,13 +144,13 @@ impl World {
     ) {
         if records
             .iter()
-            .any(|record| matches!(record.body, Body::Acked { .. }))
+            .any(|record| matches!(record.body, Body::Ack(AckRecord::Acked { .. })))
         {
             self.cover(Path::AckFloorsFailed);
         }
         let has_end = records
             .iter()
-            .any(|record| matches!(record.body, Body::Ended { .. }));
+            .any(|record| matches!(record.body, Body::Session(SessionRecord::Ended { .. })));
         if has_end && certainty == FailureCertainty::Definite {
             self.cover(Path::EndNotAppended);
         }
@@ -181,7 +184,7 @@ impl World {
                 self.cover(Path::DuplicateRecordIgnored);
             }
             self.observe(at.hub, Offset(self.hubs[at.hub].log.end().0 - 1), record);
-            if matches!(record.body, Body::Acked { .. }) {
+            if matches!(record.body, Body::Ack(AckRecord::Acked { .. })) {
                 self.cover(Path::AckFloorRecorded);
             }
             if record.sequence_ack.is_some() {
@@ -252,7 +255,7 @@ impl World {
         let records = log.read(from, to);
         for (_, record) in &records {
             self.record_ttl(at.hub, record);
-            if let Body::Ended { reason, .. } = &record.body {
+            if let Body::Session(SessionRecord::Ended { reason, .. }) = &record.body {
                 let path = match reason {
                     EndReason::ClientClosed => Path::EndedByClient,
                     EndReason::ProtocolViolation => Path::EndedByViolation,
@@ -274,41 +277,43 @@ impl World {
 pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
         let description = match &record.body {
-            Body::Configured { .. }
-            | Body::LogStart(_)
+            Body::Configured(Configured { .. })
+            | Body::History(HistoryRecord::LogStart(_))
             | Body::Producer(_)
             | Body::NotificationsSent(_)
-            | Body::HistoryDeleted(_)
-            | Body::Subscription(_)
-            | Body::Worker(_)
-            | Body::Assigned(_)
-            | Body::Advanced(_)
-            | Body::Report(_)
-            | Body::RetrySuppressed { .. }
-            | Body::Invoked(_)
-            | Body::Streamed(_)
-            | Body::Transaction(_) => record.body.info().name,
-            Body::Booted { .. } => "booted",
-            Body::Opened(_) => "opened",
-            Body::Joined { .. } => "joined",
-            Body::Left { .. } => "left",
-            Body::Published(_) => "published",
-            Body::Granted { .. } => "granted",
-            Body::Revoked { .. } => "revoked",
-            Body::Ended { .. } => "ended",
-            Body::Sent(_) => "sent",
-            Body::Added { .. } => "added",
-            Body::Removed { .. } => "removed",
-            Body::Closed { .. } => "closed",
-            Body::Handled { .. } => "handled",
-            Body::Notified { .. } => "notified",
-            Body::Acked { .. } => "acked",
-            Body::Refused(_) => "refused",
-            Body::NodeStarted(_) => "started",
-            Body::NodeGone(_) => "gone",
-            Body::Heartbeat(_) => "heartbeat",
-            Body::Attached { .. } => "attached",
-            Body::Released { .. } => "released",
+            | Body::History(HistoryRecord::HistoryDeleted(_))
+            | Body::Subscription(
+                SubscriptionRecord::Changed(_)
+                | SubscriptionRecord::Worker(_)
+                | SubscriptionRecord::Assigned(_)
+                | SubscriptionRecord::Advanced(_),
+            )
+            | Body::Ack(AckRecord::Report(_) | AckRecord::RetrySuppressed { .. })
+            | Body::Webhook(WebhookRecord::Invoked(_))
+            | Body::Message(MessageRecord::Streamed(_) | MessageRecord::Transaction(_)) => {
+                record.body.info().name
+            }
+            Body::Cluster(ClusterRecord::Booted { .. }) => "booted",
+            Body::Session(SessionRecord::Opened(_)) => "opened",
+            Body::Session(SessionRecord::Joined { .. }) => "joined",
+            Body::Session(SessionRecord::Left { .. }) => "left",
+            Body::Message(MessageRecord::Published(_)) => "published",
+            Body::Session(SessionRecord::Granted { .. }) => "granted",
+            Body::Session(SessionRecord::Revoked { .. }) => "revoked",
+            Body::Session(SessionRecord::Ended { .. }) => "ended",
+            Body::Message(MessageRecord::Sent(_)) => "sent",
+            Body::Command(CommandRecord::Added { .. }) => "added",
+            Body::Command(CommandRecord::Removed { .. }) => "removed",
+            Body::Command(CommandRecord::Closed { .. }) => "closed",
+            Body::Webhook(WebhookRecord::Handled { .. }) => "handled",
+            Body::Webhook(WebhookRecord::Notified { .. }) => "notified",
+            Body::Ack(AckRecord::Acked { .. }) => "acked",
+            Body::Command(CommandRecord::Refused(_)) => "refused",
+            Body::Cluster(ClusterRecord::NodeStarted(_)) => "started",
+            Body::Cluster(ClusterRecord::NodeGone(_)) => "gone",
+            Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat",
+            Body::Cluster(ClusterRecord::Attached { .. }) => "attached",
+            Body::Cluster(ClusterRecord::Released { .. }) => "released",
         };
         let session = record.body.connection_id().map_or("", |id| id.as_str());
         let ack = record

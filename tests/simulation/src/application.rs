@@ -97,7 +97,7 @@ impl World {
             let name = format!("application-{number}");
             let event = opened(&name, self.hubs[hub].name, false, &[], false);
             self.record(event);
-            (Action::Send(sent), Some((name, publish)))
+            (Action::send(sent), Some((name, publish)))
         };
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
         self.submit_request(
@@ -149,10 +149,7 @@ impl World {
                 rewind: None,
             }
         } else {
-            Action::Remove {
-                selection,
-                groups: vec![lounge],
-            }
+            Action::remove(selection, vec![lounge])
         };
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
         self.submit_request(
@@ -283,12 +280,7 @@ impl World {
             .random
             .pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
-        let action = Action::ChangePermission {
-            connection_id,
-            permission,
-            group,
-            allow,
-        };
+        let action = Action::change_permission(connection_id, permission, group, allow);
         if self.random.permille(500) {
             return self.send_command(at, None, None, action, None);
         }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{Body, HubTime, IdempotencyKey, Record, RequestDigest, Time};
+use oncewire_protocol::log::{
+    Body, HubTime, IdempotencyKey, MessageRecord, Record, RequestDigest, Time,
+};
 
 use crate::Failure;
 use crate::cluster::SKEW_MS_MAX;
@@ -141,8 +143,10 @@ impl World {
     /// Records the expiry time of a message that is read from the log.
     pub(crate) fn record_ttl(&mut self, hub: usize, record: &Record) {
         let (ttl_seconds, payload) = match &record.body {
-            Body::Published(published) => (published.ttl_seconds, &published.payload),
-            Body::Sent(sent) => (sent.ttl_seconds, &sent.payload),
+            Body::Message(MessageRecord::Published(published)) => {
+                (published.ttl_seconds, &published.payload)
+            }
+            Body::Message(MessageRecord::Sent(sent)) => (sent.ttl_seconds, &sent.payload),
             _ => return,
         };
         if ttl_seconds > 0 {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use oncewire_protocol::hub::AppendId;
 use oncewire_protocol::log::{
-    Body, CheckpointChange, FailureCertainty, LogEpoch, Offset, Record, RecordError,
+    Body, CheckpointChange, FailureCertainty, LogEpoch, Offset, Record, RecordError, WebhookRecord,
 };
 use oncewire_protocol::wire::ConnectionId;
 
@@ -225,7 +225,9 @@ impl Log {
             .iter()
             .take_while(|stored| stored.offset <= up_to);
         stored.any(|stored| match &stored.record.body {
-            Body::Notified { connection_ids } => connection_ids.contains(connection_id),
+            Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
+                connection_ids.contains(connection_id)
+            }
             _ => false,
         })
     }

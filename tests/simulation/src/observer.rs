@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use oncewire_protocol::hub::{Hub, HubConfig, Input};
-use oncewire_protocol::log::{Audience, Body, BootId, EndReason, Offset, Record, Time};
+use oncewire_protocol::log::{
+    Audience, Body, BootId, ClusterRecord, EndReason, Offset, Record, SessionRecord, Time,
+};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
 
@@ -71,25 +73,33 @@ impl Observer {
         let is_orphan = self.fold.holder_counts().orphans < orphans;
         Ok(match (&record.body, record.body.connection_id()) {
             _ if leader.is_some() && self.fold.leader() != leader => Some(Path::LeaderChanged),
-            (Body::NodeStarted(_), _) => Some(Path::NodeStarted),
+            (Body::Cluster(ClusterRecord::NodeStarted(_)), _) => Some(Path::NodeStarted),
             _ if !was_live => Some(Path::GoneBootIgnored),
-            (Body::NodeGone(gone), _) if gone.is_graceful => Some(Path::NodeStopped),
-            (Body::NodeGone(_), _) => Some(Path::NodeDeclaredGone),
-            (Body::Released { .. }, _) => Some(Path::Released),
-            (Body::Opened(_) | Body::Attached { .. }, Some(id)) if has_session(&self.fold) => {
+            (Body::Cluster(ClusterRecord::NodeGone(gone)), _) if gone.is_graceful => {
+                Some(Path::NodeStopped)
+            }
+            (Body::Cluster(ClusterRecord::NodeGone(_)), _) => Some(Path::NodeDeclaredGone),
+            (Body::Cluster(ClusterRecord::Released { .. }), _) => Some(Path::Released),
+            (
+                Body::Session(SessionRecord::Opened(_))
+                | Body::Cluster(ClusterRecord::Attached { .. }),
+                Some(id),
+            ) if has_session(&self.fold) => {
                 let attachments = self.attachments.entry(id.clone()).or_default();
                 attachments
                     .entry((boot, record.key.append.counter))
                     .or_insert(offset);
                 is_orphan.then_some(Path::OrphanResumed)
             }
-            (Body::Ended { .. }, _) if has_session(&self.fold) => Some(Path::EndOvertaken),
+            (Body::Session(SessionRecord::Ended { .. }), _) if has_session(&self.fold) => {
+                Some(Path::EndOvertaken)
+            }
             (
-                Body::Ended {
+                Body::Session(SessionRecord::Ended {
                     reason,
                     attach_offset: attached,
                     ..
-                },
+                }),
                 Some(id),
             ) if had_session => {
                 let attachments = self

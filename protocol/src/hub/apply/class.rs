@@ -3,7 +3,9 @@
 use super::bulk::BulkChange;
 use super::messages::MessageSource;
 use super::verdict::Condition;
-use crate::log::{Body, Invoked, Selection};
+use crate::log::{
+    Body, ClusterRecord, CommandRecord, Selection, SessionRecord, SubscriptionRecord,
+};
 
 /// The special treatment that the fold gives a kind of record.
 #[derive(Debug, Clone, Copy)]
@@ -45,56 +47,44 @@ impl<'a> RecordClass<'a> {
 pub fn classify(body: &Body) -> RecordClass<'_> {
     use RecordClass::{Bulk, Conditional, Delivery, Plain};
     match body {
-        Body::Published(published) => Delivery(MessageSource::Published(published)),
-        Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
-        Body::Transaction(transaction) => Delivery(MessageSource::Transaction(transaction)),
-        Body::Streamed(streamed) => Delivery(MessageSource::Streamed(streamed)),
-        Body::Handled {
-            reply: Some(reply), ..
-        }
-        | Body::Invoked(Invoked {
-            reply: Some(reply), ..
-        }) => Delivery(MessageSource::Reply(reply)),
+        Body::Message(_) => MessageSource::published_by(body).map_or(Plain, Delivery),
+        Body::Webhook(record) => record
+            .reply()
+            .map_or(Plain, |reply| Delivery(MessageSource::Reply(reply))),
         Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
-        Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
-        Body::Ended {
+        Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
+            Delivery(MessageSource::Assigned(assigned))
+        }
+        Body::Cluster(ClusterRecord::Attached { subprotocol, .. }) => {
+            Conditional(Condition::ResumableWith(*subprotocol))
+        }
+        Body::Session(SessionRecord::Ended {
             attach_offset: Some(offset),
             ..
-        } => Conditional(Condition::AttachedAt(*offset)),
-        Body::Added {
-            selection, groups, ..
-        } => Bulk(selection, BulkChange::Join(groups)),
-        Body::Removed { selection, groups } => Bulk(selection, BulkChange::Leave(groups)),
-        Body::Closed {
-            selection,
-            reason,
-            notify_disconnected,
-        } => Bulk(
-            selection,
-            BulkChange::Close {
+        }) => Conditional(Condition::AttachedAt(*offset)),
+        Body::Command(record) => match record {
+            CommandRecord::Added {
+                selection, groups, ..
+            } => Bulk(selection, BulkChange::Join(groups)),
+            CommandRecord::Removed { selection, groups } => {
+                Bulk(selection, BulkChange::Leave(groups))
+            }
+            CommandRecord::Closed {
+                selection,
                 reason,
-                notify: *notify_disconnected,
-            },
-        ),
-        Body::Opened(_)
-        | Body::Ended {
-            attach_offset: None,
-            ..
-        }
-        | Body::Refused(_) => Plain,
-        Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => {
-            Plain
-        }
-        Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => {
-            Plain
-        }
-        Body::Released { .. } | Body::Acked { .. } => Plain,
-        Body::Handled { reply: None, .. }
-        | Body::Invoked(Invoked { reply: None, .. })
-        | Body::Notified { .. } => Plain,
-        Body::LogStart(_) | Body::Subscription(_) | Body::Worker(_) | Body::Advanced(_) => Plain,
-        Body::Assigned(assigned) => Delivery(MessageSource::Assigned(assigned)),
-        Body::Configured { .. } | Body::Producer(_) => Plain,
-        Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
+                notify_disconnected,
+            } => {
+                let notify = *notify_disconnected;
+                Bulk(selection, BulkChange::Close { reason, notify })
+            }
+            CommandRecord::Refused(_) => Plain,
+        },
+        Body::Session(_)
+        | Body::Cluster(_)
+        | Body::Ack(_)
+        | Body::History(_)
+        | Body::Subscription(_)
+        | Body::Configured(_)
+        | Body::Producer(_) => Plain,
     }
 }

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Assigned, Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, QueuedMessage,
-    Selection, Sent, Streamed, Time, Transaction,
+    Assigned, Audience, Body, HandlerReply, MessageRecord, MessageRef, PresenceMessage, Published,
+    QueuedMessage, Selection, Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -35,13 +35,15 @@ pub enum MessageSource<'a> {
 impl<'a> MessageSource<'a> {
     /// Returns the messages that a client or the application publishes with this record, if any.
     pub fn published_by(body: &'a Body) -> Option<Self> {
-        match body {
-            Body::Published(published) => Some(Self::Published(published)),
-            Body::Sent(sent) => Some(Self::Sent(sent)),
-            Body::Transaction(transaction) => Some(Self::Transaction(transaction)),
-            Body::Streamed(streamed) => Some(Self::Streamed(streamed)),
-            _ => None,
-        }
+        let Body::Message(record) = body else {
+            return None;
+        };
+        Some(match record {
+            MessageRecord::Published(published) => Self::Published(published),
+            MessageRecord::Sent(sent) => Self::Sent(sent),
+            MessageRecord::Transaction(transaction) => Self::Transaction(transaction),
+            MessageRecord::Streamed(streamed) => Self::Streamed(streamed),
+        })
     }
 
     /// Builds one of a record's messages for delivery. `message_ref` holds the record's offset and the

@@ -18,13 +18,9 @@ pub mod verdict;
 
 use std::sync::Arc;
 
-use super::features::{
-    ack_floor, history, invocations, retry_guard, streams, subscriptions, webhooks,
-};
-use super::{
-    ApplyContext, EndCause, Features, HubState, RecordClass, SessionKey, SessionTable, classify,
-};
-use crate::log::{Body, NodeGone, NodeStarted, Offset, Receipt, Record};
+use super::features::{ack_floor, invocations, retry_guard, streams, subscriptions, webhooks};
+use super::{ApplyContext, Features, HubState, RecordClass, SessionKey, SessionTable, classify};
+use crate::log::{AckRecord, Body, MessageRecord, Offset, Receipt, Record, WebhookRecord};
 use crate::session::Session;
 use messages::MessageSource;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
@@ -133,98 +129,41 @@ pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
     });
 }
 
-/// Applies the body of a record that takes effect to the sessions and to the features' per-chunk state.
-/// Does nothing for bulk records, which are applied in batches by `BulkApply`.
+/// Applies a record's body to the sessions and to the features' per-chunk state. `HubState::fold` has
+/// already applied it to the hub-wide state.
 fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
     match &ctx.record.body {
-        Body::Opened(opened) => sessions::apply_opened(ctx, opened),
-        Body::Joined { groups, .. } => {
-            if let Some(key) = ctx.session {
-                history::rewind::apply(ctx, key);
+        Body::Session(record) => sessions::apply_session_record(ctx, record),
+        Body::Cluster(record) => sessions::apply_cluster_record(ctx, record),
+        Body::Message(record) => match record {
+            MessageRecord::Published(published) => sessions::apply_published(ctx, published),
+            MessageRecord::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
+            MessageRecord::Streamed(_) => streams::apply(ctx),
+            // This is applied in batches.
+            MessageRecord::Transaction(_) => {}
+        },
+        Body::Webhook(record) => match record {
+            WebhookRecord::Handled { reply, state, .. } => {
+                webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
             }
-            ctx.update_session(|session| {
-                for group in groups {
-                    session.join(group);
-                }
-            });
-        }
-        Body::Left { groups, .. } => {
-            ctx.update_session(|session| {
-                for group in groups {
-                    session.leave(group);
-                }
-            });
-        }
-        Body::Granted {
-            permission, group, ..
-        } => {
-            ctx.update_session(|session| session.permissions.grant(*permission, group));
-        }
-        Body::Revoked {
-            permission, group, ..
-        } => {
-            ctx.update_session(|session| session.permissions.revoke(*permission, group));
-        }
-        &Body::Ended {
-            reason,
-            disconnected_number: event_number,
-            ..
-        } => {
-            let Some(key) = ctx.session else { return };
-            ctx.end_session(
-                key,
-                EndCause::Decided {
-                    reason,
-                    event_number,
-                },
-            );
-        }
-        Body::Published(published) => sessions::apply_published(ctx, published),
-        Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
-        Body::Booted {
-            notify_disconnected,
-            ends_all_sessions,
-            ..
-        } => {
-            sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
-        }
-        Body::NodeStarted(NodeStarted {
-            notify_disconnected,
-            ..
-        })
-        | Body::NodeGone(NodeGone {
-            notify_disconnected,
-            ..
-        }) => {
-            sessions::apply_boots_changed(ctx, *notify_disconnected);
-        }
-        Body::Attached { .. } => sessions::apply_attached(ctx),
-        Body::Released { releases } => sessions::apply_released(ctx, releases),
-        Body::Acked { ack_floors } => ack_floor::apply(ctx, ack_floors),
-        Body::Handled { reply, state, .. } => {
-            webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
-        }
-        Body::Notified { connection_ids } => features.webhooks.apply(ctx, connection_ids),
-        Body::Configured { .. } => features.presence.apply_configured(ctx),
-        Body::Invoked(invoked) => invocations::apply(ctx, invoked),
-        Body::Streamed(_) => streams::apply(ctx),
-        Body::Assigned(assigned) => subscriptions::deliver(ctx, assigned),
-        Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
-        // The only effects are on the session's executed ack ids and retry guard: see
-        // `apply::finish_record`.
-        Body::RetrySuppressed { .. } => {}
-        // These are applied in batches: see `BulkApply`.
-        Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
-        Body::NotificationsSent(_) => {}
-        // These change no session. `HubState::fold` has already applied their effect on the hub-wide
-        // state.
-        Body::Refused(_)
-        | Body::Heartbeat(_)
-        | Body::HistoryDeleted(_)
-        | Body::LogStart(_)
-        | Body::Subscription(_)
-        | Body::Worker(_)
-        | Body::Advanced(_)
-        | Body::Producer(_) => {}
+            WebhookRecord::Invoked(invoked) => invocations::apply(ctx, invoked),
+            WebhookRecord::Notified { connection_ids } => {
+                features.webhooks.apply(ctx, connection_ids)
+            }
+        },
+        Body::Ack(record) => match record {
+            AckRecord::Acked { ack_floors } => ack_floor::apply(ctx, ack_floors),
+            AckRecord::Report(report) => {
+                retry_guard::apply_confirmations(ctx, &report.confirmations)
+            }
+            // Its only effects are those of `finish_record`.
+            AckRecord::RetrySuppressed { .. } => {}
+        },
+        Body::Subscription(record) => subscriptions::deliver(ctx, record),
+        Body::Configured(_) => features.presence.apply_configured(ctx),
+        // These are applied in batches, if they change sessions: see `classify`.
+        Body::Command(_) | Body::NotificationsSent(_) => {}
+        // These change only hub-wide state.
+        Body::History(_) | Body::Producer(_) => {}
     }
 }

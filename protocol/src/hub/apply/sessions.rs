@@ -3,12 +3,72 @@
 use super::messages::MessageSource;
 use crate::hub::features::history;
 use crate::hub::{ApplyContext, Change, EndCause};
-use crate::log::{Opened, Ownership, Published, Release};
+use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRecord};
+
+/// Applies a record that starts, changes or ends one session.
+pub fn apply_session_record(ctx: &mut ApplyContext, record: &SessionRecord) {
+    match record {
+        SessionRecord::Opened(opened) => apply_opened(ctx, opened),
+        SessionRecord::Joined { groups, .. } => {
+            if let Some(key) = ctx.session {
+                history::rewind::apply(ctx, key);
+            }
+            ctx.update_session(|session| {
+                for group in groups {
+                    session.join(group);
+                }
+            });
+        }
+        SessionRecord::Left { groups, .. } => ctx.update_session(|session| {
+            for group in groups {
+                session.leave(group);
+            }
+        }),
+        SessionRecord::Granted {
+            permission, group, ..
+        } => ctx.update_session(|session| session.permissions.grant(*permission, group)),
+        SessionRecord::Revoked {
+            permission, group, ..
+        } => ctx.update_session(|session| session.permissions.revoke(*permission, group)),
+        SessionRecord::Ended {
+            reason,
+            disconnected_number,
+            ..
+        } => {
+            let cause = EndCause::Decided {
+                reason: *reason,
+                event_number: *disconnected_number,
+            };
+            if let Some(key) = ctx.session {
+                ctx.end_session(key, cause);
+            }
+        }
+    }
+}
+
+/// Applies a record that moves sessions from one boot to another.
+pub fn apply_cluster_record(ctx: &mut ApplyContext, record: &ClusterRecord) {
+    match record {
+        ClusterRecord::Booted {
+            notify_disconnected,
+            ends_all_sessions,
+            ..
+        } => apply_booted(ctx, *notify_disconnected, *ends_all_sessions),
+        ClusterRecord::NodeStarted(started) => {
+            apply_boots_changed(ctx, started.notify_disconnected)
+        }
+        ClusterRecord::NodeGone(gone) => apply_boots_changed(ctx, gone.notify_disconnected),
+        ClusterRecord::Attached { .. } => apply_attached(ctx),
+        ClusterRecord::Released { releases } => apply_released(ctx, releases),
+        // A heartbeat is never in a hub's log.
+        ClusterRecord::Heartbeat(_) => {}
+    }
+}
 
 /// Creates a session, held and owned by the boot that appended the record. If the record has a rewind for the
 /// session's initial groups, delivers it. Does nothing if the session already exists, or if its chunk was
 /// restored from a checkpoint that already includes the record.
-pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
+fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else {
         return;
     };
@@ -33,7 +93,7 @@ pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
 /// Applies the start of a gateway on a log that is not shared. The new boot takes over the reliable sessions
 /// of earlier boots and ends the others. With `ends_all`, set after restoring a backup, it ends them all.
 /// With `notify`, the application is notified of the sessions that end.
-pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
+fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
     let new_ownership = Ownership::new(ctx.record.key.append.boot, ctx.offset);
     for key in ctx.sessions.keys() {
         let Some(mut session) = ctx.sessions.get(key) else {
@@ -56,7 +116,7 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 /// * A reliable session that it held becomes an *orphan*, which has no holder.
 /// * An unreliable session that it held ends. With `notify`, the application is notified.
 /// * A session that it owned but no longer held gets its holder, if any, as the new owner.
-pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
+fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
             let Some(mut session) = ctx.sessions.get(key) else {
@@ -80,7 +140,7 @@ pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
 
 /// Makes the boot that appended the record the holder of the record's session. That boot also becomes the
 /// owner, unless another owner has yet to release the session.
-pub fn apply_attached(ctx: &mut ApplyContext) {
+fn apply_attached(ctx: &mut ApplyContext) {
     let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else {
         return;
     };
@@ -104,7 +164,7 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 /// * The boot does not own the session.
 /// * The session has come back to the boot since that `Attached` record.
 /// * The session never left the boot, which only reports that the session has lost its socket.
-pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
+fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let boot = ctx.record.key.append.boot;
     let offset = ctx.offset;
     for Release {

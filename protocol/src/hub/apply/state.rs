@@ -3,7 +3,7 @@
 use super::appends::AppendDedup;
 use super::verdict::IgnoreReason;
 use crate::hub::ownership::nodes::Nodes;
-use crate::log::{Body, BootId, HubCheckpoint, Offset, Record, Time};
+use crate::log::{Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Time};
 
 /// The state of the log itself.
 #[derive(Debug, Default)]
@@ -42,10 +42,10 @@ impl LogState {
     /// previous boot of the gateway that a `NodeStarted` names. Returns `None` for other records, or if that
     /// boot is not a current member of the shared log.
     pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
-        if let Body::NodeStarted(started) = &record.body {
+        if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
             return self.nodes.live_boot_of(&started.node);
         }
-        let Body::NodeGone(gone) = &record.body else {
+        let Body::Cluster(ClusterRecord::NodeGone(gone)) = &record.body else {
             return None;
         };
         self.nodes.is_live(gone.boot).then_some(gone.boot)
@@ -66,7 +66,7 @@ impl LogState {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
         let boot = record.key.append.boot;
-        if let Body::NodeStarted(started) = &record.body {
+        if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
             if !self.nodes.start(offset, boot, started) {
                 return Err(IgnoreReason::ConditionFailed);
             }
@@ -77,7 +77,7 @@ impl LogState {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);
         }
-        if let Body::NodeGone(gone) = &record.body
+        if let Body::Cluster(ClusterRecord::NodeGone(gone)) = &record.body
             && !self.nodes.end(offset, gone.boot)
         {
             return Err(IgnoreReason::ConditionFailed);
@@ -87,7 +87,7 @@ impl LogState {
         if let Some(gone_boot) = gone_boot {
             self.appends.retain_boots(|other| other != gone_boot);
         }
-        if let Body::Booted { .. } = record.body {
+        if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
             self.appends.retain_boots(|other| other == boot);
         }
         Ok(())

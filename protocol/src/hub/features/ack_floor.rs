@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{AppendId, ApplyContext, Change, LiveContext, Timer, ValidatedRecord};
-use crate::log::{AckFloor, Body, FailureCertainty, Offset, Record, Time};
+use crate::log::{AckFloor, AckRecord, Body, FailureCertainty, Offset, Record, Time};
 use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget, Phase, Session};
 
 /// The maximum number of ack floors in one record.
@@ -83,7 +83,7 @@ impl Feature for AckFloors {
     /// effect, counts its floors in the statistics. Continues the round if it is the `Acked` record in
     /// flight.
     fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        let Body::Acked { ack_floors } = &validated.record.body else {
+        let Body::Ack(AckRecord::Acked { ack_floors }) = &validated.record.body else {
             return;
         };
         if validated.takes_effect() {
@@ -221,7 +221,7 @@ impl AckFloors {
                 time,
                 sequence_ack: None,
                 producer: None,
-                body: Body::Acked { ack_floors },
+                body: Body::Ack(AckRecord::Acked { ack_floors }),
             };
             self.in_flight = Some(InFlight {
                 counter: key.append.counter,

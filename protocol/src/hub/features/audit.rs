@@ -23,7 +23,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::Feature;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{ApplyContext, Change, EndedSession, HubState, IgnoreReason, SessionTable};
-use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, HubCheckpoint};
+use crate::log::{AckRecord, Body, ChunkCheckpoint, DeliveryCounts, HubCheckpoint};
 use crate::session::{MemoryBudget, Rejection, Session};
 
 /// Limits the work of one batch of an audit (R15). Once a batch has visited this many sessions and group
@@ -45,9 +45,9 @@ impl State for PublishCounts {
         let body = &entry.record.body;
         if let Some((messages, _)) = body.published() {
             counts.published = counts.published.saturating_add(messages as u64);
-        } else if let Body::RetrySuppressed { .. } = body {
+        } else if let Body::Ack(AckRecord::RetrySuppressed { .. }) = body {
             counts.suppressed = counts.suppressed.saturating_add(1);
-        } else if let Body::Report(report) = body {
+        } else if let Body::Ack(AckRecord::Report(report)) = body {
             counts.suppressed = counts.suppressed.saturating_add(report.suppressed);
         }
     }

@@ -63,7 +63,7 @@ impl State for Producers {
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
         let producers = &state.producers;
         if let Some(epoch) = entry.record.producer
-            && entry.record.body.published().is_some()
+            && matches!(entry.record.body, Body::Message(_))
             && !producers.is_current(epoch)
         {
             return Err(IgnoreReason::Rejected(Rejection::Fenced));

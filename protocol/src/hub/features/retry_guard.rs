@@ -11,7 +11,7 @@ use super::reports;
 use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer, ValidatedRecord};
-use crate::log::{Body, Confirmation, Offset};
+use crate::log::{AckRecord, Body, Confirmation, MessageRecord, Offset, WebhookRecord};
 use crate::session::{MemoryBudget, Ping};
 
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
@@ -36,21 +36,12 @@ impl Feature for GuardUpkeep {
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
         let record = ctx.record;
         let offset = ctx.offset;
-        let original = match record.body {
-            Body::RetrySuppressed { original, .. } => Some(original),
-            // Don't track a transaction that only settles leases. Every renewal of a lease has the same content,
-            // so the guard would mistake a later renewal for a retry of an earlier one.
-            Body::Transaction(ref transaction)
-                if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
-            {
-                return;
-            }
-            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. }
-                if ctx.rules().is_retry_guard_on() =>
-            {
-                None
-            }
-            _ => return,
+        let original = if let Body::Ack(AckRecord::RetrySuppressed { original, .. }) = record.body {
+            Some(original)
+        } else if ctx.rules().is_retry_guard_on() && is_guarded(&record.body) {
+            None
+        } else {
+            return;
         };
         ctx.update_session(|session| {
             if let Some(ack) = record.key.ack
@@ -145,6 +136,22 @@ impl Feature for GuardUpkeep {
         session.retry_guard.remove(offsets);
         session.charge_state();
         reports::add_confirmation(ctx, confirmation);
+    }
+}
+
+/// Returns true if the guard tracks this kind of request while it is on.
+fn is_guarded(body: &Body) -> bool {
+    let Body::Message(record) = body else {
+        return matches!(body, Body::Webhook(WebhookRecord::Handled { .. }));
+    };
+    match record {
+        MessageRecord::Published(_) => true,
+        // Don't track a transaction that only settles leases. Every renewal of a lease has the same
+        // content, so the guard would mistake a later renewal for a retry of an earlier one.
+        MessageRecord::Transaction(transaction) => {
+            !transaction.items.is_empty() || transaction.sequence_id.is_some()
+        }
+        MessageRecord::Sent(_) | MessageRecord::Streamed(_) => false,
     }
 }
 

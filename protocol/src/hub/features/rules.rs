@@ -9,8 +9,8 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{Action, HubState, IgnoreReason};
 use crate::log::{
-    Body, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PresenceRule, Rules, RulesCheckpoint,
-    Sent,
+    Body, Configured, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PresenceRule, Rules,
+    RulesCheckpoint, Sent,
 };
 use crate::session::GroupPattern;
 
@@ -54,7 +54,7 @@ impl State for HubRules {
     /// A `Configured` record must name the one that it replaces (R14).
     #[inline]
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
-        if let Body::Configured { previous, .. } = entry.record.body
+        if let Body::Configured(Configured { previous, .. }) = entry.record.body
             && previous != state.rules.configured_offset
         {
             return Err(IgnoreReason::ConditionFailed);
@@ -64,7 +64,7 @@ impl State for HubRules {
 
     #[inline]
     fn apply(state: &mut HubState, entry: &Entry) {
-        let Body::Configured { rules, .. } = &entry.record.body else {
+        let Body::Configured(Configured { rules, .. }) = &entry.record.body else {
             return;
         };
         state.rules.configured_offset = Some(entry.offset);
@@ -261,10 +261,10 @@ impl RulesStatus {
     /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have
     /// changed since this status was taken.
     pub fn configure(&self, rules: Rules) -> Action {
-        Action::Configure {
+        Action::Append(Body::Configured(Configured {
             rules,
             previous: self.configured_offset,
-        }
+        }))
     }
 }
 

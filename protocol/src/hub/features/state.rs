@@ -8,7 +8,7 @@ use super::{HubState, each_state};
 use crate::hub::apply::state::LogState;
 use crate::hub::apply::verdict::{IgnoreReason, Verdict};
 use crate::hub::ownership::nodes::Nodes;
-use crate::log::{Body, BootId, HubCheckpoint, Offset, Record, Rules, Time};
+use crate::log::{Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Rules, Time};
 use crate::session::{MemoryBudget, Rejection};
 
 /// The hub-wide part of a feature.
@@ -77,7 +77,7 @@ impl Entry<'_> {
     /// Returns the time for which the hub was down before this record, in milliseconds, if it was. Nothing
     /// that expires may age during that time.
     pub fn downtime_ms(&self) -> Option<u64> {
-        let Body::Booted { downtime_ms, .. } = self.record.body else {
+        let Body::Cluster(ClusterRecord::Booted { downtime_ms, .. }) = self.record.body else {
             return None;
         };
         (downtime_ms > 0).then_some(downtime_ms)
@@ -217,6 +217,7 @@ pub fn require_memory(budget: &MemoryBudget) -> Result<(), Rejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::WebhookRecord;
     use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
@@ -232,9 +233,9 @@ mod tests {
             is_strict: false,
             first_sent_at: None,
         });
-        let body = Body::Notified {
+        let body = Body::Webhook(WebhookRecord::Notified {
             connection_ids: Vec::new(),
-        };
+        });
         Record {
             key: Key {
                 append: boot,

@@ -6,13 +6,13 @@
 
 use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;
-use crate::log::{Audience, Body};
+use crate::log::{Audience, Body, MessageRecord};
 
 /// Delivers a transaction's messages from index `next_part` on, and updates `next_part` and `steps`, the work
 /// left in this batch. Returns false if `steps` runs out first, and must then be called again. Once all
 /// messages are delivered, acknowledges the transaction's input, if it names any, and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
-    let Body::Transaction(transaction) = &ctx.record.body else {
+    let Body::Message(MessageRecord::Transaction(transaction)) = &ctx.record.body else {
         return true;
     };
     let source = MessageSource::Transaction(transaction);

@@ -23,7 +23,7 @@ use crate::hub::{
 };
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
-    chunk_of,
+    WebhookRecord, chunk_of,
 };
 use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
@@ -137,7 +137,10 @@ fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
 /// Proposes the `Notified` record that removes these sessions' `disconnected` notifications, which are
 /// complete.
 pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>) {
-    ctx.propose(Body::Notified { connection_ids }, Purpose::Background);
+    ctx.propose(
+        Body::Webhook(WebhookRecord::Notified { connection_ids }),
+        Purpose::Background,
+    );
 }
 
 /// The pending `disconnected` notifications of ended sessions. They are grouped by their session's chunk, and

@@ -4,7 +4,7 @@
 //! needs no atomic operation. The fold does not depend on the counters.
 
 use crate::hub::{IgnoreReason, Verdict};
-use crate::log::{Body, StreamChange, Streamed};
+use crate::log::{AckRecord, Body, MessageRecord, StreamChange, Streamed};
 use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName};
 
@@ -128,9 +128,11 @@ impl Stats {
             Verdict::TakesEffect => {
                 let (messages, bytes) = body.published().unwrap_or_default();
                 self.incoming.add(messages, bytes);
-                self.transactions += u64::from(matches!(body, Body::Transaction(_)));
-                self.retries_guarded += u64::from(matches!(body, Body::RetrySuppressed { .. }));
-                if let Body::Streamed(streamed) = body {
+                self.transactions +=
+                    u64::from(matches!(body, Body::Message(MessageRecord::Transaction(_))));
+                self.retries_guarded +=
+                    u64::from(matches!(body, Body::Ack(AckRecord::RetrySuppressed { .. })));
+                if let Body::Message(MessageRecord::Streamed(streamed)) = body {
                     self.streams.record(streamed);
                 }
             }

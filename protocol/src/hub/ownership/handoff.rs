@@ -8,7 +8,7 @@ use crate::hub::features::{history, invocations, reports};
 use crate::hub::sessions::user_limit;
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{Features, LiveContext, Purpose, SessionKey, ValidatedRecord};
-use crate::log::{Body, BootId, NodeGone, Release};
+use crate::log::{Body, BootId, ClusterRecord, NodeGone, Release};
 use crate::session::{Phase, ack_for_applied};
 
 /// The maximum number of sessions in one `Released` record.
@@ -19,15 +19,19 @@ pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
 /// or is gone itself.
 pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     let mut proposed_bodies = ctx.proposals.values().map(|proposal| &proposal.record.body);
-    let is_proposed =
-        proposed_bodies.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
+    let is_proposed = proposed_bodies.any(
+        |body| matches!(body, Body::Cluster(ClusterRecord::NodeGone(gone)) if gone.boot == boot),
+    );
     if ctx.role.is_live() && ctx.state.nodes().is_live(boot) && !is_proposed {
         let gone = NodeGone {
             boot,
             is_graceful: boot == ctx.boot,
             notify_disconnected: ctx.notify_disconnected,
         };
-        ctx.propose(Body::NodeGone(gone), Purpose::Background);
+        ctx.propose(
+            Body::Cluster(ClusterRecord::NodeGone(gone)),
+            Purpose::Background,
+        );
     }
 }
 
@@ -123,7 +127,7 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
-    if let Body::Released { releases } = &record.body {
+    if let Body::Cluster(ClusterRecord::Released { releases }) = &record.body {
         for &Release {
             ref connection_id,
             attach_offset,
@@ -230,9 +234,9 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     });
     for batch in releases.collect::<Vec<_>>().chunks(RELEASES_PER_RECORD_MAX) {
         ctx.propose(
-            Body::Released {
+            Body::Cluster(ClusterRecord::Released {
                 releases: batch.to_vec(),
-            },
+            }),
             Purpose::Background,
         );
     }

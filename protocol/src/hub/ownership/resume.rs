@@ -27,7 +27,7 @@ use crate::hub::apply::verdict::Condition;
 use crate::hub::features::streams;
 use crate::hub::sessions::{end, expiry, sockets};
 use crate::hub::{LiveContext, OpenError, Purpose, ResumeRequest, SessionKey, ValidatedRecord};
-use crate::log::{Body, SessionIdentity};
+use crate::log::{Body, ClusterRecord, SessionIdentity};
 use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
@@ -171,10 +171,10 @@ fn propose_attached(
     else {
         let purpose = Purpose::Attach(connection_id.clone());
         return ctx.propose(
-            Body::Attached {
+            Body::Cluster(ClusterRecord::Attached {
                 connection_id,
                 subprotocol,
-            },
+            }),
             purpose,
         );
     };
@@ -239,7 +239,10 @@ pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) 
         && validated.takes_effect()
         && ctx.handoffs.is_attaching(&ctx.sessions[key])
         && ctx.sessions[key].ownership.is_held_and_owned_by(author)
-        && !matches!(validated.record.body, Body::Attached { .. })
+        && !matches!(
+            validated.record.body,
+            Body::Cluster(ClusterRecord::Attached { .. })
+        )
     {
         drop_socket(ctx, key);
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::hub::{HubState, Output, PendingHandoffs, SessionTable, ValidatedRecord};
-use crate::log::{AppendKey, Body, BootId, Offset};
+use crate::log::{AppendKey, Body, BootId, ClusterRecord, Offset};
 use crate::session::Session;
 
 /// This boot's liveness and leadership, according to the records so far.
@@ -97,8 +97,9 @@ impl Role {
             counter,
             ..
         } = validated.record.key.append;
-        let is_own_join =
-            matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
+        let is_own_join = matches!(body, Body::Cluster(ClusterRecord::NodeStarted(_)))
+            && author == self.boot
+            && counter == 0;
         if !validated.takes_effect() {
             return outputs
                 .extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));
@@ -106,7 +107,7 @@ impl Role {
         if self.is_live && state.is_shared() {
             self.concurrent_boots.insert(author);
         }
-        if let Body::Booted { .. } = body {
+        if let Body::Cluster(ClusterRecord::Booted { .. }) = body {
             self.is_live = author == self.boot;
         }
         let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none());

@@ -7,7 +7,7 @@ use crate::hub::context::RecordOptions;
 use crate::hub::{
     EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer,
 };
-use crate::log::{Body, EndReason, EventId, Offset};
+use crate::log::{Body, EndReason, EventId, Offset, SessionRecord};
 use crate::session::{CloseRequest, Phase, Session};
 use crate::wire::{Close, Downstream};
 
@@ -111,12 +111,12 @@ pub fn propose_end(
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.
     let sequence_ack = outbox.lock().ack_floor();
-    let body = Body::Ended {
+    let body = Body::Session(SessionRecord::Ended {
         connection_id,
         reason,
         disconnected_number,
         attach_offset,
-    };
+    });
     ctx.propose_with(
         body,
         RecordOptions {

@@ -12,7 +12,7 @@ use crate::hub::{
     Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
     Output, Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
-use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, TokenExpiry};
+use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
 use crate::session::{
     AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits,
 };
@@ -90,12 +90,16 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         token,
         _reservation,
     };
-    ctx.propose_with(Body::Opened(opened), options, purpose);
+    ctx.propose_with(
+        Body::Session(SessionRecord::Opened(opened)),
+        options,
+        purpose,
+    );
 }
 
 /// Stops counting a session as opening, once its `Opened` record has been read back or has definitely failed.
 pub fn on_open_resolved(ctx: &mut LiveContext, body: &Body) {
-    if let Body::Opened(opened) = body
+    if let Body::Session(SessionRecord::Opened(opened)) = body
         && let Some(user_id) = &opened.identity.user_id
     {
         ctx.user_limit.on_open_resolved(user_id);

@@ -3,7 +3,7 @@
 use super::harness::*;
 use crate::hub::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX, HubConfig, Input, OpenError};
 use crate::log::FailureCertainty::{Definite, Indefinite};
-use crate::log::{AckFloor, Body, EndReason, Offset};
+use crate::log::{AckFloor, AckRecord, Body, EndReason, Offset};
 use crate::session::OutboxLimits;
 use crate::wire::Upstream;
 
@@ -48,7 +48,7 @@ fn ack_floor(world: &mut World) {
 
 fn logged_ack_floors(world: &World) -> Vec<Vec<AckFloor>> {
     let of_record = |body: &Body| match body {
-        Body::Acked { ack_floors } => Some(ack_floors.clone()),
+        Body::Ack(AckRecord::Acked { ack_floors }) => Some(ack_floors.clone()),
         _ => None,
     };
     world

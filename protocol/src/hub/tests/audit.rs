@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{ACK_FLOOR_DELAY_MS, Input, NewSession, REPORT_DELAY_MS};
-use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, PublishCounts, Record, Report, Rules};
+use crate::log::{
+    AckRecord, Body, ChunkCheckpoint, DeliveryCounts, PublishCounts, Record, Report, Rules,
+};
 use crate::session::testing::shared_message;
 use crate::wire::{Subprotocol, Upstream};
 
@@ -284,10 +286,10 @@ fn damaged_counts_do_not_overflow() {
     assert!(ChunkCheckpoint::decode(chunk.encode()).is_err());
 
     let (key, time) = world.hub.proposer.next_key(world.now, None);
-    let body = Body::Report(Report {
+    let body = Body::Ack(AckRecord::Report(Report {
         suppressed: u64::MAX,
         confirmations: Vec::new(),
-    });
+    }));
     world.log.push(Arc::new(Record {
         key,
         time,
@@ -327,7 +329,7 @@ fn an_expired_message_that_a_transaction_passes_is_logged_as_expired() {
     world.commit_all();
     let last = &world.log.last().unwrap().body;
     assert!(
-        matches!(last, crate::log::Body::Acked { ack_floors } if ack_floors[0].expired == 1),
+        matches!(last, crate::log::Body::Ack(AckRecord::Acked { ack_floors }) if ack_floors[0].expired == 1),
         "{last:?}"
     );
 }

@@ -107,11 +107,7 @@ fn a_refused_transaction_publishes_and_counts_nothing() {
     };
     let name = SubscriptionName::new("free").unwrap();
     world
-        .execute(Action::PutSubscription {
-            name,
-            settings: Box::new(other),
-            start: Default::default(),
-        })
+        .execute(Action::put_subscription(name, other, Default::default()))
         .unwrap();
     let requests = [
         publish(1, "in", "a"),
@@ -307,7 +303,7 @@ fn the_byte_limit_holds_after_a_restart_and_ends_with_a_change_of_the_subscripti
         on_backlog_full: BacklogPolicy::Skip,
         ..Default::default()
     };
-    let delete = Action::DeleteSubscription(SubscriptionName::new("jobs").unwrap());
+    let delete = Action::delete_subscription(SubscriptionName::new("jobs").unwrap());
     for change in [put(SubscriptionSettings::default()), put(skipping), delete] {
         let (mut world, _) = at_the_byte_limit();
         world.restart_from_checkpoint();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::harness::*;
 use crate::hub::{Action, Attachment, CommandResult, Hub, HubConfig, Input, NewSession, OpenId};
-use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
+use crate::log::{Body, Configured, LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 
 pub const A: usize = 0;
@@ -58,10 +58,10 @@ impl Cluster {
     pub fn with_rules(mut self, rules: Rules) -> Self {
         self.execute(
             A,
-            Action::Configure {
+            Action::Append(Body::Configured(Configured {
                 rules,
                 previous: None,
-            },
+            })),
         )
         .unwrap();
         self

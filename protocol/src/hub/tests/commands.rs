@@ -7,7 +7,8 @@ use crate::hub::{
     OpenError,
 };
 use crate::log::{
-    Audience, FailureCertainty, IdempotencyKey, Permission, RequestDigest, Selection, Sent,
+    Audience, Body, FailureCertainty, IdempotencyKey, MessageRecord, Permission, RequestDigest,
+    Selection, Sent,
 };
 use crate::session::OutboxLimits;
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
@@ -51,10 +52,7 @@ fn add(selection: Selection, names: &[&str]) -> Action {
 }
 
 fn remove(selection: Selection, names: &[&str]) -> Action {
-    Action::Remove {
-        selection,
-        groups: names.iter().map(|name| group(name)).collect(),
-    }
+    Action::remove(selection, names.iter().map(|name| group(name)).collect())
 }
 
 fn close(selection: Selection, reason: &str) -> Action {
@@ -599,12 +597,7 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
     let grant = |world: &mut World| {
         let connection_id = ConnectionId::new("a");
         let permission = Permission::SendToGroup;
-        let rule = Action::ChangePermission {
-            connection_id,
-            permission,
-            group: group("g"),
-            allow: true,
-        };
+        let rule = Action::change_permission(connection_id, permission, group("g"), true);
         world.request(rule, repeatable_key(2, 5), false)
     };
     let granted = grant(&mut world);
@@ -819,7 +812,7 @@ fn r5_ttl_applies_to_slow_and_detached_readers_and_after_a_restart() {
     let [slow, detached, _c] = open_three_clients(&mut world);
     world.lose_socket(&detached);
     let with_ttl = |ttl_seconds, text| match send_action(to_group("g"), text) {
-        Action::Send(sent) => Action::Send(Sent {
+        Action::Append(Body::Message(MessageRecord::Sent(sent))) => Action::send(Sent {
             ttl_seconds,
             ..sent
         }),

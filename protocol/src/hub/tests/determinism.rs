@@ -11,8 +11,9 @@ use super::super::*;
 use super::harness::{audit_of, group, settings};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
-    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest,
-    Rules, Selection, Sent,
+    AckRecord, AppendKey, Audience, Body, CHUNKS, ClusterRecord, CommandRecord, Configured,
+    HandlerState, HistoryRecord, Key, MessageRecord, Permission, Published, RequestDigest, Rules,
+    Selection, Sent, SessionRecord, SubscriptionRecord, WebhookRecord,
 };
 use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
@@ -237,12 +238,14 @@ impl ModelHub {
     fn admit(&mut self, record: &Record) -> bool {
         let id = match (&record.body, self.rules.message_id_key()) {
             (
-                Body::Published(Published {
-                    metadata, payload, ..
-                })
-                | Body::Sent(Sent {
-                    metadata, payload, ..
-                }),
+                Body::Message(
+                    MessageRecord::Published(Published {
+                        metadata, payload, ..
+                    })
+                    | MessageRecord::Sent(Sent {
+                        metadata, payload, ..
+                    }),
+                ),
                 Some("id"),
             ) => metadata
                 .iter()
@@ -361,15 +364,14 @@ fn model_fold(log: &Log) -> Outcome {
             .unwrap_or_default();
         let is_guarded = match body {
             // A transaction that can only settle leases is exempt.
-            Body::Transaction(settling)
+            Body::Message(MessageRecord::Transaction(settling))
                 if settling.items.is_empty() && settling.sequence_id.is_none() =>
             {
                 false
             }
-            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => {
-                hub.rules.retry_guard_seconds > 0
-            }
-            _ => matches!(body, Body::RetrySuppressed { .. }),
+            Body::Message(MessageRecord::Published(_) | MessageRecord::Transaction(_))
+            | Body::Webhook(WebhookRecord::Handled { .. }) => hub.rules.retry_guard_seconds > 0,
+            _ => matches!(body, Body::Ack(AckRecord::RetrySuppressed { .. })),
         };
         if let Some(session) = sessions
             .get_mut(&name)
@@ -378,11 +380,11 @@ fn model_fold(log: &Log) -> Outcome {
             session.unconfirmed.push(offset_of(index).0);
         }
         match body {
-            Body::Booted {
+            Body::Cluster(ClusterRecord::Booted {
                 notify_disconnected,
                 ends_all_sessions: ends_all,
                 ..
-            } => sessions.retain(|name, session| {
+            }) => sessions.retain(|name, session| {
                 let survives = session.is_reliable && !ends_all;
                 if !survives && *notify_disconnected {
                     notifications.insert(
@@ -393,7 +395,7 @@ fn model_fold(log: &Log) -> Outcome {
                 session.boots += 1;
                 survives
             }),
-            Body::Opened(opened) => {
+            Body::Session(SessionRecord::Opened(opened)) => {
                 let groups = opened.groups.iter().cloned().collect();
                 let is_reliable = opened.identity.subprotocol.is_reliable();
                 let user = opened.identity.user_id.as_ref().map(ToString::to_string);
@@ -406,19 +408,19 @@ fn model_fold(log: &Log) -> Outcome {
                 };
                 sessions.insert(name, model_session);
             }
-            Body::Joined { groups, .. } => {
+            Body::Session(SessionRecord::Joined { groups, .. }) => {
                 sessions
                     .entry(name)
                     .and_modify(|session| session.groups.extend(groups.iter().cloned()));
             }
-            Body::Left { groups, .. } => {
+            Body::Session(SessionRecord::Left { groups, .. }) => {
                 let id = sequence_ack.unwrap_or_default();
                 sessions.entry(name).and_modify(|session| {
                     session.groups.retain(|group| !groups.contains(group));
                     session.acknowledge(id);
                 });
             }
-            Body::Acked { ack_floors } => {
+            Body::Ack(AckRecord::Acked { ack_floors }) => {
                 for ack_floor in ack_floors {
                     let matching = sessions
                         .values_mut()
@@ -428,7 +430,7 @@ fn model_fold(log: &Log) -> Outcome {
                         .for_each(|session| session.acknowledge(ack_floor.sequence_id));
                 }
             }
-            Body::Published(published) => {
+            Body::Message(MessageRecord::Published(published)) => {
                 for group in &published.groups {
                     for (member, session) in &mut sessions {
                         let is_no_echo_sender =
@@ -439,16 +441,16 @@ fn model_fold(log: &Log) -> Outcome {
                     }
                 }
             }
-            Body::Granted { .. } | Body::Revoked { .. } => {
-                let allow = matches!(body, Body::Granted { .. });
+            Body::Session(SessionRecord::Granted { .. } | SessionRecord::Revoked { .. }) => {
+                let allow = matches!(body, Body::Session(SessionRecord::Granted { .. }));
                 sessions
                     .entry(name)
                     .and_modify(|session| session.may_publish = allow);
             }
-            Body::Ended {
+            Body::Session(SessionRecord::Ended {
                 disconnected_number: disconnected,
                 ..
-            } => {
+            }) => {
                 let ended = sessions.remove(&name);
                 if let (Some(session), Some(number)) = (ended, disconnected) {
                     let notification = (
@@ -460,7 +462,7 @@ fn model_fold(log: &Log) -> Outcome {
                     notifications.insert(format!("pending notification {name}"), notification);
                 }
             }
-            Body::Handled { reply, state, .. } => {
+            Body::Webhook(WebhookRecord::Handled { reply, state, .. }) => {
                 sessions.entry(name).and_modify(|session| {
                     if let Some(state) = state {
                         session.state = text_of(state);
@@ -471,15 +473,24 @@ fn model_fold(log: &Log) -> Outcome {
                 });
             }
             // Shared logs have their own tests.
-            Body::NodeStarted(_)
-            | Body::NodeGone(_)
-            | Body::Heartbeat(_)
-            | Body::Attached { .. }
-            | Body::Released { .. } => {}
-            Body::Refused(_) | Body::HistoryDeleted(_) | Body::LogStart(_) => {}
-            Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {}
-            Body::Configured { previous, .. } if *previous != hub.configured_offset => {}
-            Body::Configured { rules, .. } => {
+            Body::Cluster(
+                ClusterRecord::NodeStarted(_)
+                | ClusterRecord::NodeGone(_)
+                | ClusterRecord::Heartbeat(_)
+                | ClusterRecord::Attached { .. }
+                | ClusterRecord::Released { .. },
+            ) => {}
+            Body::Command(CommandRecord::Refused(_))
+            | Body::History(HistoryRecord::HistoryDeleted(_) | HistoryRecord::LogStart(_)) => {}
+            Body::Subscription(
+                SubscriptionRecord::Changed(_)
+                | SubscriptionRecord::Worker(_)
+                | SubscriptionRecord::Assigned(_)
+                | SubscriptionRecord::Advanced(_),
+            ) => {}
+            Body::Configured(Configured { previous, .. }) if *previous != hub.configured_offset => {
+            }
+            Body::Configured(Configured { rules, .. }) => {
                 hub.ids
                     .retain(|_| rules.message_id_key() == hub.rules.message_id_key());
                 (hub.rules, hub.configured_offset) = (rules.clone(), Some(offset_of(index)));
@@ -490,7 +501,7 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Producer(producer) => {
                 _ = hub.epochs.insert(producer.name_hash, offset_of(index).0)
             }
-            Body::Report(report) => {
+            Body::Ack(AckRecord::Report(report)) => {
                 hub.suppressed += report.suppressed;
                 for range in &report.confirmations {
                     for session in sessions
@@ -503,14 +514,16 @@ fn model_fold(log: &Log) -> Outcome {
                     }
                 }
             }
-            Body::RetrySuppressed { original, .. } => {
+            Body::Ack(AckRecord::RetrySuppressed { original, .. }) => {
                 hub.suppressed += 1;
                 sessions.entry(name).and_modify(|session| {
                     session.unconfirmed.retain(|offset| *offset != original.0)
                 });
             }
-            Body::Streamed(_) => unreachable!("the random logs have no streams"),
-            Body::Invoked(invoked) => {
+            Body::Message(MessageRecord::Streamed(_)) => {
+                unreachable!("the random logs have no streams")
+            }
+            Body::Webhook(WebhookRecord::Invoked(invoked)) => {
                 let Some(session) = sessions.get_mut(&name) else {
                     continue;
                 };
@@ -538,7 +551,7 @@ fn model_fold(log: &Log) -> Outcome {
                         .push((invoked.invocation.ack_id, response));
                 }
             }
-            Body::Transaction(transaction) => {
+            Body::Message(MessageRecord::Transaction(transaction)) => {
                 for item in &transaction.items {
                     let Sent {
                         selection, payload, ..
@@ -562,35 +575,35 @@ fn model_fold(log: &Log) -> Outcome {
                 });
             }
             Body::NotificationsSent(_) => unreachable!("the random logs have no presence"),
-            Body::Notified { connection_ids } => {
+            Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
                 for id in connection_ids {
                     notifications.remove(&format!("pending notification {id}"));
                 }
             }
-            Body::Sent(sent) => {
+            Body::Message(MessageRecord::Sent(sent)) => {
                 for_each_selected(&mut sessions, &sent.selection, |session| {
                     session.deliver(&sent.payload, &mut hub.owed)
                 });
             }
-            Body::Added {
+            Body::Command(CommandRecord::Added {
                 selection, groups, ..
-            } => {
+            }) => {
                 for_each_selected(&mut sessions, selection, |session| {
                     session.groups.extend(groups.iter().cloned())
                 });
             }
-            Body::Removed { selection, groups } => {
+            Body::Command(CommandRecord::Removed { selection, groups }) => {
                 for_each_selected(&mut sessions, selection, |session| {
                     session
                         .groups
                         .retain(|group| !groups.is_empty() && !groups.contains(group));
                 })
             }
-            Body::Closed {
+            Body::Command(CommandRecord::Closed {
                 selection,
                 notify_disconnected,
                 ..
-            } => {
+            }) => {
                 for_each_selected(&mut sessions, selection, |session| session.is_closed = true);
                 sessions.retain(|name, session| {
                     if session.is_closed && *notify_disconnected {

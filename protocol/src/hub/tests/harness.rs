@@ -11,9 +11,11 @@ use bytes::Bytes;
 use super::super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
-    Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
-    HandlerReply, IdempotencyKey, LogEpoch, MessageIdRules, Permission, PresenceNotification,
-    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
+    AckRecord, Audience, Body, CheckpointChange, ClusterRecord, CommandRecord, DeliveryCounts,
+    Disconnected, EndReason, FailureCertainty, HandlerReply, HistoryRecord, IdempotencyKey,
+    LogEpoch, MessageIdRules, MessageRecord, Permission, PresenceNotification, ProducerEpoch,
+    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
+    SubscriptionRecord, WebhookRecord, WorkerChange,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
@@ -643,12 +645,12 @@ impl World {
         allow: bool,
     ) -> CommandId {
         let connection_id = ConnectionId::new(id);
-        self.command(Action::ChangePermission {
+        self.command(Action::change_permission(
             connection_id,
             permission,
-            group: group(name),
+            group(name),
             allow,
-        })
+        ))
     }
 
     /// Submits an application command without storing any append.
@@ -881,7 +883,7 @@ pub(super) fn send_action(selection: Selection, text: &str) -> Action {
         kind: PayloadKind::Text,
         bytes: Bytes::copy_from_slice(text.as_bytes()),
     };
-    Action::Send(Sent {
+    Action::send(Sent {
         selection,
         ttl_seconds: 0,
         payload,
@@ -896,56 +898,72 @@ pub(super) fn acknowledge(sequence_id: u64) -> Upstream {
 /// Returns a short description of a record, prefixed with its connection id if it has one.
 pub(super) fn record_summary(record: &Record) -> String {
     let summary = match &record.body {
-        Body::Booted { .. } => "booted".to_owned(),
-        Body::Opened(_) => "opened".to_owned(),
-        Body::Joined { groups, .. } => format!("joined {}", groups[0]),
-        Body::Left { groups, .. } => format!("left {}", groups[0]),
-        Body::Published(published) => {
+        Body::Cluster(ClusterRecord::Booted { .. }) => "booted".to_owned(),
+        Body::Session(SessionRecord::Opened(_)) => "opened".to_owned(),
+        Body::Session(SessionRecord::Joined { groups, .. }) => format!("joined {}", groups[0]),
+        Body::Session(SessionRecord::Left { groups, .. }) => format!("left {}", groups[0]),
+        Body::Message(MessageRecord::Published(published)) => {
             format!(
                 "published {}",
                 String::from_utf8_lossy(&published.payload.bytes)
             )
         }
-        Body::Granted { group, .. } => format!("granted {group}"),
-        Body::Revoked { group, .. } => format!("revoked {group}"),
-        Body::Ended { reason, .. } => format!("ended {reason:?}"),
-        Body::Sent(sent) => format!("sent {}", String::from_utf8_lossy(&sent.payload.bytes)),
-        Body::Added { groups, .. } => format!("added {}", groups[0]),
-        Body::Removed { .. } => "removed".to_owned(),
-        Body::Closed { .. } => "closed".to_owned(),
-        Body::Handled { reply, .. } => {
+        Body::Session(SessionRecord::Granted { group, .. }) => format!("granted {group}"),
+        Body::Session(SessionRecord::Revoked { group, .. }) => format!("revoked {group}"),
+        Body::Session(SessionRecord::Ended { reason, .. }) => format!("ended {reason:?}"),
+        Body::Message(MessageRecord::Sent(sent)) => {
+            format!("sent {}", String::from_utf8_lossy(&sent.payload.bytes))
+        }
+        Body::Command(CommandRecord::Added { groups, .. }) => format!("added {}", groups[0]),
+        Body::Command(CommandRecord::Removed { .. }) => "removed".to_owned(),
+        Body::Command(CommandRecord::Closed { .. }) => "closed".to_owned(),
+        Body::Webhook(WebhookRecord::Handled { reply, .. }) => {
             let text = reply.as_ref().map_or("".into(), |reply| {
                 String::from_utf8_lossy(&reply.payload.bytes)
             });
             format!("handled {text}")
         }
-        Body::Acked { ack_floors } => format!("acked {}", ack_floors.len()),
-        Body::Notified { connection_ids } => format!("notified {}", connection_ids[0]),
+        Body::Ack(AckRecord::Acked { ack_floors }) => format!("acked {}", ack_floors.len()),
+        Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
+            format!("notified {}", connection_ids[0])
+        }
         Body::NotificationsSent(sent) => format!("presence {}", sent.messages.len()),
-        Body::NodeStarted(started) => format!("started {}", started.node),
-        Body::Heartbeat(_) => "heartbeat".to_owned(),
-        Body::NodeGone(gone) => format!("gone {}", gone.boot.0),
-        Body::Attached { .. } => "attached".to_owned(),
-        Body::Released { releases } => format!("released {}", releases[0].connection_id),
-        Body::Refused(refusal) => format!("refused {refusal:?}"),
-        Body::Configured { .. } => "configured".to_owned(),
-        Body::LogStart(start) => format!("log start {}", start.0),
+        Body::Cluster(ClusterRecord::NodeStarted(started)) => format!("started {}", started.node),
+        Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat".to_owned(),
+        Body::Cluster(ClusterRecord::NodeGone(gone)) => format!("gone {}", gone.boot.0),
+        Body::Cluster(ClusterRecord::Attached { .. }) => "attached".to_owned(),
+        Body::Cluster(ClusterRecord::Released { releases }) => {
+            format!("released {}", releases[0].connection_id)
+        }
+        Body::Command(CommandRecord::Refused(refusal)) => format!("refused {refusal:?}"),
+        Body::Configured(_) => "configured".to_owned(),
+        Body::History(HistoryRecord::LogStart(start)) => format!("log start {}", start.0),
         Body::Producer(_) => "producer".to_owned(),
-        Body::Report(_) => "report".to_owned(),
-        Body::RetrySuppressed { .. } => "suppressed".to_owned(),
-        Body::Invoked(_) => "invoked".to_owned(),
-        Body::HistoryDeleted(group) => format!("history deleted {group}"),
-        Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
-        Body::Streamed(streamed) => format!(
+        Body::Ack(AckRecord::Report(_)) => "report".to_owned(),
+        Body::Ack(AckRecord::RetrySuppressed { .. }) => "suppressed".to_owned(),
+        Body::Webhook(WebhookRecord::Invoked(_)) => "invoked".to_owned(),
+        Body::History(HistoryRecord::HistoryDeleted(group)) => format!("history deleted {group}"),
+        Body::Message(MessageRecord::Transaction(transaction)) => {
+            format!("transaction {}", transaction.items.len())
+        }
+        Body::Message(MessageRecord::Streamed(streamed)) => format!(
             "streamed {} {}",
             streamed.stream.id,
             streamed.message_count()
         ),
-        Body::Subscription(change) => format!("subscription {}", change.name),
-        Body::Worker(WorkerChange::Join { .. }) => "worker joined".to_owned(),
-        Body::Worker(_) => "worker left".to_owned(),
-        Body::Assigned(assigned) => format!("assigned {}", assigned.messages.len()),
-        Body::Advanced(advanced) => format!("advanced {}", advanced.ended.len()),
+        Body::Subscription(SubscriptionRecord::Changed(change)) => {
+            format!("subscription {}", change.name)
+        }
+        Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join { .. })) => {
+            "worker joined".to_owned()
+        }
+        Body::Subscription(SubscriptionRecord::Worker(_)) => "worker left".to_owned(),
+        Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
+            format!("assigned {}", assigned.messages.len())
+        }
+        Body::Subscription(SubscriptionRecord::Advanced(advanced)) => {
+            format!("advanced {}", advanced.ended.len())
+        }
     };
     match record.body.connection_id() {
         Some(id) => format!("{id} {summary}"),

@@ -21,7 +21,7 @@ fn world_with(window_seconds: u32, messages_max: u32) -> (World, Client) {
 
 fn send_with(selection: Selection, text: &str, metadata: &[(&str, &str)]) -> Action {
     let metadata = Metadata::new(metadata.iter().copied()).unwrap();
-    Action::Send(Sent {
+    Action::send(Sent {
         selection,
         ttl_seconds: 0,
         payload: text_payload(text),

@@ -11,7 +11,8 @@ use std::rc::Rc;
 
 use crate::hub::{Hub, HubState, Verdict};
 use crate::log::{
-    AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time,
+    AppendKey, Body, BootId, ClusterRecord, Key, NodeGone, NodeName, Offset, Ownership, Record,
+    Time, WebhookRecord,
 };
 
 /// The safeguard that the model runs without.
@@ -376,15 +377,15 @@ impl Node {
 
 fn record(kind: RecordKind, node: u8, key: u8) -> Record {
     let body = match kind {
-        RecordKind::Gone(gone) => Body::NodeGone(NodeGone {
+        RecordKind::Gone(gone) => Body::Cluster(ClusterRecord::NodeGone(NodeGone {
             boot: boot(gone),
             is_graceful: false,
             notify_disconnected: false,
-        }),
+        })),
         // The body is irrelevant to validation.
-        _ => Body::Notified {
+        _ => Body::Webhook(WebhookRecord::Notified {
             connection_ids: Vec::new(),
-        },
+        }),
     };
     let boot = AppendKey {
         boot: boot(node),

@@ -187,10 +187,7 @@ fn every_way_into_and_out_of_a_group_is_reported() {
         ]
     );
     world
-        .execute(Action::Remove {
-            selection: to_group("g!"),
-            groups: vec![group("g")],
-        })
+        .execute(Action::remove(to_group("g!"), vec![group("g")]))
         .unwrap();
     world.close_normally(&a);
     world.lose_socket(&b);

@@ -3,23 +3,23 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Action, CommandError, CommandOutcome, CommandResult, NewSession, PRODUCERS_MAX};
-use crate::log::{LogEpoch, Offset, Position, Producer, ProducerEpoch, ProducerName};
+use crate::log::{Body, LogEpoch, Offset, Position, Producer, ProducerEpoch, ProducerName};
 use crate::wire::Subprotocol;
 
 const FEED: u64 = 7;
 
 fn fence(name_hash: u64) -> Action {
-    Action::ChangeProducer(Producer {
+    Action::Append(Body::Producer(Producer {
         name_hash,
         is_removed: false,
-    })
+    }))
 }
 
 fn remove(name_hash: u64) -> Action {
-    Action::ChangeProducer(Producer {
+    Action::Append(Body::Producer(Producer {
         name_hash,
         is_removed: true,
-    })
+    }))
 }
 
 fn epoch_of(result: CommandResult) -> Option<ProducerEpoch> {

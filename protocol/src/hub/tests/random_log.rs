@@ -11,10 +11,11 @@ use super::super::*;
 use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
-    AckFloor, AckKey, Audience, Body, Confirmation, EndReason, Fingerprint, HandlerReply,
-    HandlerState, IdempotencyKey, Invoked, Key, Opened, Permission, Producer, ProducerEpoch,
-    Published, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity,
-    Transaction, TransactionItem,
+    AckFloor, AckKey, AckRecord, Audience, Body, CommandRecord, Configured, Confirmation,
+    EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, Invoked, Key,
+    MessageRecord, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report,
+    RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, Transaction,
+    TransactionItem, WebhookRecord,
 };
 use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
@@ -280,7 +281,7 @@ impl LogWriter {
                 self.opened.insert(*name, offset_of(self.log.len()));
                 (
                     false,
-                    Body::Opened(Opened {
+                    Body::Session(SessionRecord::Opened(Opened {
                         identity: SessionIdentity {
                             connection_id: id(name),
                             user_id: n.is_multiple_of(2).then(|| UserId::new(USER)),
@@ -294,27 +295,27 @@ impl LogWriter {
                         state: None,
                         rewind: None,
                         token_expiry: None,
-                    }),
+                    })),
                 )
             }
             Step::Join(name, names) => (
                 true,
-                Body::Joined {
+                Body::Session(SessionRecord::Joined {
                     connection_id: id(name),
                     groups: groups(names),
                     rewind: None,
-                },
+                }),
             ),
             Step::Leave(name, names) => (
                 true,
-                Body::Left {
+                Body::Session(SessionRecord::Left {
                     connection_id: id(name),
                     groups: groups(names),
-                },
+                }),
             ),
             Step::Publish(publisher, names, no_echo) => (
                 publisher.is_some(),
-                Body::Published(Published {
+                Body::Message(MessageRecord::Published(Published {
                     publisher: publisher.map(id),
                     user_id: None,
                     groups: groups(names),
@@ -325,27 +326,27 @@ impl LogWriter {
                         bytes: format!("m{n}").into(),
                     },
                     metadata: Metadata::default(),
-                }),
+                })),
             ),
             Step::ChangePermission(name, allow) => {
                 let connection_id = id(name);
                 let permission = Permission::SendToGroup;
                 let group = group(GROUPS[0]);
-                let granted = Body::Granted {
+                let granted = Body::Session(SessionRecord::Granted {
                     connection_id: connection_id.clone(),
                     permission,
                     group: group.clone(),
-                };
+                });
                 (
                     false,
                     if *allow {
                         granted
                     } else {
-                        Body::Revoked {
+                        Body::Session(SessionRecord::Revoked {
                             connection_id,
                             permission,
                             group,
-                        }
+                        })
                     },
                 )
             }
@@ -353,7 +354,7 @@ impl LogWriter {
                 request = id.map(|id| self.request_key(id));
                 let selection = selection_spec.selection();
                 let body = match kind {
-                    CommandKind::Send => Body::Sent(Sent {
+                    CommandKind::Send => Body::Message(MessageRecord::Sent(Sent {
                         selection,
                         ttl_seconds: 0,
                         payload: Payload {
@@ -361,24 +362,26 @@ impl LogWriter {
                             bytes: format!("m{n}").into(),
                         },
                         metadata: Metadata::default(),
-                    }),
-                    CommandKind::Add(names) => Body::Added {
+                    })),
+                    CommandKind::Add(names) => Body::Command(CommandRecord::Added {
                         selection,
                         groups: groups(names),
                         rewind: None,
-                    },
-                    CommandKind::Remove(names) => Body::Removed {
+                    }),
+                    CommandKind::Remove(names) => Body::Command(CommandRecord::Removed {
                         selection,
                         groups: groups(names),
-                    },
-                    CommandKind::Refused => Body::Refused(Refusal::UnknownUser),
+                    }),
+                    CommandKind::Refused => {
+                        Body::Command(CommandRecord::Refused(Refusal::UnknownUser))
+                    }
                     CommandKind::Close => {
                         let notify_disconnected = n.is_multiple_of(2);
-                        Body::Closed {
+                        Body::Command(CommandRecord::Closed {
                             selection,
                             reason: String::new(),
                             notify_disconnected,
-                        }
+                        })
                     }
                 };
                 (false, body)
@@ -387,10 +390,10 @@ impl LogWriter {
                 sequence_ack = Some(*sequence_id);
                 (
                     false,
-                    Body::Left {
+                    Body::Session(SessionRecord::Left {
                         connection_id: id(name),
                         groups: groups(&["elsewhere"]),
-                    },
+                    }),
                 )
             }
             Step::Acked(names, sequence_id) => {
@@ -405,19 +408,19 @@ impl LogWriter {
                 if ack_floors.is_empty() {
                     return;
                 }
-                (false, Body::Acked { ack_floors })
+                (false, Body::Ack(AckRecord::Acked { ack_floors }))
             }
             Step::End(name, is_notified) => {
                 let reason = EndReason::Expired;
                 let disconnected = is_notified.then_some(n);
                 (
                     false,
-                    Body::Ended {
+                    Body::Session(SessionRecord::Ended {
                         connection_id: id(name),
                         reason,
                         disconnected_number: disconnected,
                         attach_offset: None,
-                    },
+                    }),
                 )
             }
             Step::Handled(name, has_reply, has_state) => {
@@ -431,18 +434,18 @@ impl LogWriter {
                 let state = has_state.then(|| HandlerState(format!("s{n}").into()));
                 (
                     true,
-                    Body::Handled {
+                    Body::Webhook(WebhookRecord::Handled {
                         connection_id: id(name),
                         reply,
                         state,
-                    },
+                    }),
                 )
             }
             Step::Notified(name) => (
                 false,
-                Body::Notified {
+                Body::Webhook(WebhookRecord::Notified {
                     connection_ids: vec![id(name)],
-                },
+                }),
             ),
             Step::Boot => {
                 self.boot = BootId(self.boot.0 + 1);
@@ -479,7 +482,8 @@ impl LogWriter {
                 }
                 let body = self.exactly_once_body(step, n);
                 (
-                    body.connection_id().is_some() && !matches!(body, Body::Invoked(_)),
+                    body.connection_id().is_some()
+                        && !matches!(body, Body::Webhook(WebhookRecord::Invoked(_))),
                     body,
                 )
             }
@@ -542,10 +546,10 @@ impl LogWriter {
                 } else {
                     Some(Offset(1))
                 };
-                Body::Configured {
+                Body::Configured(Configured {
                     rules: rules.clone(),
                     previous,
-                }
+                })
             }
             &ExactlyOnceStep::Producer(name_hash, is_removed) => {
                 self.epochs.push(ProducerEpoch {
@@ -569,9 +573,9 @@ impl LogWriter {
                     Metadata::new([("id", id.to_string())]).unwrap(),
                 );
                 let Ok(publisher) = publisher else {
-                    return Body::Sent(sent);
+                    return Body::Message(MessageRecord::Sent(sent));
                 };
-                Body::Published(Published {
+                Body::Message(MessageRecord::Published(Published {
                     publisher: Some(ConnectionId::new(publisher)),
                     user_id: None,
                     groups: vec![group(GROUPS[0])],
@@ -579,7 +583,7 @@ impl LogWriter {
                     ttl_seconds: 0,
                     payload: sent.payload,
                     metadata: sent.metadata,
-                })
+                }))
             }
             ExactlyOnceStep::Transaction {
                 publisher,
@@ -604,21 +608,21 @@ impl LogWriter {
                     });
                 let publisher = publisher.map(ConnectionId::new);
                 let sequence_id = *sequence_id;
-                Body::Transaction(Transaction {
+                Body::Message(MessageRecord::Transaction(Transaction {
                     settlements: Vec::new(),
                     advanced: None,
                     publisher,
                     user_id: None,
                     items: items.collect(),
                     sequence_id,
-                })
+                }))
             }
             &ExactlyOnceStep::Invoked(name, id, has_body, is_reply_dropped) => {
                 let reply = HandlerReply {
                     payload: text_payload(&format!("r{n}")),
                     metadata: Metadata::default(),
                 };
-                Body::Invoked(Invoked {
+                Body::Webhook(WebhookRecord::Invoked(Invoked {
                     connection_id: ConnectionId::new(name),
                     invocation: AckKey {
                         ack_id: id,
@@ -629,12 +633,14 @@ impl LogWriter {
                     state: n
                         .is_multiple_of(3)
                         .then(|| HandlerState(format!("s{n}").into())),
+                }))
+            }
+            ExactlyOnceStep::RetrySuppressed(name, original) => {
+                Body::Ack(AckRecord::RetrySuppressed {
+                    connection_id: ConnectionId::new(name),
+                    original: earlier_offset(original),
                 })
             }
-            ExactlyOnceStep::RetrySuppressed(name, original) => Body::RetrySuppressed {
-                connection_id: ConnectionId::new(name),
-                original: earlier_offset(original),
-            },
             ExactlyOnceStep::Report(name, after, through) => {
                 let after = earlier_offset(after).0;
                 let through = earlier_offset(through).0;
@@ -649,10 +655,10 @@ impl LogWriter {
                     .map(confirmation)
                     .into_iter()
                     .collect();
-                Body::Report(Report {
+                Body::Ack(AckRecord::Report(Report {
                     suppressed: n % 3,
                     confirmations,
-                })
+                }))
             }
         }
     }

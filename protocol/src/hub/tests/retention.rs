@@ -12,8 +12,8 @@ use crate::hub::{
     PageError, PageReader, PageStart,
 };
 use crate::log::{
-    Body, FailureCertainty, HistoryRule, LogEpoch, LogRetention, Offset, Position, Record, Rules,
-    Selection, Sent, Time,
+    Body, FailureCertainty, HistoryRecord, HistoryRule, LogEpoch, LogRetention, MessageRecord,
+    Offset, Position, Record, Rules, Selection, Sent, Time,
 };
 use crate::wire::ConnectionId;
 
@@ -126,7 +126,7 @@ fn list(world: &World, start: PageStart) -> Vec<String> {
 
 fn log_start_count(log: &[Arc<Record>]) -> usize {
     log.iter()
-        .filter(|record| matches!(record.body, Body::LogStart(_)))
+        .filter(|record| matches!(record.body, Body::History(HistoryRecord::LogStart(_))))
         .count()
 }
 
@@ -164,11 +164,13 @@ fn the_log_serves_only_what_a_history_buffer_would_take() {
             .execute(send_action(selection, "not for the whole group"))
             .unwrap();
     }
-    let Action::Send(sent) = send_action(to_group("g"), "brief") else {
+    let Action::Append(Body::Message(MessageRecord::Sent(sent))) =
+        send_action(to_group("g"), "brief")
+    else {
         unreachable!()
     };
     world
-        .execute(Action::Send(Sent {
+        .execute(Action::send(Sent {
             ttl_seconds: 5,
             ..sent
         }))
@@ -185,11 +187,13 @@ fn a_gateway_with_a_slower_clock_does_not_add_an_expired_message_to_the_last_one
         let mut world = world(rules(600, MIB, buffered));
         send(&mut world, "g", "one");
         send(&mut world, "g", "two");
-        let Action::Send(sent) = send_action(to_group("g"), "brief") else {
+        let Action::Append(Body::Message(MessageRecord::Sent(sent))) =
+            send_action(to_group("g"), "brief")
+        else {
             unreachable!()
         };
         world
-            .execute(Action::Send(Sent {
+            .execute(Action::send(Sent {
                 ttl_seconds: 1,
                 ..sent
             }))
@@ -422,10 +426,16 @@ fn a_deletion_hides_the_older_log_of_its_group_until_the_log_start_has_passed() 
         let first = send(&mut world, "g", "one");
         send(&mut world, "g", "two");
         world
-            .execute(Action::DeleteHistory(group("other")))
+            .execute(Action::Append(Body::History(
+                HistoryRecord::HistoryDeleted(group("other")),
+            )))
             .unwrap();
         let cursor = next_start(&read(&world, ALL, 1).unwrap()).unwrap();
-        world.execute(Action::DeleteHistory(group("g"))).unwrap();
+        world
+            .execute(Action::Append(Body::History(
+                HistoryRecord::HistoryDeleted(group("g")),
+            )))
+            .unwrap();
         send(&mut world, "g", "three");
         world.restart_from_checkpoint();
         for start in [ALL, PageStart::Last(5)] {
@@ -449,7 +459,9 @@ fn a_deletion_is_refused_while_hub_state_has_no_memory() {
         .budget
         .adjust_hub_state_bytes(world.budget.hub_state_bytes_max() as isize);
     assert_eq!(
-        world.execute(Action::DeleteHistory(group("g"))),
+        world.execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g"))
+        ))),
         Err(CommandError::Unavailable)
     );
 }

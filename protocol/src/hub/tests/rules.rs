@@ -3,7 +3,7 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Action, CommandError, CommandOutcome, RulesStatus, WantedRules};
-use crate::log::{Offset, Rules};
+use crate::log::{Body, Configured, Offset, Rules};
 
 fn wanted(rules: Rules) -> WantedRules {
     WantedRules {
@@ -80,7 +80,10 @@ fn the_leader_sets_the_first_rules_without_agreement() {
     };
     assert!(matches!(
         new_hub.next_action(&disputed),
-        Some(Action::Configure { previous: None, .. })
+        Some(Action::Append(Body::Configured(Configured {
+            previous: None,
+            ..
+        })))
     ));
     let alone = RulesStatus {
         is_shared: false,
@@ -98,10 +101,10 @@ fn a_later_change_of_rules_needs_the_agreement_of_all_gateways() {
     let wanted = wanted(guard_rules(0));
     assert!(matches!(
         status.next_action(&wanted),
-        Some(Action::Configure {
+        Some(Action::Append(Body::Configured(Configured {
             previous: Some(Offset(5)),
             ..
-        })
+        })))
     ));
     assert!(
         status

@@ -5,8 +5,7 @@ use super::harness::*;
 use crate::filter::{FILTER_COST_MAX, Filter};
 use crate::hub::FOLD_STEPS_MAX;
 use crate::log::{Audience, Selection};
-use crate::wire::GroupName;
-use crate::wire::Subprotocol;
+use crate::wire::{GroupName, Subprotocol};
 
 fn filtered(filter: &str) -> Selection {
     Selection {
@@ -348,10 +347,7 @@ fn a_bulk_request_is_applied_in_batches() {
             20,
         ),
         (
-            Action::Remove {
-                selection: everybody(),
-                groups: groups[..2_000].to_vec(),
-            },
+            Action::remove(everybody(), groups[..2_000].to_vec()),
             20_000,
             20,
         ),
@@ -412,10 +408,7 @@ fn removing_sessions_from_many_empty_groups_takes_one_batch() {
     let mut world = World::new();
     open_clients(&mut world, 500);
     let groups = (0..60_000).map(|n| group(&format!("g{n}"))).collect();
-    world.command(Action::Remove {
-        selection: Selection::unfiltered(Audience::All),
-        groups,
-    });
+    world.command(Action::remove(Selection::unfiltered(Audience::All), groups));
     world.store();
     feed_first_batch(&mut world);
     assert!(!world.hub.has_pending_records(), "one batch is enough");

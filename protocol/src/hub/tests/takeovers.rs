@@ -5,7 +5,8 @@ use super::harness::*;
 use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
 use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, HubConfig, Input, SocketEnd};
 use crate::log::{
-    Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection,
+    Audience, Body, ClusterRecord, EndReason, FailureCertainty, IdempotencyKey, RequestDigest,
+    Selection,
 };
 use crate::session::{OutboxLimits, RETRY_WAIT_MS};
 use crate::wire::Close;
@@ -427,7 +428,7 @@ fn many_sessions_are_released_in_records_of_bounded_size() {
     }
     cluster.commit_all();
     let sizes = cluster.log.iter().filter_map(|record| match &record.body {
-        Body::Released { releases } => Some(releases.len()),
+        Body::Cluster(ClusterRecord::Released { releases }) => Some(releases.len()),
         _ => None,
     });
     assert_eq!(sizes.collect::<Vec<_>>(), [RELEASES_PER_RECORD_MAX, 1]);

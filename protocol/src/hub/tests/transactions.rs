@@ -337,10 +337,7 @@ fn the_application_reaches_every_kind_of_audience_once() {
     for outcome in [CommandOutcome::Executed, CommandOutcome::Duplicate] {
         assert_eq!(
             world.execute_with(
-                Action::Transact {
-                    items: items.to_vec(),
-                    settlements: Vec::new()
-                },
+                Action::transact(items.to_vec(), Vec::new()),
                 request_key(1),
                 None
             ),

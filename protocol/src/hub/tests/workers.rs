@@ -18,11 +18,7 @@ pub(super) fn put(settings: SubscriptionSettings) -> Action {
         backoff_seconds: Vec::new(),
         ..settings
     };
-    Action::PutSubscription {
-        name: jobs(),
-        settings: Box::new(settings),
-        start: SubscriptionStart::New,
-    }
+    Action::put_subscription(jobs(), settings, SubscriptionStart::New)
 }
 
 pub(super) fn worker_session(id: &str) -> NewSession {

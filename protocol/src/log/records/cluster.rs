@@ -1,15 +1,107 @@
-//! Records that only a cluster writes: gateways (nodes) join and leave a shared log, send heartbeats, and
-//! hand sessions over to each other.
+//! Records about gateways (nodes): they start, join and leave a shared log, send heartbeats, and hand
+//! sessions over to each other.
 
 use std::fmt;
 use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, decode};
 
+use super::BodyInfo;
+use super::ReserveClass::{Essential, Ordinary, Unconditional};
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use crate::cbor;
 use crate::log::{BootId, Offset};
-use crate::wire::{ConnectionId, allocation_bytes};
+use crate::wire::{ConnectionId, Subprotocol, allocation_bytes};
+
+/// A record about the boots that write the log, and the sessions that they hold.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
+pub enum ClusterRecord {
+    /// A gateway started on a log that is not shared. Reliable sessions pass to the new boot without a
+    /// socket, and all other sessions end.
+    #[n(0)]
+    Booted {
+        /// If true, the application is notified of each session that ends.
+        #[n(0)]
+        notify_disconnected: bool,
+        /// If true, reliable sessions end too. Set when the log was restored from a backup, because their
+        /// clients may have received messages that the restored log lacks (R12).
+        #[n(1)]
+        ends_all_sessions: bool,
+        /// The *downtime*: the time from the log's previous record to the start of the process, by the wall
+        /// clock, in milliseconds.
+        ///
+        /// A long downtime may only mean that the wall clock has jumped. So the fold leaves it out of the
+        /// ages of remembered requests, message ids, leases and subscriptions' messages, which then expire
+        /// that much later.
+        #[n(2)]
+        downtime_ms: u64,
+        /// Set if the log was restored from a backup, which gives it a new epoch: the upper 64 bits of the
+        /// old epoch. The delivery ids of messages that were published before this record keep starting with
+        /// this value, so that workers still recognise the messages that they have processed.
+        #[n(3)]
+        ended_epoch_prefix: Option<u64>,
+    },
+    /// A gateway's boot joins the shared log.
+    #[n(1)]
+    NodeStarted(#[n(0)] NodeStarted),
+    /// A gateway's boot is gone.
+    #[n(2)]
+    NodeGone(#[n(0)] NodeGone),
+    /// A gateway's heartbeat. It appears only in the separate log that a cluster keeps for heartbeats, never
+    /// in a hub's log.
+    #[n(3)]
+    Heartbeat(#[n(0)] Box<Heartbeat>),
+    /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
+    /// with this subprotocol.
+    #[n(4)]
+    Attached {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The new socket's subprotocol, which must match the session's.
+        #[n(1)]
+        subprotocol: Subprotocol,
+    },
+    /// The proposer releases sessions. A release has one of two meanings:
+    ///
+    /// * The session has moved to another gateway, and the proposer has no records in flight for it any more.
+    ///   The new holder becomes the session's owner (R7).
+    /// * The session has not moved. The proposer remains its holder and owner, and only tells the other
+    ///   gateways that the session has lost its socket.
+    #[n(5)]
+    Released {
+        /// The released sessions, at least one.
+        #[cbor(n(0), decode_with = "decode_releases")]
+        releases: Vec<Release>,
+    },
+}
+
+impl ClusterRecord {
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Booted { .. } => BodyInfo::new("boots", Essential),
+            Self::NodeStarted(_) => BodyInfo::new("gateways started", Unconditional),
+            Self::NodeGone(_) => BodyInfo::new("gateways gone", Unconditional),
+            Self::Heartbeat(_) => BodyInfo::new("heartbeats", Ordinary),
+            Self::Attached { connection_id, .. } => {
+                BodyInfo::new("sessions attached", Essential).of(connection_id)
+            }
+            Self::Released { .. } => BodyInfo::new("sessions released", Essential),
+        }
+    }
+
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Self::Booted { .. } | Self::NodeGone(_) => Size::default(),
+            Self::NodeStarted(started) => Size::of(started.node.as_str()),
+            Self::Heartbeat(heartbeat) => heartbeat.size(),
+            Self::Attached { connection_id, .. } => Size::of(connection_id.as_str()),
+            Self::Released { releases } => releases_size(releases),
+        }
+    }
+}
 
 /// The name of a gateway in a cluster. It stays the same across boots.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -223,7 +315,7 @@ impl Heartbeat {
     }
 }
 
-pub(super) fn releases_size(releases: &[Release]) -> Size {
+fn releases_size(releases: &[Release]) -> Size {
     let list = Size::default().add_memory(allocation_bytes(size_of_val(releases)));
     let id_lengths = releases
         .iter()
@@ -233,10 +325,7 @@ pub(super) fn releases_size(releases: &[Release]) -> Size {
     })
 }
 
-pub(super) fn decode_releases<C>(
-    d: &mut Decoder<'_>,
-    _: &mut C,
-) -> Result<Vec<Release>, decode::Error> {
+fn decode_releases<C>(d: &mut Decoder<'_>, _: &mut C) -> Result<Vec<Release>, decode::Error> {
     let releases: Vec<Release> = d.decode()?;
     if releases.is_empty() {
         return Err(cbor::invalid("list of releases"));

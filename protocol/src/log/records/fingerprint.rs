@@ -27,6 +27,7 @@ use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
+use crate::log::MessageRecord;
 use crate::wire::{
     GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream,
 };
@@ -167,8 +168,10 @@ impl RequestDigest {
     /// Returns the hash of the message id that the record's metadata has under the key `id_key`. This is the
     /// `id` of the digest that [`of_message`](Self::of_message) returns, and is `None` in the same cases.
     pub fn message_id(body: &Body, id_key: &str) -> Option<u128> {
-        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) =
-            body
+        let Body::Message(
+            MessageRecord::Published(Published { metadata, .. })
+            | MessageRecord::Sent(Sent { metadata, .. }),
+        ) = body
         else {
             return None;
         };
@@ -194,13 +197,13 @@ impl RequestDigest {
     pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
         let id = Self::message_id(body, id_key)?;
         let mut head = Head(Vec::with_capacity(128));
-        let (payload, metadata) = if let Body::Published(published) = body {
+        let (payload, metadata) = if let Body::Message(MessageRecord::Published(published)) = body {
             published
                 .groups
                 .iter()
                 .for_each(|group| _ = head.tag(1).text(group.as_str()));
             (&published.payload, &published.metadata)
-        } else if let Body::Sent(sent) = body {
+        } else if let Body::Message(MessageRecord::Sent(sent)) = body {
             head.selection(&sent.selection);
             (&sent.payload, &sent.metadata)
         } else {
@@ -556,12 +559,12 @@ mod tests {
             ),
             (filtered, 0x9124_e20b_fb5f_ece6_89b4_a904_6421_c511),
         ] {
-            let sent = Body::Sent(Sent {
+            let sent = Body::Message(MessageRecord::Sent(Sent {
                 selection,
                 ttl_seconds: 9,
                 payload: payload(),
                 metadata: metadata(),
-            });
+            }));
             let id = 0xcbe1_3987_13e3_6947_1dc7_3f47_c014_0d66;
             assert_eq!(
                 RequestDigest::of_message(&sent, "id"),

@@ -1,72 +1,82 @@
-//! Records that carry a message from a client or from the application.
+//! The records with which clients and the application publish messages.
 
 use minicbor::{Decode, Encode};
 
-use super::Selection;
+use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
-use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
+use super::{BodyInfo, Published, Sent, Streamed, Transaction};
 
-/// A message that a client publishes to groups.
+/// A record that publishes messages.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub struct Published {
-    /// The publishing session. The format allows `None`, but a gateway always sets it.
+#[cbor(flat)]
+pub enum MessageRecord {
+    /// A client publishes a message.
     #[n(0)]
-    pub publisher: Option<ConnectionId>,
-    /// The publisher's user.
+    Published(#[n(0)] Published),
+    /// The application sends a message.
     #[n(1)]
-    pub user_id: Option<UserId>,
-    /// The receiving groups. A session in several of them receives the message once per group.
+    Sent(#[n(0)] Sent),
+    /// A client or the application does any of the following, all or nothing:
+    ///
+    /// * It publishes messages.
+    /// * It acknowledges the messages that it has received, up to a sequence id. Only a client can do this.
+    /// * It settles leases.
+    ///
+    /// The leader also uses this record to publish a subscription's dead letters.
     #[n(2)]
-    pub groups: Vec<GroupName>,
-    /// If true, the publishing session does not receive the message.
+    Transaction(#[n(0)] Transaction),
+    /// A session's stream starts, gets parts, or ends.
     #[n(3)]
-    pub no_echo: bool,
-    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
-    #[n(4)]
-    pub ttl_seconds: u16,
-    /// The message's payload.
-    #[n(5)]
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    #[n(6)]
-    pub metadata: Metadata,
+    Streamed(#[n(0)] Streamed),
 }
 
-impl Published {
-    pub(super) fn size(&self) -> Size {
-        Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
-            .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
-            .add_groups(&self.groups)
-            .add_message(&self.payload, &self.metadata)
-    }
-}
-
-/// A message sent by the application.
-#[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub struct Sent {
-    /// The receiving sessions.
-    #[n(0)]
-    pub selection: Selection,
-    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
-    #[n(1)]
-    pub ttl_seconds: u16,
-    /// The message's payload.
-    #[n(2)]
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    #[n(3)]
-    pub metadata: Metadata,
-}
-
-impl Sent {
-    /// Returns the size of payload and metadata, in bytes.
-    pub fn content_bytes(&self) -> usize {
-        self.payload.content_bytes(&self.metadata)
+impl MessageRecord {
+    /// Returns the number of messages, and the size of their payloads and metadata in bytes.
+    #[inline]
+    pub(super) fn published(&self) -> (usize, usize) {
+        match self {
+            Self::Published(published) => (1, published.payload.content_bytes(&published.metadata)),
+            Self::Sent(sent) => (1, sent.content_bytes()),
+            Self::Transaction(Transaction { items, .. }) => {
+                let bytes = items.iter().map(|item| item.message.content_bytes()).sum();
+                (items.len(), bytes)
+            }
+            Self::Streamed(streamed) => (streamed.message_count(), streamed.content_bytes()),
+        }
     }
 
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Published(published) => {
+                BodyInfo::new("publishes", Ordinary).of(&published.publisher)
+            }
+            Self::Sent(_) => BodyInfo::new("application messages", Ordinary),
+            Self::Transaction(transaction) => {
+                let info = if transaction.settlements.is_empty() && transaction.advanced.is_none() {
+                    BodyInfo::new("transactions", Ordinary)
+                } else {
+                    BodyInfo::new("settlements and dead letters", Worker)
+                };
+                info.of(&transaction.publisher)
+            }
+            Self::Streamed(streamed) => {
+                let info = if streamed.is_end() {
+                    BodyInfo::new("stream ends", Essential)
+                } else {
+                    BodyInfo::new("stream starts and parts", Ordinary)
+                };
+                info.of(&streamed.stream.connection_id)
+            }
+        }
+    }
+
     pub(super) fn size(&self) -> Size {
-        self.selection
-            .size()
-            .add_message(&self.payload, &self.metadata)
+        match self {
+            Self::Published(published) => published.size(),
+            Self::Sent(sent) => sent.size(),
+            Self::Transaction(transaction) => transaction.size(),
+            Self::Streamed(streamed) => streamed.size(),
+        }
     }
 }

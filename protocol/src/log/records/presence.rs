@@ -7,7 +7,7 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{EventId, EventSubject};
+use super::{BodyInfo, EventId, EventSubject, ReserveClass};
 use crate::cbor;
 use crate::log::{Offset, Time};
 use crate::wire::{ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender};
@@ -165,6 +165,15 @@ impl PresenceMessage {
 }
 
 impl NotificationsSent {
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        let class = if self.messages.is_empty() {
+            ReserveClass::Essential
+        } else {
+            ReserveClass::Ordinary
+        };
+        BodyInfo::new("presence notifications", class)
+    }
+
     /// If the record suspends or resumes a group, returns that group, paired with true for a suspension and
     /// false for a resumption.
     pub fn suspension(&self) -> Option<(&GroupName, bool)> {

@@ -10,6 +10,7 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::{BodyInfo, ReserveClass};
 use crate::log::{LogEpoch, Position};
 use crate::wire::{EventName, NameError};
 
@@ -98,5 +99,11 @@ impl ProducerEpoch {
             .filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
         let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));
         epochs.reduce(|first, other| if first == other { first } else { Self::FENCED })
+    }
+}
+
+impl Producer {
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        BodyInfo::new("producer epochs", ReserveClass::Essential)
     }
 }

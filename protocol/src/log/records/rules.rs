@@ -2,6 +2,11 @@
 
 use minicbor::{Decode, Encode};
 
+use super::size::Size;
+use super::{BodyInfo, ReserveClass};
+use crate::cbor;
+use crate::log::Offset;
+
 /// The settings that all gateways must apply to a hub in the same way. By default, everything is off.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Rules {
@@ -96,4 +101,26 @@ pub struct PresenceEventRule {
     /// True if handlers are notified of leaves.
     #[n(2)]
     pub left: bool,
+}
+
+/// A record that replaces the hub's rules.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct Configured {
+    /// The new rules.
+    #[n(0)]
+    pub rules: Rules,
+    /// The offset of the latest `Configured` record that the proposer has seen, if any. If the log has a
+    /// later one, this record is ignored, so nobody replaces rules that they have not seen.
+    #[n(1)]
+    pub previous: Option<Offset>,
+}
+
+impl Configured {
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        BodyInfo::new("changes of rules", ReserveClass::Essential)
+    }
+
+    pub(super) fn size(&self) -> Size {
+        Size::default().add_field(cbor::to_vec(&self.rules).len())
+    }
 }

@@ -4,11 +4,139 @@ use std::num::NonZeroU64;
 
 use minicbor::{Decode, Encode};
 
+use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
-use super::{HandlerState, RewindPlan, SessionIdentity};
+use super::{BodyInfo, HandlerState, RewindPlan, SessionIdentity};
 use crate::cbor;
-use crate::log::Time;
-use crate::wire::{GroupName, UserId};
+use crate::log::{Offset, Time};
+use crate::wire::{ConnectionId, GroupName, UserId};
+
+/// A record that starts, changes or ends one session.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
+pub enum SessionRecord {
+    /// A session starts.
+    #[n(0)]
+    Opened(#[n(0)] Opened),
+    /// A session joins groups.
+    #[n(1)]
+    Joined {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The groups to join, at least one.
+        #[n(1)]
+        groups: Vec<GroupName>,
+        /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
+        #[cbor(n(2), decode_with = "cbor::strict")]
+        rewind: Option<Box<RewindPlan>>,
+    },
+    /// A session leaves groups.
+    #[n(2)]
+    Left {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The groups to leave, at least one.
+        #[n(1)]
+        groups: Vec<GroupName>,
+    },
+    /// A session is granted a permission for a group.
+    #[n(3)]
+    Granted {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The granted permission.
+        #[n(1)]
+        permission: Permission,
+        /// The exact group name, not a pattern.
+        #[n(2)]
+        group: GroupName,
+    },
+    /// A session loses a permission for a group.
+    #[n(4)]
+    Revoked {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The revoked permission.
+        #[n(1)]
+        permission: Permission,
+        /// The exact group name, not a pattern.
+        #[n(2)]
+        group: GroupName,
+    },
+    /// A session ends permanently.
+    #[n(5)]
+    Ended {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The reason for the end.
+        #[n(1)]
+        reason: EndReason,
+        /// The event number from which the id of the session's `disconnected` event is derived (see
+        /// `EventId::number`). `None` if the application is not to be notified.
+        #[n(2)]
+        disconnected_number: Option<u64>,
+        /// If set, the record takes effect only if the session's latest attachment is still at this offset.
+        /// In a shared log, the client may resume on another gateway while this record is being appended. If
+        /// that resume reaches the log first, the session must not end.
+        #[n(3)]
+        attach_offset: Option<Offset>,
+    },
+}
+
+impl SessionRecord {
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Opened(opened) => {
+                BodyInfo::new("sessions opened", Ordinary).of(&opened.identity.connection_id)
+            }
+            Self::Joined { connection_id, .. } => {
+                BodyInfo::new("joins", Ordinary).of(connection_id)
+            }
+            Self::Left { connection_id, .. } => BodyInfo::new("leaves", Ordinary).of(connection_id),
+            Self::Granted { connection_id, .. } => {
+                BodyInfo::new("permissions granted", Ordinary).of(connection_id)
+            }
+            Self::Revoked { connection_id, .. } => {
+                BodyInfo::new("permissions revoked", Essential).of(connection_id)
+            }
+            Self::Ended { connection_id, .. } => {
+                BodyInfo::new("sessions ended", Essential).of(connection_id)
+            }
+        }
+    }
+
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Self::Opened(opened) => opened.size(),
+            Self::Joined {
+                connection_id,
+                groups,
+                ..
+            }
+            | Self::Left {
+                connection_id,
+                groups,
+            } => Size::of(connection_id.as_str()).add_groups(groups),
+            Self::Granted {
+                connection_id,
+                group,
+                ..
+            }
+            | Self::Revoked {
+                connection_id,
+                group,
+                ..
+            } => Size::of(connection_id.as_str()).add_text(group.as_str()),
+            Self::Ended { connection_id, .. } => Size::of(connection_id.as_str()),
+        }
+    }
+}
 
 /// The initial state of a session. It includes the limits that the fold depends on, so that a configuration
 /// change never changes the meaning of an old log.

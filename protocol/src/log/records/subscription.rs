@@ -6,6 +6,8 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
+use super::BodyInfo;
+use super::ReserveClass::{Essential, Worker};
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use crate::cbor;
 use crate::log::{MessageRef, Offset, Position, Time};
@@ -14,6 +16,54 @@ use crate::wire::{
     ConnectionId, Delivery, GroupName, Message, MessageDetail, Metadata, Outcome, Payload, Sender,
     SubscriptionName, UserId,
 };
+
+/// A record that concerns only a subscription.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
+pub enum SubscriptionRecord {
+    /// The application creates, changes or deletes a subscription.
+    #[n(0)]
+    Changed(#[n(0)] Box<SubscriptionChange>),
+    /// A worker joins or leaves a subscription.
+    #[n(1)]
+    Worker(#[n(0)] WorkerChange),
+    /// The leader offers messages to a subscription's workers.
+    #[n(2)]
+    Assigned(#[n(0)] Box<Assigned>),
+    /// The leader ends a subscription's leases that have run out, removes messages that no worker will get,
+    /// and moves the subscription's cursor.
+    #[n(3)]
+    Advanced(#[n(0)] Box<Advanced>),
+}
+
+impl SubscriptionRecord {
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Changed(_) => BodyInfo::new("changes of subscriptions", Essential),
+            Self::Worker(change) => {
+                let info = match change {
+                    WorkerChange::Join { .. } => BodyInfo::new("workers joined", Worker),
+                    WorkerChange::Unsubscribe { .. } | WorkerChange::Leave { .. } => {
+                        BodyInfo::new("workers left", Essential)
+                    }
+                };
+                info.of(change.connection_id())
+            }
+            Self::Assigned(_) => BodyInfo::new("deliveries to workers", Worker),
+            Self::Advanced(_) => BodyInfo::new("advances of subscriptions", Essential),
+        }
+    }
+
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Self::Changed(change) => change.size(),
+            Self::Worker(change) => change.size(),
+            Self::Assigned(assigned) => assigned.size(),
+            Self::Advanced(advanced) => advanced.add_size(Size::default()),
+        }
+    }
+}
 
 /// The longest ack wait, backoff or delay, in seconds: 12 hours.
 pub const DELAY_SECONDS_MAX: u32 = 12 * 3_600;

@@ -5,11 +5,81 @@ use std::fmt;
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
+use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
-use super::{AckKey, SessionIdentity};
+use super::{AckKey, BodyInfo, SessionIdentity};
 use crate::cbor;
 use crate::log::{Offset, Time};
 use crate::wire::{AckId, ConnectionId, Metadata, Payload};
+
+/// A record of a completed call of an event handler.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
+pub enum WebhookRecord {
+    /// An event handler has handled a user event of a session.
+    #[n(0)]
+    Handled {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The handler's reply to the session, if any.
+        #[cbor(n(1), decode_with = "cbor::strict")]
+        reply: Option<HandlerReply>,
+        /// The session's new connection state. `None` leaves it unchanged.
+        #[n(2)]
+        state: Option<HandlerState>,
+    },
+    /// An event handler has answered an invocation.
+    #[n(1)]
+    Invoked(#[n(0)] Invoked),
+    /// The application has been notified that sessions have ended.
+    #[n(2)]
+    Notified {
+        /// The sessions, at least one.
+        #[n(0)]
+        connection_ids: Vec<ConnectionId>,
+    },
+}
+
+impl WebhookRecord {
+    /// Returns the handler's reply, if the record has one.
+    pub fn reply(&self) -> Option<&HandlerReply> {
+        match self {
+            Self::Handled { reply, .. } | Self::Invoked(Invoked { reply, .. }) => reply.as_ref(),
+            Self::Notified { .. } => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Handled { connection_id, .. } => {
+                BodyInfo::new("events handled", Ordinary).of(connection_id)
+            }
+            Self::Invoked(invoked) => {
+                BodyInfo::new("invocations", Ordinary).of(&invoked.connection_id)
+            }
+            Self::Notified { .. } => BodyInfo::new("disconnect notifications", Essential),
+        }
+    }
+
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Self::Handled {
+                connection_id,
+                reply,
+                state,
+            }
+            | Self::Invoked(Invoked {
+                connection_id,
+                reply,
+                state,
+                ..
+            }) => handled_size(connection_id, reply.as_ref(), state.as_ref()),
+            Self::Notified { connection_ids } => Size::default().add_connection_ids(connection_ids),
+        }
+    }
+}
 
 /// The connection state that an event handler has set for a session (the HTTP header `ce-connectionState`).
 /// The bytes are opaque and valid as an HTTP header value. `Debug` shows only the size.
@@ -192,7 +262,7 @@ impl Disconnected {
 }
 
 /// Returns the size of the variable-length fields of a `Handled` or `Invoked` record.
-pub(super) fn handled_size(
+fn handled_size(
     id: &ConnectionId,
     reply: Option<&HandlerReply>,
     state: Option<&HandlerState>,

@@ -35,7 +35,8 @@ use std::sync::Arc;
 use super::limits::shrink_if_empty;
 use super::{AttachId, Reservation};
 use crate::log::{
-    AckKey, AppendKey, Body, FailureCertainty, Position, Record, ReserveClass, RewindError, Time,
+    AckKey, AckRecord, AppendKey, Body, FailureCertainty, MessageRecord, Position, Record,
+    ReserveClass, RewindError, Time,
 };
 use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
@@ -299,7 +300,7 @@ impl RequestQueue {
                     .body
                     .rewind()
                     .is_some_and(|(plan, _)| plan.is_wanted())
-                    || matches!(&record.body, Body::Streamed(streamed) if streamed.is_end());
+                    || matches!(&record.body, Body::Message(MessageRecord::Streamed(streamed)) if streamed.is_end());
                 // Only later requests of the batch look at `ack_ids`. Skip the insertion if none is queued,
                 // so that the usual batch of one request allocates no set.
                 if let Some(ack) = record.key.ack
@@ -494,7 +495,7 @@ impl RequestQueue {
 /// `RetrySuppressed`: the retry guard has recognised the request as a retry, so it was not executed again,
 /// and the ack has the error `Duplicate`.
 pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
-    if matches!(body, Body::RetrySuppressed { .. }) {
+    if matches!(body, Body::Ack(AckRecord::RetrySuppressed { .. })) {
         let message = "The same request was already executed before the connection dropped.";
         return Downstream::error_ack(ack_id, AckError::new(ErrorName::Duplicate, message));
     }

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::log::{Audience, Body, Time};
+use crate::log::{Audience, Body, MessageRecord, Time};
 use crate::session::AttachId;
 use crate::wire::{AckError, AckId, ErrorName};
 
@@ -86,12 +86,14 @@ impl Attempt {
             xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()))
         };
         let content_hash = match body {
-            Body::Published(published) => hash(
+            Body::Message(MessageRecord::Published(published)) => hash(
                 0,
                 published.groups.first()?.as_str(),
                 &published.payload.bytes,
             ),
-            Body::Transaction(transaction) if transaction.settlements.is_empty() => {
+            Body::Message(MessageRecord::Transaction(transaction))
+                if transaction.settlements.is_empty() =>
+            {
                 let seed = transaction.sequence_id.unwrap_or_default();
                 transaction.items.iter().fold(seed, |seed, item| {
                     match &item.message.selection.audience {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::log::{Body, BootId, FailureCertainty, Fingerprint, Key, Time};
+use crate::log::{Body, BootId, FailureCertainty, Fingerprint, Key, SessionRecord, Time};
 use crate::session::limits::IDLE_CAPACITY_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
@@ -221,11 +221,11 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests
             ack_id,
             fingerprint: fingerprint(1),
         });
-        let body = Body::Joined {
+        let body = Body::Session(SessionRecord::Joined {
             connection_id: ConnectionId::new("c"),
             groups: vec![],
             rewind: None,
-        };
+        });
         let record = Record {
             key: Key {
                 append: boot,

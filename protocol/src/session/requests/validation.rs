@@ -6,8 +6,9 @@ use std::sync::Arc;
 use super::workers::WorkerValidator;
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
-    AckKey, Audience, Body, OpenStreamsById, Permission, Position, Published, Rewind, RewindError,
-    RewindPlan, Selection, Sent, SessionIdentity, SubscriptionError, Transaction, TransactionItem,
+    AckKey, Audience, Body, MessageRecord, OpenStreamsById, Permission, Position, Published,
+    Rewind, RewindError, RewindPlan, Selection, Sent, SessionIdentity, SessionRecord,
+    SubscriptionError, Transaction, TransactionItem,
 };
 use crate::session::{
     Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
@@ -280,18 +281,18 @@ impl RequestValidator<'_> {
         match message {
             Upstream::JoinGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
-                Ok(Body::Joined {
+                Ok(Body::Session(SessionRecord::Joined {
                     connection_id: connection_id(),
                     groups: vec![group.clone()],
                     rewind: None,
-                })
+                }))
             }
             Upstream::LeaveGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
-                Ok(Body::Left {
+                Ok(Body::Session(SessionRecord::Left {
                     connection_id: connection_id(),
                     groups: vec![group.clone()],
-                })
+                }))
             }
             Upstream::SendToGroup {
                 group,
@@ -302,7 +303,7 @@ impl RequestValidator<'_> {
                 ..
             } => {
                 self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
-                Ok(Body::Published(Published {
+                Ok(Body::Message(MessageRecord::Published(Published {
                     publisher: Some(connection_id()),
                     user_id: self.identity.user_id.clone(),
                     groups: vec![group.clone()],
@@ -310,7 +311,7 @@ impl RequestValidator<'_> {
                     ttl_seconds: *ttl_seconds,
                     payload: payload.clone(),
                     metadata: metadata.clone(),
-                }))
+                })))
             }
             Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
             Upstream::Subscribe {
@@ -323,13 +324,15 @@ impl RequestValidator<'_> {
             Upstream::Unsubscribe { subscription, .. } => {
                 worker.unsubscribe(subscription).map_err(refuse)
             }
-            Upstream::Settle { settle, .. } => Ok(Body::Transaction(Transaction {
-                publisher: Some(connection_id()),
-                settlements: worker
-                    .settlements(std::slice::from_ref(settle))
-                    .map_err(refuse)?,
-                ..Transaction::default()
-            })),
+            Upstream::Settle { settle, .. } => {
+                Ok(Body::Message(MessageRecord::Transaction(Transaction {
+                    publisher: Some(connection_id()),
+                    settlements: worker
+                        .settlements(std::slice::from_ref(settle))
+                        .map_err(refuse)?,
+                    ..Transaction::default()
+                })))
+            }
             Upstream::Transaction {
                 messages,
                 sequence_id,
@@ -347,14 +350,14 @@ impl RequestValidator<'_> {
                         "send to group",
                     )?;
                 }
-                Ok(Body::Transaction(Transaction {
+                Ok(Body::Message(MessageRecord::Transaction(Transaction {
                     publisher: Some(connection_id()),
                     user_id: self.identity.user_id.clone(),
                     items: messages.iter().cloned().map(into_item).collect(),
                     sequence_id: *sequence_id,
                     settlements,
                     advanced: None,
-                }))
+                })))
             }
             // Events and invocations do not get here: they are passed to their handler. Stream requests have
             // a validator of their own.

@@ -4,7 +4,7 @@
 //! because the client may have learned of the subscription or lease from a gateway that has read more of the
 //! log.
 
-use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, WorkerChange};
+use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, SubscriptionRecord, WorkerChange};
 use crate::session::{OutboxLimits, Permissions};
 use crate::wire::{AckError, ErrorName, Settle, SubscriptionName};
 
@@ -37,14 +37,16 @@ impl WorkerValidator<'_> {
             messages_max,
             bytes_max,
         } = outbox;
-        Ok(Body::Worker(WorkerChange::Join {
-            subscription,
-            connection_id: Some(self.identity.connection_id.clone()),
-            credit: credit
-                .min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX))
-                .max(1),
-            bytes_max: bytes_max as u64 / 2,
-        }))
+        Ok(Body::Subscription(SubscriptionRecord::Worker(
+            WorkerChange::Join {
+                subscription,
+                connection_id: Some(self.identity.connection_id.clone()),
+                credit: credit
+                    .min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX))
+                    .max(1),
+                bytes_max: bytes_max as u64 / 2,
+            },
+        )))
     }
 
     /// Validates an `unsubscribe` request, and returns its record.
@@ -52,10 +54,12 @@ impl WorkerValidator<'_> {
         let subscription = parse_name(name)?;
         self.require_access(&subscription)?;
         let connection_id = self.identity.connection_id.clone();
-        Ok(Body::Worker(WorkerChange::Unsubscribe {
-            subscription,
-            connection_id,
-        }))
+        Ok(Body::Subscription(SubscriptionRecord::Worker(
+            WorkerChange::Unsubscribe {
+                subscription,
+                connection_id,
+            },
+        )))
     }
 
     /// Parses and validates the settlements of a `settle` request or a transaction, for its record. Fails if

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use super::{SessionStreams, stream_closed};
 use crate::log::{
-    Body, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange, Streamed, Time,
+    Body, MessageRecord, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange,
+    Streamed, Time,
 };
 use crate::session::{Arrival, AttachId, Permissions, Rejection, Slot};
 use crate::wire::limits::{
@@ -285,7 +286,7 @@ impl<'a> StreamBatch<'a> {
             number: 1,
             change: StreamChange::Start,
         };
-        check(&Body::Streamed(start.clone()))
+        check(&Body::Message(MessageRecord::Streamed(start.clone())))
             .map_err(Rejection::to_ack_error)
             .map_err(|AckError { name, message }| StreamError::new(name, message))?;
         streams.progress(id).socket = Some(self.socket);
@@ -313,7 +314,7 @@ impl<'a> StreamBatch<'a> {
             streamed.stream.id.clone(),
             (Arc::clone(&streamed.stream), next_number),
         );
-        Body::Streamed(streamed)
+        Body::Message(MessageRecord::Streamed(streamed))
     }
 
     fn may_publish(&self, group: &GroupName) -> bool {

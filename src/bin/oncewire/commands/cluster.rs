@@ -12,7 +12,7 @@ use oncewire::engine::CLOCK_SKEW_MS_WARNING;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{ClusterReport, Log, NatsStore, Store, StoreError, StreamReport};
 use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
-use oncewire_protocol::log::{Body, HealthStatus, NodeName, NodeStatus};
+use oncewire_protocol::log::{Body, ClusterRecord, HealthStatus, NodeName, NodeStatus};
 
 use super::table::format_table;
 use crate::args::ClusterArgs;
@@ -74,7 +74,7 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     let mut gateways = GatewayStatuses::new();
     while let Some(batch) = tail.next().await {
         for (_, record) in batch? {
-            if let Body::Heartbeat(heartbeat) = &record.body {
+            if let Body::Cluster(ClusterRecord::Heartbeat(heartbeat)) = &record.body {
                 gateways.insert(heartbeat.node.clone(), heartbeat.status.clone());
             }
         }

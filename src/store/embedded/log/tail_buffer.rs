@@ -170,6 +170,7 @@ impl TailBuffer {
 #[cfg(test)]
 mod tests {
     use oncewire_protocol::hub::Hub;
+    use oncewire_protocol::log::WebhookRecord;
     use oncewire_protocol::log::{Body, BootId, Time};
     use oncewire_protocol::wire::ConnectionId;
 
@@ -235,7 +236,7 @@ mod tests {
         let connection_ids = vec![ConnectionId::new(&"x".repeat(10_000))];
         let booted = Hub::booted_record(BootId(1), Time(0), false);
         let record = Arc::new(Record {
-            body: Body::Notified { connection_ids },
+            body: Body::Webhook(WebhookRecord::Notified { connection_ids }),
             ..booted
         });
         let count = BUFFER_BYTES_MAX / record.memory_bytes();

@@ -15,7 +15,9 @@ mod reserve;
 use std::path::PathBuf;
 
 use futures_util::stream::StreamExt as _;
-use oncewire_protocol::log::{Body, BootId, Offset, Proposer, Published, Record, Time};
+use oncewire_protocol::log::{
+    Body, BootId, MessageRecord, Offset, Proposer, Published, Record, Time,
+};
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use tempfile::TempDir;
 
@@ -141,7 +143,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
         key: Proposer::first_key(BootId(1)),
         time: Time(number),
         sequence_ack: None,
-        body: Body::Published(Published {
+        body: Body::Message(MessageRecord::Published(Published {
             publisher: None,
             user_id: None,
             groups: Vec::new(),
@@ -152,14 +154,14 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
                 bytes: payload.into(),
             },
             metadata: Metadata::default(),
-        }),
+        })),
         producer: None,
     })
 }
 
 /// Returns the number of a record, after checking that its payload is intact.
 fn number(record: &Record) -> u64 {
-    let Body::Published(Published { payload, .. }) = &record.body else {
+    let Body::Message(MessageRecord::Published(Published { payload, .. })) = &record.body else {
         panic!("{record:?}")
     };
     let expected = publish_record(record.time.0, payload.bytes.len());

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::{HeaderMap, header};
 use bytes::Bytes;
-use oncewire_protocol::log::{Body, FailureCertainty, Record, ReserveClass};
+use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, Record, ReserveClass};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -59,10 +59,14 @@ pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 /// message whose copy could not be stored would block its subscription for ever.
 fn copy_overhead(body: &Body) -> usize {
     match body {
-        Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
+        Body::Message(MessageRecord::Published(_) | MessageRecord::Sent(_)) => COPY_OVERHEAD_BYTES,
         // `advanced` is set only in a transaction that publishes dead letters. Those are copies already, so
         // they need no margin.
-        Body::Transaction(transaction) if transaction.advanced.is_none() => COPY_OVERHEAD_BYTES,
+        Body::Message(MessageRecord::Transaction(transaction))
+            if transaction.advanced.is_none() =>
+        {
+            COPY_OVERHEAD_BYTES
+        }
         _ => 0,
     }
 }

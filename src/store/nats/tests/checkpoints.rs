@@ -1,6 +1,9 @@
 //! Sets of checkpoints, trims, and a log that is full.
 
-use oncewire_protocol::log::{Assigned, MessageRef, NodeGone, WorkerChange};
+use oncewire_protocol::log::{
+    Assigned, ClusterRecord, HistoryRecord, MessageRef, NodeGone, SubscriptionRecord,
+    WebhookRecord, WorkerChange,
+};
 use oncewire_protocol::wire::SubscriptionName;
 
 use super::*;
@@ -156,27 +159,27 @@ fn a_write_has_the_documented_bytes() {
 #[test]
 fn each_kind_of_record_may_end_only_within_its_share_of_the_reserve() {
     let subscription = || SubscriptionName::new("jobs").unwrap();
-    let assigned = Body::Assigned(Box::new(Assigned {
+    let assigned = Body::Subscription(SubscriptionRecord::Assigned(Box::new(Assigned {
         subscription: subscription(),
         previous: Offset(0),
         epoch_prefix: 0,
         wait_seconds: 1,
         messages: Vec::new(),
         cursor: MessageRef::default(),
-    }));
-    let joined = Body::Worker(WorkerChange::Join {
+    })));
+    let joined = Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
         subscription: subscription(),
         connection_id: None,
         credit: 1,
         bytes_max: 1,
-    });
+    }));
     let limit = LogLimit::new(u64::MAX, 8 << 20);
     let published = &record(1, 0).body;
     for (body, kibibytes) in [
         (published, 448),
         (&assigned, 1_568),
         (&joined, 1_792),
-        (&Body::LogStart(Offset(1)), 3_584),
+        (&Body::History(HistoryRecord::LogStart(Offset(1))), 3_584),
     ] {
         let end = (4 << 20) + (kibibytes << 10);
         assert!(
@@ -208,9 +211,9 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
         other.append(records(9..10)).await,
         Err(definite(StoreErrorCause::LogFull { bytes_max: 100_000 }))
     );
-    let notified = Body::Notified {
+    let notified = Body::Webhook(WebhookRecord::Notified {
         connection_ids: vec![oncewire_protocol::wire::ConnectionId::new("ann")],
-    };
+    });
     other
         .append(vec![Arc::new(Record {
             body: notified.clone(),
@@ -228,11 +231,11 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
     eventually(async || other.append(records(3..4)).await.ok()).await;
     expect_records(&mut fresh.tail(fresh.bounds().await.unwrap().first), 2..4).await;
 
-    let node_gone = Body::NodeGone(NodeGone {
+    let node_gone = Body::Cluster(ClusterRecord::NodeGone(NodeGone {
         boot: BootId(1),
         is_graceful: false,
         notify_disconnected: false,
-    });
+    }));
     assert!(fits_reserve(&notified, RESERVE_BYTES - 1) && !fits_reserve(&notified, RESERVE_BYTES));
     assert!(fits_reserve(&node_gone, u64::MAX));
 }
@@ -271,9 +274,9 @@ async fn message_copies_are_refused_when_full_and_deleting_them_frees_space() {
     assert_eq!(store.check_space().await, StoragePressure::Full);
     assert!(log.append(records(0..1)).await.unwrap_err().is_full());
     let release = Record {
-        body: Body::Released {
+        body: Body::Cluster(ClusterRecord::Released {
             releases: Vec::new(),
-        },
+        }),
         ..Record::clone(&record(1, 0))
     };
     log.append(vec![release.into()]).await.unwrap();

@@ -12,7 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use oncewire_protocol::log::{Body, FailureCertainty, Offset, Proposer, Published, Record};
+use oncewire_protocol::log::{
+    Body, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record,
+};
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use oncewire_test_nats::Nats;
 use serde_json::{Value, json};
@@ -89,7 +91,7 @@ async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
 
 /// Returns a publish record whose time is `number`.
 fn record(number: u64, bytes: usize) -> Arc<Record> {
-    let body = Body::Published(Published {
+    let body = Body::Message(MessageRecord::Published(Published {
         publisher: None,
         user_id: None,
         groups: Vec::new(),
@@ -100,7 +102,7 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
             bytes: vec![7; bytes].into(),
         },
         metadata: Metadata::default(),
-    });
+    }));
     Arc::new(Record {
         key: Proposer::first_key(BootId(1)),
         time: Time(number),

@@ -7,6 +7,7 @@ use crate::store::nats::records::fetcher::BUFFER_BYTES_MAX;
 use crate::store::nats::records::record_batch::{
     BATCH_RECORDS_MAX, BATCHERS_MAX, BatchHeader, ContinuityChecker, EncodedRecords, RecordBatch,
 };
+use oncewire_protocol::log::ClusterRecord;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
@@ -146,9 +147,9 @@ async fn a_full_append_queue_still_accepts_session_releases() {
     let log = connect_log(settings(&nats)).await;
     let flood = log.append(vec![record(0, 1 << 20); QUEUE_BYTES_MAX / (2 << 20)]);
     let release = Record {
-        body: Body::Released {
+        body: Body::Cluster(ClusterRecord::Released {
             releases: Vec::new(),
-        },
+        }),
         ..Record::clone(&record(1, 0))
     };
     let outcomes = join_all([

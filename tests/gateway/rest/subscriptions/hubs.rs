@@ -123,16 +123,12 @@ fn jobs() -> SubscriptionName {
 }
 
 async fn subscribe(hub: HubHandle) {
-    let settings = Box::new(SubscriptionSettings {
+    let settings = SubscriptionSettings {
         groups: vec!["in".to_owned()],
         ..Default::default()
-    });
+    };
     hub.execute(
-        Action::PutSubscription {
-            name: jobs(),
-            settings,
-            start: SubscriptionStart::New,
-        },
+        Action::put_subscription(jobs(), settings, SubscriptionStart::New),
         None,
     )
     .await
@@ -194,7 +190,7 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
             .expect("the hub is open");
         assert_eq!(engine.subscriptions().await.len(), 1);
         if boot == 2 {
-            hub.execute(Action::DeleteSubscription(jobs()), None)
+            hub.execute(Action::delete_subscription(jobs()), None)
                 .await
                 .unwrap();
             drop(hub);

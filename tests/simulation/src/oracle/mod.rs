@@ -13,9 +13,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
-    Audience, Body, BootId, Invoked, NodeName, NotificationsSent, Offset, PresenceMessage,
-    ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, Streamed,
-    Time,
+    AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
+    Invoked, MessageRecord, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
+    Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed,
+    Time, WebhookRecord,
 };
 use oncewire_protocol::wire::{
     AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart,
@@ -260,7 +261,7 @@ impl Oracle {
             .zip(record.key.ack)
         {
             let original = match record.body {
-                Body::RetrySuppressed { original, .. } => Some(original),
+                Body::Ack(AckRecord::RetrySuppressed { original, .. }) => Some(original),
                 _ => None,
             };
             session.requests.insert(
@@ -297,7 +298,7 @@ impl Oracle {
     fn admit(&mut self, offset: Offset, record: &Record) -> Result<(), Option<Path>> {
         let key = record.key.append;
         let is_shared = !self.gateways.is_empty();
-        if let Body::NodeStarted(started) = &record.body {
+        if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
             let previous = self
                 .gateways
                 .get(&started.node)
@@ -357,8 +358,10 @@ impl Oracle {
         if !self.subscriptions.admit(&record.body, offset, &self.rules) {
             return Err(None);
         }
-        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) =
-            &record.body
+        let Body::Message(
+            MessageRecord::Published(Published { metadata, .. })
+            | MessageRecord::Sent(Sent { metadata, .. }),
+        ) = &record.body
         else {
             return self.admit_message(record, &Metadata::default());
         };
@@ -376,7 +379,7 @@ impl Oracle {
         if last_use.is_some_and(|expiry| expiry > self.time) {
             return Err(Some(Path::MessageIdRace));
         }
-        if !matches!(record.body, Body::Opened(_))
+        if !matches!(record.body, Body::Session(SessionRecord::Opened(_)))
             && record.producer.is_some_and(|epoch| !self.is_current(epoch))
         {
             return Err(Some(Path::FencedRecordIgnored));
@@ -400,7 +403,7 @@ impl Oracle {
             .connection_id()
             .and_then(|id| self.sessions.get_mut(id));
         match (&record.body, session) {
-            (Body::Opened(opened), None) => {
+            (Body::Session(SessionRecord::Opened(opened)), None) => {
                 let session = Session {
                     id: opened.identity.connection_id.clone(),
                     subprotocol: opened.identity.subprotocol,
@@ -420,42 +423,42 @@ impl Oracle {
                 self.join(offset, &own, &opened.groups, opened.rewind.as_deref());
             }
             (
-                Body::Joined {
+                Body::Session(SessionRecord::Joined {
                     connection_id,
                     groups,
                     rewind,
-                },
+                }),
                 _,
             ) => {
                 let own = Selection::unfiltered(Audience::Connection(connection_id.clone()));
                 self.join(offset, &own, groups, rewind.as_deref());
             }
-            (Body::Left { groups, .. }, Some(session)) => {
+            (Body::Session(SessionRecord::Left { groups, .. }), Some(session)) => {
                 session.groups.retain(|group| !groups.contains(group))
             }
-            (Body::Attached { subprotocol, .. }, Some(session)) => {
+            (Body::Cluster(ClusterRecord::Attached { subprotocol, .. }), Some(session)) => {
                 let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
                 if can_resume {
                     session.set_holder(offset, Some(boot));
                 }
             }
-            (Body::Ended { attach_offset, .. }, Some(session))
+            (Body::Session(SessionRecord::Ended { attach_offset, .. }), Some(session))
                 if attach_offset.is_none()
                     || *attach_offset == session.holders.last().map(|(at, _)| *at) =>
             {
                 session.set_holder(offset, None);
             }
             (
-                Body::Handled {
+                Body::Webhook(WebhookRecord::Handled {
                     reply: Some(reply), ..
-                },
+                }),
                 Some(session),
             ) if !session.is_ended() => {
                 session
                     .deliveries
                     .push(Delivery::new(offset, &reply.payload.bytes));
             }
-            (Body::Invoked(invoked), Some(session)) => {
+            (Body::Webhook(WebhookRecord::Invoked(invoked)), Some(session)) => {
                 let earlier = session
                     .invocations
                     .insert(invoked.invocation.ack_id, invoked.clone());
@@ -463,11 +466,13 @@ impl Oracle {
                     return Err("an invocation id has a second response");
                 }
             }
-            (Body::RetrySuppressed { .. }, _) => return Ok(Some(Path::RetrySuppressed)),
-            (Body::Report(report), _) if !report.confirmations.is_empty() => {
+            (Body::Ack(AckRecord::RetrySuppressed { .. }), _) => {
+                return Ok(Some(Path::RetrySuppressed));
+            }
+            (Body::Ack(AckRecord::Report(report)), _) if !report.confirmations.is_empty() => {
                 return Ok(Some(Path::RequestsConfirmed));
             }
-            (Body::Published(published), _) => {
+            (Body::Message(MessageRecord::Published(published)), _) => {
                 for group in &published.groups {
                     let selection = Selection::unfiltered(Audience::Group(group.clone()));
                     let excluded = published.publisher.as_ref().filter(|_| published.no_echo);
@@ -476,16 +481,20 @@ impl Oracle {
                     self.publish(record, &selection, excluded, delivery, &published.metadata);
                 }
             }
-            (Body::Sent(sent), _) => self.send(offset, record, sent, None),
-            (Body::Streamed(streamed), _) => return self.stream(offset, record, streamed),
+            (Body::Message(MessageRecord::Sent(sent)), _) => self.send(offset, record, sent, None),
+            (Body::Message(MessageRecord::Streamed(streamed)), _) => {
+                return self.stream(offset, record, streamed);
+            }
             (Body::NotificationsSent(sent), _) => return self.notify_watchers(offset, sent),
-            (Body::HistoryDeleted(group), _) => {
+            (Body::History(HistoryRecord::HistoryDeleted(group)), _) => {
                 self.history.delete(group);
                 self.deletions.insert(group.clone(), offset);
                 return Ok(Some(Path::HistoryDeleted));
             }
-            (Body::LogStart(_), _) => return Ok(Some(Path::LogStartRaised)),
-            (Body::Transaction(transaction), session) => {
+            (Body::History(HistoryRecord::LogStart(_)), _) => {
+                return Ok(Some(Path::LogStartRaised));
+            }
+            (Body::Message(MessageRecord::Transaction(transaction)), session) => {
                 if let Some((session, first)) = session.zip(transaction.items.first()) {
                     session
                         .transactions
@@ -501,26 +510,26 @@ impl Oracle {
                     .then_some(Path::ApplicationTransaction));
             }
             (
-                Body::Added {
+                Body::Command(CommandRecord::Added {
                     selection,
                     groups,
                     rewind,
-                },
+                }),
                 _,
             ) => self.join(offset, selection, groups, rewind.as_deref()),
-            (Body::Removed { selection, groups }, _) => {
+            (Body::Command(CommandRecord::Removed { selection, groups }), _) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
                 self.selected(selection)
                     .for_each(|session| session.groups.retain(stays));
             }
-            (Body::Closed { selection, .. }, _) => {
+            (Body::Command(CommandRecord::Closed { selection, .. }), _) => {
                 self.selected(selection)
                     .for_each(|session| session.set_holder(offset, None));
             }
             (
-                Body::Booted {
+                Body::Cluster(ClusterRecord::Booted {
                     ends_all_sessions, ..
-                },
+                }),
                 _,
             ) => {
                 for session in self.sessions.values_mut() {
@@ -528,11 +537,13 @@ impl Oracle {
                     session.set_holder(offset, survives.then_some(boot));
                 }
             }
-            (Body::NodeGone(gone), _) => self.end_boot(gone.boot, offset),
-            (Body::Configured { previous, .. }, _) if *previous != self.configured_at => {
+            (Body::Cluster(ClusterRecord::NodeGone(gone)), _) => self.end_boot(gone.boot, offset),
+            (Body::Configured(Configured { previous, .. }), _)
+                if *previous != self.configured_at =>
+            {
                 return Ok(Some(Path::RulesOvertaken));
             }
-            (Body::Configured { rules, previous }, _) => {
+            (Body::Configured(Configured { rules, previous }), _) => {
                 let key = |rules: &Rules| rules.message_ids.clone().map(|ids| ids.metadata_key);
                 if key(rules) != key(&self.rules) {
                     self.message_ids.clear();
@@ -749,8 +760,9 @@ impl Oracle {
 /// Returns the rewind of a record that joins groups.
 fn rewind_in(body: &Body) -> Option<&RewindPlan> {
     match body {
-        Body::Opened(opened) => opened.rewind.as_deref(),
-        Body::Joined { rewind, .. } | Body::Added { rewind, .. } => rewind.as_deref(),
+        Body::Session(SessionRecord::Opened(opened)) => opened.rewind.as_deref(),
+        Body::Session(SessionRecord::Joined { rewind, .. })
+        | Body::Command(CommandRecord::Added { rewind, .. }) => rewind.as_deref(),
         _ => None,
     }
 }

@@ -262,10 +262,7 @@ impl Consumer {
                     no_echo: false,
                 }
             };
-            let action = Action::Transact {
-                items: outputs.map(item).collect(),
-                settlements: commit.settlements.clone(),
-            };
+            let action = Action::transact(outputs.map(item).collect(), commit.settlements.clone());
             return self.commands.extend(
                 link.send_command(world, action)
                     .map(|command| (command, commit)),

@@ -49,7 +49,7 @@ impl Workload for RestartingPublisher {
                 metadata,
             };
             self.commands.extend(
-                link.send_command(world, Action::Send(sent))
+                link.send_command(world, Action::send(sent))
                     .map(|command| (command, payload)),
             );
         }

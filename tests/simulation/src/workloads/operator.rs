@@ -2,7 +2,9 @@
 //! the history of their groups.
 
 use oncewire_protocol::hub::{Action, CommandError};
-use oncewire_protocol::log::{BacklogPolicy, Offset, SubscriptionSettings, SubscriptionStart};
+use oncewire_protocol::log::{
+    BacklogPolicy, Body, HistoryRecord, Offset, SubscriptionSettings, SubscriptionStart,
+};
 
 use super::{Check, CommandResult, JOBS, Link, Workload, group, subscription};
 use crate::coverage::Path;
@@ -80,7 +82,9 @@ impl Workload for Operator {
             return;
         }
         if random.permille(30) {
-            let action = Action::DeleteHistory(group(random.pick(&["task0", "task1"])));
+            let action = Action::Append(Body::History(HistoryRecord::HistoryDeleted(group(
+                random.pick(&["task0", "task1"]),
+            ))));
             link.send_command(world, action);
             return;
         }
@@ -101,17 +105,10 @@ impl Workload for Operator {
             (true, true),
         ]);
         if deletes && exists {
-            link.send_command(world, Action::DeleteSubscription(name.clone()));
+            link.send_command(world, Action::delete_subscription(name.clone()));
         }
         if puts {
-            link.send_command(
-                world,
-                Action::PutSubscription {
-                    name,
-                    settings,
-                    start,
-                },
-            );
+            link.send_command(world, Action::put_subscription(name, *settings, start));
         }
     }
 

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
-use oncewire_protocol::log::{Audience, Producer, ProducerEpoch, Selection, Sent, TransactionItem};
+use oncewire_protocol::log::{
+    Audience, Body, Producer, ProducerEpoch, Selection, Sent, TransactionItem,
+};
 use oncewire_protocol::wire::{AckId, ErrorName, Metadata, Upstream};
 
 use super::{Check, CommandResult, JOBS, Link, RESULTS, Workload, group, job, text};
@@ -28,10 +30,10 @@ pub struct ProducerInstance {
 impl Workload for ProducerInstance {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         let change = |is_removed| {
-            Action::ChangeProducer(Producer {
+            Action::Append(Body::Producer(Producer {
                 name_hash: NAME_HASH,
                 is_removed,
-            })
+            }))
         };
         link.is_suspended = link.producer.is_none();
         let Some(epoch) = link.producer else {
@@ -72,10 +74,7 @@ impl Workload for ProducerInstance {
                         no_echo: false,
                     }
                 };
-                let action = Action::Transact {
-                    items: audiences.map(item).collect(),
-                    settlements: Vec::new(),
-                };
+                let action = Action::transact(audiences.map(item).collect(), Vec::new());
                 self.zombie_commands
                     .extend(link.send_command(world, action).filter(|_| is_zombie));
             }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use oncewire_protocol::hub::{Action, CommandOutcome};
 use oncewire_protocol::log::{
-    Audience, LogEpoch, Offset, Position, Rewind, RewindStart, Selection,
+    Audience, Body, HistoryRecord, LogEpoch, Offset, Position, Rewind, RewindStart, Selection,
 };
 use oncewire_protocol::wire::{
     AckId, Downstream, ErrorName, GroupName, Message, Metadata, PositionFields, RewindOutcome,
@@ -265,7 +265,12 @@ impl Workload for Rewinder {
                     },
                 );
             }
-            92..94 => _ = link.send_command(world, Action::DeleteHistory(any)),
+            92..94 => {
+                _ = link.send_command(
+                    world,
+                    Action::Append(Body::History(HistoryRecord::HistoryDeleted(any))),
+                )
+            }
             _ => {
                 link.abandon_session(world);
                 link.rewind = self.draw_rewind(link, world);

@@ -42,7 +42,7 @@ impl TaskPublisher {
             metadata: Metadata::default(),
         };
         self.commands.extend(
-            link.send_command(world, Action::Send(sent))
+            link.send_command(world, Action::send(sent))
                 .map(|command| (command, bytes)),
         );
     }
@@ -85,7 +85,7 @@ impl Workload for TaskPublisher {
                         payload: payload.clone(),
                         metadata: metadata.clone(),
                     };
-                    link.send_command(world, Action::Send(sent));
+                    link.send_command(world, Action::send(sent));
                 }
                 let publish = Upstream::SendToGroup {
                     group: to,
@@ -143,13 +143,7 @@ impl Workload for TaskPublisher {
                     }
                 };
                 let items = (0..5).map(item).collect();
-                link.send_command(
-                    world,
-                    Action::Transact {
-                        items,
-                        settlements: Vec::new(),
-                    },
-                );
+                link.send_command(world, Action::transact(items, Vec::new()));
             }
             _ => {}
         }

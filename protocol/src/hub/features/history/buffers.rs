@@ -385,7 +385,7 @@ impl History {
         self.message_bytes += bytes;
     }
 
-    /// Prunes all messages of a group, as for a `HistoryDeleted` record. The next checkpoint also erases them
+    /// Prunes all messages of a group whose history is deleted. The next checkpoint also erases them
     /// from its stored pages.
     pub fn delete(&mut self, group: &GroupName) {
         while self.prune_oldest(group, true) {}

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{Change, LiveContext, SessionKey, Timer, ValidatedRecord};
-use crate::log::{Body, Time};
+use crate::log::{Body, SessionRecord, Time};
 use crate::session::{MemoryBudget, ShareCharge, Throttle};
 use crate::wire::RewindOutcome;
 
@@ -73,9 +73,9 @@ impl Feature for HistoryUpkeep {
     /// the join's ack goes first, and that ack is queued by now.
     #[inline]
     fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        if let Body::Joined {
+        if let Body::Session(SessionRecord::Joined {
             rewind: Some(_), ..
-        } = validated.record.body
+        }) = validated.record.body
             && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
         {
             ctx.wakers.extend(session.outbox.lock().release_messages());

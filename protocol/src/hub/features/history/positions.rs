@@ -1,7 +1,9 @@
 //! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
 
 use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, classify};
-use crate::log::{Audience, Body, LogEpoch, Offset, Position, Receipt};
+use crate::log::{
+    Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, Receipt,
+};
 use crate::session::{AckWindow, Receipts, Rejection};
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
@@ -53,7 +55,9 @@ pub fn of_original(
     body: &Body,
     rejection: Rejection,
 ) -> Option<Position> {
-    let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else {
+    let (Rejection::DuplicateMessage, Body::Message(MessageRecord::Published(published))) =
+        (rejection, body)
+    else {
         return None;
     };
     published
@@ -72,9 +76,9 @@ pub fn of_original(
 pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
     let rules = &ctx.state.rules;
     let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();
-    let rewind = if let Body::Added {
+    let rewind = if let Body::Command(CommandRecord::Added {
         selection, groups, ..
-    } = body
+    }) = body
         && let Audience::Connection(id) = &selection.audience
         && groups.iter().any(has_history)
     {

@@ -8,7 +8,7 @@ use super::selection::select;
 use crate::hub::{
     ApplyContext, Change, IgnoreReason, LiveContext, SessionKey, ValidatedRecord, Verdict,
 };
-use crate::log::{Audience, Body, Receipt, RewindError, RewindPlan};
+use crate::log::{Audience, Body, CommandRecord, Receipt, RewindError, RewindPlan, SessionRecord};
 use crate::wire::{GroupName, RewindOutcome};
 
 /// The cost of finding a group's history or of selecting one message, in *steps*, the unit in which a hub
@@ -45,7 +45,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     let Some(mut session) = ctx.sessions.get(key) else {
         return;
     };
-    let is_opened = matches!(record.body, Body::Opened(_));
+    let is_opened = matches!(record.body, Body::Session(SessionRecord::Opened(_)));
     let views = views(state, groups, time, |group| {
         is_opened || !session.groups.contains(group)
     });
@@ -60,11 +60,12 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     // * A new session's initial groups are rewound. The `connected` message reports them. The client needs
     //   the position's epoch to recognise messages that it got in an earlier session, because revisions can
     //   be compared only within one epoch.
-    let needs_receipt_without_ack = if let Body::Added { selection, .. } = &record.body {
-        matches!(selection.audience, Audience::Connection(_))
-    } else {
-        is_opened && plan.is_wanted()
-    };
+    let needs_receipt_without_ack =
+        if let Body::Command(CommandRecord::Added { selection, .. }) = &record.body {
+            matches!(selection.audience, Audience::Connection(_))
+        } else {
+            is_opened && plan.is_wanted()
+        };
     if needs_receipt_without_ack {
         session
             .receipts
@@ -95,7 +96,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         ctx.report(Change::Rewound {
             key,
             outcome,
-            is_by_client: !matches!(record.body, Body::Added { .. }),
+            is_by_client: !matches!(record.body, Body::Command(CommandRecord::Added { .. })),
         });
     }
 }

@@ -5,7 +5,7 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, State, StoredState, require_memory};
 use crate::hub::{HubState, IgnoreReason};
-use crate::log::{Body, HubCheckpoint, Mark, RewindStart, Rules, Time};
+use crate::log::{Body, HistoryRecord, HubCheckpoint, Mark, RewindStart, Rules, Time};
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
 
@@ -27,7 +27,9 @@ impl State for History {
         _: Time,
         budget: &MemoryBudget,
     ) -> Result<(), Rejection> {
-        if matches!(body, Body::HistoryDeleted(_)) && state.readable_log().is_some() {
+        if matches!(body, Body::History(HistoryRecord::HistoryDeleted(_)))
+            && state.readable_log().is_some()
+        {
             return require_memory(budget);
         }
         Ok(())
@@ -53,9 +55,17 @@ impl State for History {
             state
                 .history
                 .insert(source, Mark { offset, time }, record.time, &state.rules);
-        } else if let Body::HistoryDeleted(group) = &record.body {
-            state.history.delete(group);
-            state.hide_retained_messages(group, offset);
+        }
+        let Body::History(record) = &record.body else {
+            return;
+        };
+        match record {
+            HistoryRecord::HistoryDeleted(group) => {
+                state.history.delete(group);
+                state.hide_retained_messages(group, offset);
+            }
+            // This is for `retention`.
+            HistoryRecord::LogStart(_) => {}
         }
     }
 

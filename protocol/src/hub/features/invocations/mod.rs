@@ -36,7 +36,7 @@ use crate::hub::{
     ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose,
     SessionKey, UserEvent,
 };
-use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked};
+use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
 use crate::session::{InvocationStatus, Request, RunningInvocation};
 use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
@@ -219,7 +219,7 @@ pub fn on_call_done(
         state,
     };
     ctx.propose(
-        Body::Invoked(invoked),
+        Body::Webhook(WebhookRecord::Invoked(invoked)),
         Purpose::Feature(FeaturePurpose::Invoke(call.session, invocation)),
     );
 }

@@ -6,8 +6,8 @@ use crate::hub::features::dedup::window::Window;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, BootId, HubCheckpoint, MessageIdRules, Offset, RememberedRequest, RequestDigest,
-    RequestKind, RequestPage, Rules, Time,
+    AckRecord, Body, BootId, HubCheckpoint, MessageIdRules, Offset, RememberedRequest,
+    RequestDigest, RequestKind, RequestPage, Rules, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 
@@ -108,7 +108,7 @@ impl State for MessageIds {
         let body = &entry.record.body;
         if let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key) {
             ids.insert(digest, rules, entry.offset, time);
-        } else if let Body::Report(_) = body {
+        } else if let Body::Ack(AckRecord::Report(_)) = body {
             ids.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
         }
     }

@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, State, StoredState, require_memory};
 use crate::hub::{HubState, IgnoreReason};
-use crate::log::{Audience, Body, HubCheckpoint, Published, Rules, Time, Transaction};
+use crate::log::{
+    Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord, Time,
+    TransactionItem,
+};
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
 
@@ -55,7 +58,9 @@ impl State for SuspendedGroups {
         if is_client_publish_to_companion(&state.rules, body) {
             return Err(Rejection::CompanionGroup);
         }
-        if let Body::Joined { .. } | Body::Added { .. } = body {
+        if let Body::Session(SessionRecord::Joined { .. })
+        | Body::Command(CommandRecord::Added { .. }) = body
+        {
             return require_memory(budget);
         }
         Ok(())
@@ -115,22 +120,18 @@ impl<'a> FromIterator<&'a GroupName> for SuspendedGroups {
 /// Returns true if, with this record, a client would publish to a companion group.
 fn is_client_publish_to_companion(rules: &HubRules, body: &Body) -> bool {
     let is_companion = |group: &GroupName| rules.watched_by(group.as_str()).is_some();
-    match body {
-        Body::Published(Published {
-            publisher: Some(_),
-            groups,
-            ..
-        }) => groups.iter().any(is_companion),
-        Body::Transaction(Transaction {
-            publisher: Some(_),
-            items,
-            ..
-        }) => {
-            let mut audiences = items.iter().map(|item| &item.message.selection.audience);
-            audiences
-                .any(|audience| matches!(audience, Audience::Group(group) if is_companion(group)))
+    let Body::Message(record) = body else {
+        return false;
+    };
+    match record {
+        MessageRecord::Published(published) => {
+            published.publisher.is_some() && published.groups.iter().any(is_companion)
         }
-        Body::Streamed(streamed) => is_companion(&streamed.stream.options.group),
-        _ => false,
+        MessageRecord::Transaction(transaction) => {
+            let is_to_companion = |item: &TransactionItem| matches!(&item.message.selection.audience, Audience::Group(group) if is_companion(group));
+            transaction.publisher.is_some() && transaction.items.iter().any(is_to_companion)
+        }
+        MessageRecord::Streamed(streamed) => is_companion(&streamed.stream.options.group),
+        MessageRecord::Sent(_) => false,
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Purpose, Timer};
-use crate::log::{Body, Confirmation};
+use crate::log::{AckRecord, Body, Confirmation};
 use crate::session::MemoryBudget;
 use pending::in_flight;
 
@@ -83,7 +83,7 @@ pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
 fn propose(ctx: &mut LiveContext) {
     let report = std::mem::take(&mut ctx.reports.next);
     if ctx.role.is_live() {
-        ctx.propose(Body::Report(report), Purpose::Background);
+        ctx.propose(Body::Ack(AckRecord::Report(report)), Purpose::Background);
     }
 }
 

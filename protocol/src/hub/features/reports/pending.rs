@@ -2,7 +2,7 @@
 //! their clients, and how many duplicate requests were answered without appending a record.
 
 use crate::hub::Proposals;
-use crate::log::{Body, Report};
+use crate::log::{AckRecord, Body, Report};
 
 /// The facts collected for a hub's next `Report` record.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl Reports {
 /// Iterates over the reports that are being appended.
 pub(super) fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
     proposals.values().filter_map(|proposal| {
-        let Body::Report(report) = &proposal.record.body else {
+        let Body::Ack(AckRecord::Report(report)) = &proposal.record.body else {
             return None;
         };
         Some(report)

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Purpose, Timer, ValidatedRecord};
-use crate::log::{Body, Time};
+use crate::log::{Body, HistoryRecord, Time};
 use crate::session::MemoryBudget;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
@@ -53,7 +53,7 @@ impl Feature for RetentionUpkeep {
     /// Notes that a record of this gateway has been read back. If it is a `LogStart` record, the next one may
     /// be proposed.
     fn on_resolved(&mut self, _: &mut LiveContext, validated: &ValidatedRecord) {
-        if let Body::LogStart(_) = validated.record.body {
+        if let Body::History(HistoryRecord::LogStart(_)) = validated.record.body {
             self.is_appending = false;
         }
     }
@@ -106,7 +106,10 @@ impl RetentionUpkeep {
         let start = first_needed.map_or(start, |offset| start.min(log.start_of_span_at(offset)));
         if start > log.start() {
             self.is_appending = true;
-            ctx.propose(Body::LogStart(start), Purpose::Background);
+            ctx.propose(
+                Body::History(HistoryRecord::LogStart(start)),
+                Purpose::Background,
+            );
         } else if let Some(expiry) = rule
             .and_then(|rule| log.next_expiry(rule))
             .filter(|time| *time > ctx.now)

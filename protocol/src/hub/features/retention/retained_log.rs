@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, VecDeque};
 use super::restarts::Restarts;
 use crate::hub::{RecordClass, classify};
 use crate::log::{
-    Body, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint, Time,
+    Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint,
+    Time,
 };
 use crate::wire::GroupName;
 
@@ -181,7 +182,7 @@ impl RetainedLog {
         time: Time,
         period_ms: u64,
     ) {
-        if takes_effect && matches!(record.body, Body::LogStart(_)) {
+        if takes_effect && matches!(record.body, Body::History(HistoryRecord::LogStart(_))) {
             // If this record were added to a span, that span would expire and cause another `LogStart`
             // record, so an idle hub would never stop writing.
             return;

@@ -3,7 +3,7 @@
 use super::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
-use crate::log::{Body, HubCheckpoint, LogRetention, Offset};
+use crate::log::{Body, ClusterRecord, HistoryRecord, HubCheckpoint, LogRetention, Offset};
 use crate::wire::GroupName;
 
 /// The retained log. It exists while the rules have log retention, or the hub has a subscription.
@@ -31,14 +31,14 @@ impl State for Retention {
             state.retention.0 = Some(Box::new(RetainedLog::starting_after(entry.offset)));
             return;
         };
-        if let Body::LogStart(start) = entry.record.body {
+        if let Body::History(HistoryRecord::LogStart(start)) = entry.record.body {
             let first_needed = state.subscriptions.first_needed().unwrap_or(entry.offset);
             log.raise_start(start.min(first_needed));
         }
-        if let Body::Booted {
+        if let Body::Cluster(ClusterRecord::Booted {
             ended_epoch_prefix: Some(prefix),
             ..
-        } = entry.record.body
+        }) = entry.record.body
         {
             log.restarts.end_epoch(entry.offset, prefix);
         }

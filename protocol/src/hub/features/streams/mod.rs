@@ -28,8 +28,8 @@ use crate::hub::{
     SessionKey, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange,
-    Streamed, Time,
+    Body, EndedStream, MessageRecord, Offset, OpenStream, OpenStreamsById, SessionIdentity,
+    StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -52,7 +52,7 @@ pub fn apply(ctx: &mut ApplyContext) {
 /// this batch, runs out. Updates both values. Once all messages are delivered, updates the publisher's
 /// session and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
-    let Body::Streamed(streamed) = &ctx.record.body else {
+    let Body::Message(MessageRecord::Streamed(streamed)) = &ctx.record.body else {
         return true;
     };
     let Streamed { stream, change, .. } = streamed;
@@ -120,7 +120,7 @@ impl Feature for StreamEnds {
 
     #[inline]
     fn on_applied(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        if let Body::Streamed(streamed) = &validated.record.body {
+        if let Body::Message(MessageRecord::Streamed(streamed)) = &validated.record.body {
             self.after_streamed(ctx, validated, streamed);
         }
     }
@@ -459,11 +459,11 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     let records = ctx.sessions[key].requests.unresolved_records();
     let failed: Vec<_> = records
-        .filter(|record| matches!(record.body, Body::Streamed(_)))
+        .filter(|record| matches!(record.body, Body::Message(MessageRecord::Streamed(_))))
         .cloned()
         .collect();
     for record in failed {
-        if let Body::Streamed(streamed) = &record.body {
+        if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body {
             let error = StreamError::new(
                 ErrorName::InternalServerError,
                 "The stream could not be stored.",
@@ -555,5 +555,8 @@ fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
         number: open.next_number,
         change,
     };
-    ctx.propose(Body::Streamed(streamed), Purpose::Background);
+    ctx.propose(
+        Body::Message(MessageRecord::Streamed(streamed)),
+        Purpose::Background,
+    );
 }

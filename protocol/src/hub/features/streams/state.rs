@@ -10,7 +10,8 @@ use std::sync::Arc;
 use crate::hub::features::state::{Entry, State, StoredState, require_memory};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, HubCheckpoint, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed, Time,
+    Body, HubCheckpoint, MessageRecord, OpenStream, OpenStreamsById, Stream, StreamChange,
+    Streamed, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::ConnectionId;
@@ -43,7 +44,7 @@ impl State for OpenStreams {
 
     #[inline]
     fn admit(_: &HubState, body: &Body, _: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
-        if let Body::Streamed(streamed) = body
+        if let Body::Message(MessageRecord::Streamed(streamed)) = body
             && streamed.change == StreamChange::Start
         {
             return require_memory(budget);
@@ -54,11 +55,11 @@ impl State for OpenStreams {
     /// A start needs a stream that is not open. Parts and an end need an open stream's next number.
     #[inline]
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
-        let Body::Streamed(Streamed {
+        let Body::Message(MessageRecord::Streamed(Streamed {
             stream,
             number,
             change,
-        }) = &entry.record.body
+        })) = &entry.record.body
         else {
             return Ok(());
         };
@@ -80,11 +81,11 @@ impl State for OpenStreams {
 
     #[inline]
     fn apply(state: &mut HubState, entry: &Entry) {
-        let Body::Streamed(Streamed {
+        let Body::Message(MessageRecord::Streamed(Streamed {
             stream,
             number,
             change,
-        }) = &entry.record.body
+        })) = &entry.record.body
         else {
             return;
         };

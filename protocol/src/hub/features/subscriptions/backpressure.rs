@@ -21,7 +21,7 @@ use super::queue::Subscription;
 use super::state::Subscriptions;
 use crate::hub::HubState;
 use crate::hub::apply::messages::MessageSource;
-use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
+use crate::log::{BacklogPolicy, Body, MessageRecord, Offset, Proposer, Settlement};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
 /// The growth of the log, in bytes, after which the backlogs' sizes are measured again. Measuring them for
@@ -194,12 +194,15 @@ impl<'a> Admission<'a, '_> {
         body: &Body,
         can_refuse: bool,
     ) -> Result<(), (&'a Subscription, BacklogLimit)> {
-        let settlements = match body {
-            Body::Published(_) | Body::Sent(_) => &[][..],
-            Body::Transaction(transaction) if !transaction.items.is_empty() => {
+        let Body::Message(record) = body else {
+            return Ok(());
+        };
+        let settlements: &[Settlement] = match record {
+            MessageRecord::Published(_) | MessageRecord::Sent(_) => &[],
+            MessageRecord::Transaction(transaction) if !transaction.items.is_empty() => {
                 &transaction.settlements
             }
-            _ => return Ok(()),
+            MessageRecord::Transaction(_) | MessageRecord::Streamed(_) => return Ok(()),
         };
         if let Some(subscription) = self.oversized
             && settlements.is_empty()

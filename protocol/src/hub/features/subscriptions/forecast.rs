@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use super::state::Subscriptions;
-use crate::log::{Body, Offset, WorkerChange};
+use crate::log::{Body, MessageRecord, Offset, SubscriptionRecord, WorkerChange};
 use crate::wire::Outcome;
 
 /// The number of further messages that can be leased, under each of the two limits on leases.
@@ -49,11 +49,11 @@ impl Forecast {
 /// Predicts the capacity that a record will add if it takes effect. Calls `add` with a subscription's id and
 /// the capacity, for each worker that the record adds and each delivery that it completes.
 pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
-    if let Body::Worker(WorkerChange::Join {
+    if let Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
         subscription,
         credit,
         ..
-    }) = body
+    })) = body
         && let Some(subscription) = subscriptions.get(subscription)
     {
         let capacity = Capacity {
@@ -62,7 +62,7 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
         };
         add(subscription.created(), capacity);
     }
-    let Body::Transaction(transaction) = body else {
+    let Body::Message(MessageRecord::Transaction(transaction)) = body else {
         return;
     };
     for settlement in &transaction.settlements {

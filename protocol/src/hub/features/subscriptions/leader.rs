@@ -13,7 +13,7 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
-use crate::log::{BacklogPolicy, Body, MessageRef, Offset, Time};
+use crate::log::{BacklogPolicy, Body, MessageRef, Offset, SubscriptionRecord, Time};
 
 /// The maximum number of a hub's scans in flight.
 pub const SCANS_MAX: usize = 4;
@@ -150,7 +150,7 @@ impl Leader {
         }
         // A lease runs from its record's timestamp. If the log stalled and more than half of the lease has
         // passed already, restart the grace period, so that the worker still has time to settle or renew.
-        if let Body::Assigned(assigned) = &record.body
+        if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body
             && ctx.now
                 > record
                     .time

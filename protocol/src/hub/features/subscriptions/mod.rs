@@ -46,14 +46,17 @@ use crate::hub::features::hooks::Feature;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{AppendId, ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
-use crate::log::{Assigned, FailureCertainty, Time};
+use crate::log::{FailureCertainty, SubscriptionRecord, Time};
 use crate::session::{MemoryBudget, ShareCharge};
 use leader::Leader;
 use pulls::Pulls;
 use scan::LogScan;
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
-pub fn deliver(ctx: &mut ApplyContext, assigned: &Assigned) {
+pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
+    let SubscriptionRecord::Assigned(assigned) = record else {
+        return;
+    };
     let Some(subscriptions) = ctx.hub_state().subscriptions() else {
         return;
     };

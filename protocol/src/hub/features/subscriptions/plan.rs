@@ -9,8 +9,8 @@ use super::forecast::Capacity;
 use super::queue::{Subscription, lease_bytes};
 use crate::hub::LiveContext;
 use crate::log::{
-    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRef, Offset, OpenMessage,
-    OpenState, QueuedMessage, Time, Transaction,
+    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRecord, MessageRef, Offset,
+    OpenMessage, OpenState, QueuedMessage, SubscriptionRecord, Time, Transaction,
 };
 use crate::wire::GroupName;
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
@@ -181,7 +181,8 @@ impl<'a> Planner<'a> {
     fn skip(&self, messages: impl Iterator<Item = MessageRef>) -> Option<Body> {
         let count_max = (self.record_bytes_max() / size_of::<MessageRef>()).max(1);
         let ended: Vec<MessageRef> = messages.take(count_max).collect();
-        (!ended.is_empty()).then(|| Body::Advanced(self.advanced(ended)))
+        (!ended.is_empty())
+            .then(|| Body::Subscription(SubscriptionRecord::Advanced(self.advanced(ended))))
     }
 
     /// Returns the record that drops the messages before `skip_before`, even leased ones, if there are any.
@@ -198,10 +199,10 @@ impl<'a> Planner<'a> {
         let has_run_out =
             |open: &OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= now);
         (self.grace_end <= now && self.subscription.open().any(has_run_out)).then(|| {
-            Body::Advanced(Box::new(Advanced {
+            Body::Subscription(SubscriptionRecord::Advanced(Box::new(Advanced {
                 expired_through: now,
                 ..*self.advanced(Vec::new())
-            }))
+            })))
         })
     }
 
@@ -283,12 +284,12 @@ impl<'a> Planner<'a> {
             ended.push(letter.message.origin);
         }
         let advanced = Some(self.advanced(ended));
-        Some(Body::Transaction(Transaction {
+        Some(Body::Message(MessageRecord::Transaction(Transaction {
             user_id,
             items,
             advanced,
             ..Transaction::default()
-        }))
+        })))
     }
 
     /// Returns an `Assigned` record with the open messages that are due for another attempt, followed by
@@ -350,14 +351,14 @@ impl<'a> Planner<'a> {
             return None;
         }
         epoch_prefix.map(|epoch_prefix| {
-            Body::Assigned(Box::new(Assigned {
+            Body::Subscription(SubscriptionRecord::Assigned(Box::new(Assigned {
                 subscription: self.subscription.name().clone(),
                 previous: self.subscription.previous(),
                 epoch_prefix,
                 wait_seconds: self.subscription.settings().ack_wait_seconds,
                 cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
                 messages,
-            }))
+            })))
         })
     }
 
@@ -370,7 +371,8 @@ impl<'a> Planner<'a> {
         let old = self.subscription.cursor();
         let is_worthwhile =
             cursor > self.subscription.newest() || log.start_of_span_at(cursor.offset) > old.offset;
-        (cursor > old && is_worthwhile).then(|| Body::Advanced(self.advanced(Vec::new())))
+        (cursor > old && is_worthwhile)
+            .then(|| Body::Subscription(SubscriptionRecord::Advanced(self.advanced(Vec::new()))))
     }
 
     fn next_deadline(&self) -> Option<Time> {

@@ -18,7 +18,9 @@ use crate::hub::{
     CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest,
     PullResult, Purpose, Timer, ValidatedRecord, Verdict,
 };
-use crate::log::{Body, MessageRef, Offset, SubscriptionError, Time, WorkerChange};
+use crate::log::{
+    Body, MessageRef, Offset, SubscriptionError, SubscriptionRecord, Time, WorkerChange,
+};
 use crate::session::Rejection;
 use crate::wire::SubscriptionName;
 
@@ -77,12 +79,12 @@ impl Pulls {
         }
         // A pull needs no `bytes_max`: its messages all come from one `Assigned` record, whose size is
         // limited.
-        let body = Body::Worker(WorkerChange::Join {
+        let body = Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
             subscription: subscription.clone(),
             connection_id: None,
             credit: messages_max.clamp(1, PULL_MESSAGES_MAX),
             bytes_max: u64::MAX,
-        });
+        }));
         if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
             return answer(ctx, id, Err(error_of(rejection)));
         }
@@ -140,9 +142,12 @@ impl Pulls {
         if self.by_worker.is_empty() || !validated.takes_effect() {
             return;
         }
+        let Body::Subscription(record) = &validated.record.body else {
+            return;
+        };
         let mut answers: BTreeMap<CommandId, PullResult> = BTreeMap::new();
-        match &validated.record.body {
-            Body::Assigned(assigned) => {
+        match record {
+            SubscriptionRecord::Assigned(assigned) => {
                 let lessees = ctx
                     .state
                     .subscriptions()
@@ -160,17 +165,19 @@ impl Pulls {
                     }
                 }
             }
-            Body::Worker(WorkerChange::Leave { worker, .. }) => {
+            SubscriptionRecord::Worker(WorkerChange::Leave { worker, .. }) => {
                 answers.extend(self.by_worker.get(worker).map(|id| (*id, Ok(Vec::new()))));
             }
-            Body::Subscription(change) if change.settings.is_none() => {
+            SubscriptionRecord::Changed(change) if change.settings.is_none() => {
                 let pulls = self
                     .by_id
                     .iter()
                     .filter(|(_, pull)| pull.worker.is_some() && pull.subscription == change.name);
                 answers.extend(pulls.map(|(id, _)| (*id, Err(SubscriptionError::NotFound.into()))));
             }
-            _ => {}
+            SubscriptionRecord::Changed(_)
+            | SubscriptionRecord::Worker(_)
+            | SubscriptionRecord::Advanced(_) => {}
         }
         for (id, outcome) in answers {
             self.finish(ctx, id, outcome);
@@ -202,7 +209,10 @@ impl Pull {
                 subscription: self.subscription.clone(),
                 worker,
             };
-            ctx.propose(Body::Worker(leave), Purpose::Background);
+            ctx.propose(
+                Body::Subscription(SubscriptionRecord::Worker(leave)),
+                Purpose::Background,
+            );
         }
     }
 }

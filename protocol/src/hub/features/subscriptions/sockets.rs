@@ -5,7 +5,7 @@
 //! gone, the fold removes its workers.
 
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
-use crate::log::{Body, Offset, WorkerChange};
+use crate::log::{Body, Offset, SubscriptionRecord, WorkerChange};
 use crate::wire::{ConnectionId, SubscriptionName};
 
 /// Handles a record that this gateway proposed and has read back. Does nothing unless the record has made a
@@ -19,11 +19,11 @@ use crate::wire::{ConnectionId, SubscriptionName};
 /// subscribed.
 #[inline]
 pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    let Body::Worker(WorkerChange::Join {
+    let Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
         subscription,
         connection_id: Some(id),
         ..
-    }) = &validated.record.body
+    })) = &validated.record.body
     else {
         return;
     };
@@ -69,10 +69,10 @@ pub fn remove_workers(ctx: &mut LiveContext, id: &ConnectionId) {
 
 fn propose_leave(ctx: &mut LiveContext, subscription: SubscriptionName, worker: Offset) {
     ctx.propose(
-        Body::Worker(WorkerChange::Leave {
+        Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Leave {
             subscription,
             worker,
-        }),
+        })),
         Purpose::Background,
     );
 }

@@ -11,9 +11,9 @@ use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, State, StoredState, require_memory};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, BootId, HubCheckpoint, MessageRef, Offset, Settlement, SubscriptionChange,
-    SubscriptionError, SubscriptionSettings, SubscriptionStart, Time, Transaction, Worker,
-    WorkerChange,
+    Body, BootId, ClusterRecord, HubCheckpoint, MessageRecord, MessageRef, Offset, Settlement,
+    SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, Time, Transaction, Worker, WorkerChange,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::{ConnectionId, GroupName, SubscriptionName};
@@ -89,7 +89,7 @@ impl State for Subscriptions {
         _: Time,
         budget: &MemoryBudget,
     ) -> Result<(), Rejection> {
-        let Body::Subscription(change) = body else {
+        let Body::Subscription(SubscriptionRecord::Changed(change)) = body else {
             return Ok(());
         };
         let old = state.subscriptions.get(&change.name);
@@ -103,22 +103,24 @@ impl State for Subscriptions {
     #[inline]
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
         let all = &state.subscriptions;
-        //CHECK
-        match &entry.record.body {
-            Body::Transaction(transaction) => all.check_transaction(transaction),
-            Body::Subscription(change) => {
+        if let Body::Message(MessageRecord::Transaction(transaction)) = &entry.record.body {
+            return all.check_transaction(transaction);
+        }
+        let Body::Subscription(record) = &entry.record.body else {
+            return Ok(());
+        };
+        match record {
+            SubscriptionRecord::Changed(change) => {
                 Ok(all.check_change(entry.offset, change, log_start(state, entry), &state.rules)?)
             }
-            Body::Worker(change) => Ok(all.check_worker(change)?),
-            Body::Assigned(assigned) => {
+            SubscriptionRecord::Worker(change) => Ok(all.check_worker(change)?),
+            SubscriptionRecord::Assigned(assigned) => {
                 all.check_previous(&assigned.subscription, assigned.previous)
             }
-            Body::Advanced(advanced) => {
+            SubscriptionRecord::Advanced(advanced) => {
                 all.check_previous(&advanced.subscription, advanced.previous)
             }
-            _ => Ok(()),
         }
-        //END
     }
 
     #[inline]
@@ -259,25 +261,10 @@ impl Subscriptions {
         self.last_record.clear();
         let Entry { offset, record, .. } = *entry;
         let boot = record.key.append.boot;
-        //APPLY
-        match &record.body {
-            Body::Subscription(change) => self.change(offset, change, log_start),
-            Body::Worker(change) => self.change_worker(offset, boot, change),
-            Body::Assigned(assigned) => {
-                let lessees = self.update(&assigned.subscription, |found| {
-                    found.assign(offset, assigned, time)
-                });
-                self.last_record.lessees = lessees.unwrap_or_default();
-            }
-            Body::Advanced(advanced) => {
-                self.update(&advanced.subscription, |found| {
-                    found.advance(offset, advanced, false, time)
-                });
-            }
-            _ => {}
+        if let Body::Subscription(record) = &record.body {
+            self.apply_own_record(offset, boot, record, log_start, time);
         }
-        //END
-        if let Body::Transaction(transaction) = &record.body {
+        if let Body::Message(MessageRecord::Transaction(transaction)) = &record.body {
             self.apply_transaction(offset, transaction, time);
         }
         if let Some(source) = MessageSource::published_by(&record.body) {
@@ -291,8 +278,34 @@ impl Subscriptions {
         if let Some(gone_boot) = entry.gone_boot {
             self.remove_workers(|other| other == gone_boot);
         }
-        if let Body::Booted { .. } = record.body {
+        if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
             self.remove_workers(|other| other != boot);
+        }
+    }
+
+    /// Applies a record that concerns only subscriptions, and that `boot` has appended at `offset`.
+    fn apply_own_record(
+        &mut self,
+        offset: Offset,
+        boot: BootId,
+        record: &SubscriptionRecord,
+        log_start: Offset,
+        time: Time,
+    ) {
+        match record {
+            SubscriptionRecord::Changed(change) => self.change(offset, change, log_start),
+            SubscriptionRecord::Worker(change) => self.change_worker(offset, boot, change),
+            SubscriptionRecord::Assigned(assigned) => {
+                let lessees = self.update(&assigned.subscription, |found| {
+                    found.assign(offset, assigned, time)
+                });
+                self.last_record.lessees = lessees.unwrap_or_default();
+            }
+            SubscriptionRecord::Advanced(advanced) => {
+                self.update(&advanced.subscription, |found| {
+                    found.advance(offset, advanced, false, time)
+                });
+            }
         }
     }
 

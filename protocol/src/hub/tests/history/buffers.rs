@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input};
-use crate::log::{self, PresenceRule, Time};
+use crate::log::{self, Body, HistoryRecord, MessageRecord, PresenceRule, Time};
 use crate::wire::{Metadata, Payload};
 
 const GROUPS: [&str; 5] = ["g1", "g2", "g3", "h1", "other"];
@@ -100,7 +100,7 @@ proptest! {
                 }
                 Step::Wait { ms } => world.now = world.now.plus_ms(ms),
                 Step::Delete { group: index } => {
-                    world.execute(Action::DeleteHistory(group(GROUPS[index]))).unwrap();
+                    world.execute(Action::Append(Body::History(HistoryRecord::HistoryDeleted(group(GROUPS[index]))))).unwrap();
                     list.iter_mut().for_each(|sent| sent.is_kept &= sent.group != GROUPS[index]);
                 }
                 Step::Configure(rules) => world.configure(rules),
@@ -173,11 +173,12 @@ fn a_message_past_its_time_to_live_does_not_hide_that_the_byte_limit_took_one() 
         ..keep(10)
     });
     world.say("g", "a b");
-    let Action::Send(sent) = send_action(to_group("g"), "c") else {
+    let Action::Append(Body::Message(MessageRecord::Sent(sent))) = send_action(to_group("g"), "c")
+    else {
         unreachable!()
     };
     world
-        .execute(Action::Send(crate::log::Sent {
+        .execute(Action::send(crate::log::Sent {
             ttl_seconds: 1,
             ..sent
         }))
@@ -208,7 +209,9 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
     for number in 0..8 {
         world.say(&format!("g{number}"), "a");
         world
-            .execute(Action::DeleteHistory(group(&format!("g{number}"))))
+            .execute(Action::Append(Body::History(
+                HistoryRecord::HistoryDeleted(group(&format!("g{number}"))),
+            )))
             .unwrap();
     }
     let pruned = |world: &World| {
@@ -216,7 +219,11 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
     };
     assert_eq!(pruned(&world), [2, 4, 0]);
     world.say("g8", "a");
-    world.execute(Action::DeleteHistory(group("g8"))).unwrap();
+    world
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g8")),
+        )))
+        .unwrap();
     assert_eq!(pruned(&world), [2, 4, 2]);
     world.restart_from_checkpoint();
     world.say("g0", "b");
@@ -280,7 +287,11 @@ fn an_idle_hub_prunes_and_frees_its_history() {
     let mut world = hub(rules([rule("slow", 10, 3_600), rule("g", 10, 30)]));
     world.say("slow", "a");
     world.say("g", "b");
-    world.execute(Action::DeleteHistory(group("slow"))).unwrap();
+    world
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("slow")),
+        )))
+        .unwrap();
     assert!(world.hub.has_lasting_state(world.now) && world.budget.history_bytes() > 301);
     world.wait_ms(35_000);
     world.commit_all();
@@ -341,7 +352,7 @@ fn a_kept_payload_does_not_share_a_larger_buffer() {
         payload,
         metadata,
     };
-    world.command(Action::Send(sent));
+    world.command(Action::send(sent));
     let (_, records) = world.store();
     world.handle(Input::Records(vec![(Offset(2), Arc::clone(&records[0]))]));
     let kept = world

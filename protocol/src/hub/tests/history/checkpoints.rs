@@ -12,7 +12,9 @@ use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::{
     CheckpointConfig, CheckpointLoader, CheckpointStep, Checkpointer, Hub, Input, RestoredHub,
 };
-use crate::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey, Time};
+use crate::log::{
+    Body, BootId, CheckpointChange, CheckpointError, CheckpointKey, HistoryRecord, Time,
+};
 use crate::session::MemoryBudget;
 use crate::wire::Message;
 
@@ -219,7 +221,7 @@ proptest! {
                     world.commit_all();
                 }
                 Step::Delete { group: number } => {
-                    world.execute(Action::DeleteHistory(group(&format!("g{number}")))).unwrap();
+                    world.execute(Action::Append(Body::History(HistoryRecord::HistoryDeleted(group(&format!("g{number}")))))).unwrap();
                 }
                 Step::Wait { ms } => world.now = world.now.plus_ms(ms),
                 Step::Write { count } => (0..count).for_each(|_| _ = stored.write()),
@@ -247,7 +249,9 @@ fn a_rewound_message_behind_a_newer_one_is_copied() {
     stored.world.round_trip(&alice, rewind(1, "g", 1));
     stored
         .world
-        .execute(Action::DeleteHistory(group("g")))
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g")),
+        )))
         .unwrap();
     stored.finish_rounds(3);
     stored.crash();
@@ -344,7 +348,9 @@ fn deleted_messages_leave_the_store() {
     assert!(has_secret(&stored));
     stored
         .world
-        .execute(Action::DeleteHistory(group("g2")))
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g2")),
+        )))
         .unwrap();
     stored.finish_rounds(2);
     assert!(!has_secret(&stored));

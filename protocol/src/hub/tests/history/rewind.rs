@@ -390,7 +390,7 @@ fn expired_and_filtered_messages_are_not_rewound() {
     let member = world.open_in("member", &["g"]);
     world.say("g", "a");
     let sent = |selection, ttl_seconds| {
-        Action::Send(Sent {
+        Action::send(Sent {
             selection,
             ttl_seconds,
             payload: text_payload("x"),
@@ -568,7 +568,7 @@ fn the_application_gets_positions_also_for_duplicates() {
     });
     let payload = text_payload("a");
     let metadata = Metadata::new([("id", "1")]).unwrap();
-    let send = Action::Send(Sent {
+    let send = Action::send(Sent {
         selection: to_group("g"),
         ttl_seconds: 0,
         payload,

@@ -5,7 +5,9 @@ mod resumes;
 
 use super::harness::*;
 use crate::hub::{Action, CommandOutcome, NewSession, SocketEnd, StreamStats};
-use crate::log::{Audience, FailureCertainty, Permission, Producer, ProducerEpoch, Selection};
+use crate::log::{
+    Audience, Body, FailureCertainty, Permission, Producer, ProducerEpoch, Selection,
+};
 use crate::session::ENDED_STREAMS_MAX;
 use crate::wire::limits::{
     OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT,
@@ -442,10 +444,10 @@ fn a_stream_ends_when_its_permission_is_lost() {
 fn a_fenced_producer_adds_nothing_to_its_streams_and_starts_none() {
     let (mut world, _, bob) = world();
     let fence = || {
-        Action::ChangeProducer(Producer {
+        Action::Append(Body::Producer(Producer {
             name_hash: 7,
             is_removed: false,
-        })
+        }))
     };
     let Ok(CommandOutcome::NewEpoch { offset, .. }) = world.execute(fence()) else {
         panic!()

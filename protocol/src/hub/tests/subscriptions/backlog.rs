@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::hub::SCANS_MAX;
-use crate::log::{BacklogPolicy, FailureCertainty, LogRetention, Rules, SubscriptionChange};
+use crate::log::{
+    BacklogPolicy, FailureCertainty, HistoryRecord, LogRetention, Rules, SubscriptionChange,
+    SubscriptionRecord,
+};
 
 const KIB: usize = 1 << 10;
 
@@ -29,10 +32,7 @@ fn drain(world: &mut World, subscription: &str) -> Vec<usize> {
             .map(|job| job.settlement(Outcome::Complete))
             .collect();
         world
-            .execute(Action::Transact {
-                items: Vec::new(),
-                settlements,
-            })
+            .execute(Action::transact(Vec::new(), settlements))
             .unwrap();
     }
 }
@@ -51,7 +51,7 @@ fn a_backlog_takes_bounded_memory_and_is_delivered_in_order_in_records_of_bounde
     assert_eq!(world.status("q").waiting, 300);
     assert_eq!(drain(&mut world, "q"), (0..300).collect::<Vec<_>>());
     for record in &world.log {
-        if let Body::Assigned(assigned) = &record.body {
+        if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body {
             assert!(assigned.messages.len() == 1 || record.encode().len() < 257 * KIB);
         }
     }
@@ -66,10 +66,10 @@ fn a_scan_leaves_out_records_that_the_fold_has_ignored() {
     world.command(send_action(to_group("g"), "1"));
     let (_, records) = world.store();
     world.log.extend(records);
-    let stale = Action::Transact {
-        items: vec![item("g", "7")],
-        settlements: vec![job.settlement(Outcome::Complete)],
-    };
+    let stale = Action::transact(
+        vec![item("g", "7")],
+        vec![job.settlement(Outcome::Complete)],
+    );
     assert_eq!(world.execute(stale), STALE);
     world.publish_to("g", "2");
     world.restart_from_checkpoint();
@@ -84,12 +84,14 @@ fn a_scan_that_fails_is_continued_after_a_pause() {
     world.restart();
     world.commit_all();
     let connection_id = Some(alice.id.clone());
-    world.store_foreign(Body::Worker(WorkerChange::Join {
-        subscription: name("q"),
-        connection_id,
-        credit: 9,
-        bytes_max: 99,
-    }));
+    world.store_foreign(Body::Subscription(SubscriptionRecord::Worker(
+        WorkerChange::Join {
+            subscription: name("q"),
+            connection_id,
+            credit: 9,
+            bytes_max: 99,
+        },
+    )));
     world.apply();
     for records in [0, 2, 1] {
         world.scan_at_most(records);
@@ -119,12 +121,14 @@ fn workers_that_catch_up_during_a_steady_flow_stop_reading_the_log() {
     world.publish_to("g", "0");
     world.restart();
     let connection_id = Some(alice.id.clone());
-    world.store_foreign(Body::Worker(WorkerChange::Join {
-        subscription: name("q"),
-        connection_id,
-        credit: 99,
-        bytes_max: 999,
-    }));
+    world.store_foreign(Body::Subscription(SubscriptionRecord::Worker(
+        WorkerChange::Join {
+            subscription: name("q"),
+            connection_id,
+            credit: 99,
+            bytes_max: 999,
+        },
+    )));
     world.apply();
     let mut scans = 0;
     for number in 1..20 {
@@ -199,7 +203,7 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
         }
         let jobs = world.pull("q", 2);
         world.execute(jobs[1].settle(Outcome::Complete)).unwrap();
-        world.store_foreign(Body::LogStart(Offset(u64::MAX)));
+        world.store_foreign(Body::History(HistoryRecord::LogStart(Offset(u64::MAX))));
         world.apply();
         world.pass_ms(60_000);
         assert_eq!(world.hub.log_start(), Some(offsets[0]));
@@ -290,7 +294,11 @@ fn deleting_history_hides_messages_only_from_later_subscriptions() {
     world
         .execute(put("before", over("g"), SubscriptionStart::First))
         .unwrap();
-    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g")),
+        )))
+        .unwrap();
     world.publish_to("g", "1");
     world
         .execute(put("after", over("g"), SubscriptionStart::First))
@@ -305,12 +313,20 @@ fn deleting_history_hides_messages_only_from_later_subscriptions() {
 fn a_second_deletion_does_not_bring_back_the_messages_of_the_first() {
     let mut world = world_with(over("g"));
     world.publish_to("g", "0");
-    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g")),
+        )))
+        .unwrap();
     world.publish_to("g", "1");
     world
         .execute(put("between", over("g"), SubscriptionStart::First))
         .unwrap();
-    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world
+        .execute(Action::Append(Body::History(
+            HistoryRecord::HistoryDeleted(group("g")),
+        )))
+        .unwrap();
     world.restart_from_checkpoint();
     assert_eq!(drain(&mut world, "between"), [1]);
 }
@@ -388,11 +404,13 @@ fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time()
     assert_eq!(world.pending_record_count(), 8);
 
     // Neither failed appends nor those for a deleted subscription may use up the limit.
-    world.store_foreign(Body::Subscription(Box::new(SubscriptionChange {
-        name: name("q0"),
-        settings: None,
-        start: SubscriptionStart::New,
-    })));
+    world.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
+        SubscriptionChange {
+            name: name("q0"),
+            settings: None,
+            start: SubscriptionStart::New,
+        },
+    ))));
     world.apply();
     (0..8).for_each(|_| _ = world.fail(FailureCertainty::Definite));
     assert_eq!(world.pending_record_count(), 8);

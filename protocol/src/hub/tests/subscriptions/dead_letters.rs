@@ -24,7 +24,7 @@ fn the_longest_group_name_and_full_metadata_fit_into_a_dead_letter() {
         Metadata::new((0..8).map(|number| (format!("k{number}"), "v".repeat(1_022)))).unwrap();
     let message = item(&"€".repeat(GROUP_NAME_UTF16_MAX), "a").message;
     world
-        .execute(Action::Send(Sent {
+        .execute(Action::send(Sent {
             metadata: full.clone(),
             ..message
         }))

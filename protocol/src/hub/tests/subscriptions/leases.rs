@@ -56,12 +56,14 @@ fn a_worker_that_was_overtaken_publishes_nothing() {
     world.execute(other.settle(Outcome::Renew)).unwrap();
     world.pass_ms(1);
     let fast = world.pull_one("q");
-    let finish = |job: &Job, text| Action::Transact {
-        items: vec![item("out", text)],
-        settlements: vec![
-            other.settlement(Outcome::Complete),
-            job.settlement(Outcome::Complete),
-        ],
+    let finish = |job: &Job, text| {
+        Action::transact(
+            vec![item("out", text)],
+            vec![
+                other.settlement(Outcome::Complete),
+                job.settlement(Outcome::Complete),
+            ],
+        )
     };
     assert_eq!(
         world.execute_with(finish(&slow, "slow"), request_key(1), None),
@@ -102,10 +104,7 @@ fn a_settlement_that_is_fenced_of_another_epoch_or_repeated_changes_nothing() {
     };
     for settlements in [vec![foreign], vec![current.clone(), current]] {
         assert_eq!(
-            world.execute(Action::Transact {
-                items: Vec::new(),
-                settlements
-            }),
+            world.execute(Action::transact(Vec::new(), settlements)),
             STALE
         );
     }
@@ -123,12 +122,7 @@ fn sessions_take_turns_within_their_credit() {
     let items = (2..=7)
         .map(|number| item("g", &number.to_string()))
         .collect();
-    world
-        .execute(Action::Transact {
-            items,
-            settlements: Vec::new(),
-        })
-        .unwrap();
+    world.execute(Action::transact(items, Vec::new())).unwrap();
     assert_eq!(summaries(&world.jobs_of(&alice)), ["1/1", "3/1", "5/1"]);
     assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1"]);
     assert_eq!(

@@ -15,9 +15,9 @@ use crate::hub::{
     SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
-    Body, BootId, DeliveryId, Offset, Proposer, Record, Selection, Sent, Settlement,
-    SettlementError, SubscriptionError, SubscriptionSettings, SubscriptionStart, TransactionItem,
-    WorkerChange,
+    Body, BootId, DeliveryId, MessageRecord, Offset, Proposer, Record, Selection, Sent, Settlement,
+    SettlementError, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, TransactionItem, WorkerChange,
 };
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
 
@@ -51,11 +51,7 @@ fn with_dead_letters() -> SubscriptionSettings {
 }
 
 fn put(subscription: &str, settings: SubscriptionSettings, start: SubscriptionStart) -> Action {
-    Action::PutSubscription {
-        name: name(subscription),
-        settings: Box::new(settings),
-        start,
-    }
+    Action::put_subscription(name(subscription), settings, start)
 }
 
 /// Returns a hub with the subscription `q`. If that has a dead letter group, `dead` subscribes to it.
@@ -94,10 +90,7 @@ impl Job {
     }
 
     fn settle(&self, outcome: Outcome) -> Action {
-        Action::Transact {
-            items: Vec::new(),
-            settlements: vec![self.settlement(outcome)],
-        }
+        Action::transact(Vec::new(), vec![self.settlement(outcome)])
     }
 }
 
@@ -109,7 +102,9 @@ fn summaries(jobs: &[Job]) -> Vec<String> {
 }
 
 fn item(to: &str, text: &str) -> TransactionItem {
-    let Action::Send(message) = send_action(to_group(to), text) else {
+    let Action::Append(Body::Message(MessageRecord::Sent(message))) =
+        send_action(to_group(to), text)
+    else {
         unreachable!()
     };
     TransactionItem {
@@ -199,12 +194,14 @@ impl World {
     /// Makes a session a worker of `q`.
     fn add_worker(&mut self, id: &str, credit: u32, bytes_max: u64) {
         let connection_id = Some(ConnectionId::new(id));
-        self.store_foreign(Body::Worker(WorkerChange::Join {
-            subscription: name("q"),
-            connection_id,
-            credit,
-            bytes_max,
-        }));
+        self.store_foreign(Body::Subscription(SubscriptionRecord::Worker(
+            WorkerChange::Join {
+                subscription: name("q"),
+                connection_id,
+                credit,
+                bytes_max,
+            },
+        )));
         self.apply();
         self.commit_all();
     }
@@ -378,7 +375,7 @@ fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns(
         ttl_seconds: 1,
         ..item("jobs.b", "ttl").message
     };
-    world.execute(Action::Send(short_lived)).unwrap();
+    world.execute(Action::send(short_lived)).unwrap();
     let alice = world.open("alice");
     world.round_trip(&alice, without_echo(publish(1, "jobs.c", "no echo")));
     world.round_trip(
@@ -397,7 +394,7 @@ fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns(
     ];
     assert_eq!(summaries(&world.pull("q", 100)), expected);
     world
-        .execute(Action::DeleteSubscription(name("q")))
+        .execute(Action::delete_subscription(name("q")))
         .unwrap();
     world.publish_to("jobs.a", "later");
     assert_eq!(
@@ -472,7 +469,7 @@ fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted(
         .execute(job.settle(Outcome::Complete))
         .expect("freeing memory needs none");
     world
-        .execute(Action::DeleteSubscription(name("q")))
+        .execute(Action::delete_subscription(name("q")))
         .unwrap();
     world.budget.adjust_hub_state_bytes(-filler);
     assert_eq!(
@@ -495,7 +492,7 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
     let full = Metadata::new(full).unwrap();
     for metadata in [own, full.clone()] {
         world
-            .execute(Action::Send(Sent {
+            .execute(Action::send(Sent {
                 metadata,
                 ..item("gé%", "a").message
             }))
@@ -513,10 +510,7 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
         .map(|job| job.settlement(Outcome::DeadLetter))
         .collect();
     world
-        .execute(Action::Transact {
-            items: Vec::new(),
-            settlements,
-        })
+        .execute(Action::transact(Vec::new(), settlements))
         .unwrap();
 
     let letters = world.pull("dead", 9);
@@ -552,7 +546,7 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
 fn a_dead_letter_that_nothing_would_store_counts_as_skipped() {
     let mut world = world_with(with_dead_letters());
     world
-        .execute(Action::DeleteSubscription(name("dead")))
+        .execute(Action::delete_subscription(name("dead")))
         .unwrap();
     world.publish_to("g", "a");
     let job = world.pull_one("q");

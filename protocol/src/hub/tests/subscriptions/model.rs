@@ -155,12 +155,7 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
                 let items = texts
                     .flat_map(|text| [item("g", &text), item("other", "x")])
                     .collect();
-                world
-                    .execute(Action::Transact {
-                        items,
-                        settlements: Vec::new(),
-                    })
-                    .unwrap();
+                world.execute(Action::transact(items, Vec::new())).unwrap();
                 queue.tasks.extend((0..count).map(|_| Task {
                     published_at: now,
                     attempts: 0,
@@ -195,10 +190,7 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
                 let task = &mut queue.tasks[number];
                 let is_current =
                     task.attempts == job.attempt() && matches!(task.state, State::LeasedUntil(_));
-                let result = world.execute(Action::Transact {
-                    items: Vec::new(),
-                    settlements: vec![settlement],
-                });
+                let result = world.execute(Action::transact(Vec::new(), vec![settlement]));
                 assert_eq!(
                     result,
                     if is_current {

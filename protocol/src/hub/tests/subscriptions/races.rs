@@ -3,7 +3,7 @@
 
 use super::super::cluster::{A, B, Cluster};
 use super::*;
-use crate::log::SubscriptionChange;
+use crate::log::{HistoryRecord, SubscriptionChange, SubscriptionRecord};
 
 /// Returns two gateways with the subscription `q`. `A` is the leader.
 fn cluster() -> Cluster {
@@ -97,7 +97,7 @@ fn a_pull_fails_if_its_subscription_is_missing_or_deleted_or_its_record_is_not_s
     let deleted = world.start_pull("q", 1);
     world.commit_all();
     world
-        .execute(Action::DeleteSubscription(name("q")))
+        .execute(Action::delete_subscription(name("q")))
         .unwrap();
     assert_eq!(
         world.pull_results[&not_stored],
@@ -128,7 +128,9 @@ fn records_for_a_deleted_subscription_do_not_affect_a_new_one_of_the_same_name()
         settings: None,
         start: SubscriptionStart::New,
     };
-    world.store_foreign(Body::Subscription(Box::new(deletion)));
+    world.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
+        deletion,
+    ))));
     world.create_foreign("q", SubscriptionStart::First);
     world.add_worker("alice", 9, u64::MAX);
     assert_eq!(summaries(&world.jobs_of(&alice)), ["leased/1", "offered/1"]);
@@ -143,7 +145,10 @@ fn the_log_decides_between_a_trim_and_a_subscription_from_the_first_message() {
         world.publish_to("g", "old");
         let position = Offset(world.log.len() as u64 - 2);
         world.wait_ms(5_000);
-        assert!(matches!(world.appends[0].1[0].body, Body::LogStart(_)));
+        assert!(matches!(
+            world.appends[0].1[0].body,
+            Body::History(HistoryRecord::LogStart(_))
+        ));
         if is_trim_first {
             world.store();
         }
@@ -210,12 +215,7 @@ fn the_leader_skips_no_message_of_a_transaction_that_is_partly_applied() {
     world.commit_all();
     world.hub.set_fold_steps_max(1);
     let items = ["a", "b", "c"].map(|text| item("g", text)).to_vec();
-    world
-        .execute(Action::Transact {
-            items,
-            settlements: Vec::new(),
-        })
-        .unwrap();
+    world.execute(Action::transact(items, Vec::new())).unwrap();
     assert_eq!(
         summaries(&world.pulled(pull).unwrap()),
         ["a/1", "b/1", "c/1"]
@@ -230,6 +230,8 @@ impl World {
             settings: Some(over("g")),
             start,
         };
-        self.store_foreign(Body::Subscription(Box::new(change)));
+        self.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
+            change,
+        ))));
     }
 }

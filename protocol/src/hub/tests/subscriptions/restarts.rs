@@ -60,7 +60,7 @@ fn downtime_counts_towards_neither_retention_nor_leases() {
 fn downtime_does_not_count_towards_deduplication_windows() {
     let mut world = World::with_rules(id_rules(60, 1_000));
     let metadata = Metadata::new([("id", "m")]).unwrap();
-    let send = Action::Send(Sent {
+    let send = Action::send(Sent {
         metadata,
         ..item("g", "a").message
     });

@@ -12,7 +12,13 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         event_handler_records(),
         vec![(
             "log-start",
-            fixture_record(2, 1, None, None, Body::LogStart(Offset(300))),
+            fixture_record(
+                2,
+                1,
+                None,
+                None,
+                Body::History(HistoryRecord::LogStart(Offset(300))),
+            ),
         )],
         other_records(),
         node_records(),
@@ -50,7 +56,13 @@ fn client_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         token_expiry: TokenExpiry::new(Time(5_000)),
     };
-    let opened = fixture_record(300, 299, None, None, Body::Opened(opened));
+    let opened = fixture_record(
+        300,
+        299,
+        None,
+        None,
+        Body::Session(SessionRecord::Opened(opened)),
+    );
     let opened_bare = Opened {
         identity: SessionIdentity {
             connection_id: ConnectionId::new("c-2"),
@@ -99,18 +111,24 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 0,
                 None,
                 None,
-                Body::Booted {
+                Body::Cluster(ClusterRecord::Booted {
                     notify_disconnected: false,
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                },
+                }),
             ),
         ),
         ("opened", opened),
         (
             "opened-bare",
-            fixture_record(1, 1, None, None, Body::Opened(opened_bare)),
+            fixture_record(
+                1,
+                1,
+                None,
+                None,
+                Body::Session(SessionRecord::Opened(opened_bare)),
+            ),
         ),
         (
             "joined",
@@ -119,11 +137,11 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 None,
                 Some((0, 0x1122_3344_5566_7788)),
-                Body::Joined {
+                Body::Session(SessionRecord::Joined {
                     connection_id: c1(),
                     groups: vec![lobby()],
                     rewind: None,
-                },
+                }),
             ),
         ),
         (
@@ -133,19 +151,19 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 Some(17),
                 None,
-                Body::Joined {
+                Body::Session(SessionRecord::Joined {
                     connection_id: c1(),
                     groups: several_groups,
                     rewind: None,
-                },
+                }),
             ),
         ),
         (
             "left",
-            plain_record(Body::Left {
+            plain_record(Body::Session(SessionRecord::Left {
                 connection_id: c1(),
                 groups: vec![lobby()],
-            }),
+            })),
         ),
         (
             "published",
@@ -154,37 +172,37 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 69_990,
                 Some((1 << 53) - 1),
                 Some((u64::MAX, u64::MAX)),
-                Body::Published(published),
+                Body::Message(MessageRecord::Published(published)),
             ),
         ),
         (
             "published-bare",
-            plain_record(Body::Published(published_bare)),
+            plain_record(Body::Message(MessageRecord::Published(published_bare))),
         ),
         (
             "granted",
-            plain_record(Body::Granted {
+            plain_record(Body::Session(SessionRecord::Granted {
                 connection_id: c1(),
                 permission: Permission::SendToGroup,
                 group: lobby(),
-            }),
+            })),
         ),
         (
             "revoked",
-            plain_record(Body::Revoked {
+            plain_record(Body::Session(SessionRecord::Revoked {
                 connection_id: c1(),
                 permission: Permission::JoinLeaveGroup,
                 group: lobby(),
-            }),
+            })),
         ),
         (
             "ended",
-            plain_record(Body::Ended {
+            plain_record(Body::Session(SessionRecord::Ended {
                 connection_id: c1(),
                 reason: EndReason::Expired,
                 disconnected_number: None,
                 attach_offset: None,
-            }),
+            })),
         ),
     ]
 }
@@ -207,7 +225,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
         },
         metadata,
     };
-    let mut sent = plain_record(Body::Sent(sent));
+    let mut sent = plain_record(Body::Message(MessageRecord::Sent(sent)));
     sent.key.request = Some(IdempotencyKey {
         digest: RequestDigest {
             id: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff,
@@ -232,36 +250,39 @@ fn application_records() -> Vec<(&'static str, Record)> {
     let groups = vec![group_name("lobby"), group_name("a.b")];
     vec![
         ("sent", sent),
-        ("sent-bare", plain_record(Body::Sent(sent_bare))),
+        (
+            "sent-bare",
+            plain_record(Body::Message(MessageRecord::Sent(sent_bare))),
+        ),
         (
             "added",
-            plain_record(Body::Added {
+            plain_record(Body::Command(CommandRecord::Added {
                 selection: user(),
                 groups: groups.clone(),
                 rewind: None,
-            }),
+            })),
         ),
         (
             "removed",
-            plain_record(Body::Removed {
+            plain_record(Body::Command(CommandRecord::Removed {
                 selection: connection(),
                 groups,
-            }),
+            })),
         ),
         (
             "removed-from-all",
-            plain_record(Body::Removed {
+            plain_record(Body::Command(CommandRecord::Removed {
                 selection: user(),
                 groups: Vec::new(),
-            }),
+            })),
         ),
         (
             "closed",
-            plain_record(Body::Closed {
+            plain_record(Body::Command(CommandRecord::Closed {
                 selection: connection(),
                 reason: "maintenance".to_owned(),
                 notify_disconnected: false,
-            }),
+            })),
         ),
     ]
 }
@@ -294,11 +315,11 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         },
         metadata,
     };
-    let handled = Body::Handled {
+    let handled = Body::Webhook(WebhookRecord::Handled {
         connection_id: c1(),
         reply: Some(reply),
         state: state(),
-    };
+    });
     let handled = fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), handled);
     let empty_state = Some(HandlerState::default());
     let selection = Selection::unfiltered(Audience::All);
@@ -310,46 +331,49 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 0,
                 None,
                 None,
-                Body::Booted {
+                Body::Cluster(ClusterRecord::Booted {
                     notify_disconnected: true,
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                },
+                }),
             ),
         ),
-        ("opened-with-state", plain_record(Body::Opened(opened))),
+        (
+            "opened-with-state",
+            plain_record(Body::Session(SessionRecord::Opened(opened))),
+        ),
         (
             "ended-notify",
-            plain_record(Body::Ended {
+            plain_record(Body::Session(SessionRecord::Ended {
                 connection_id: c1(),
                 reason: EndReason::Expired,
                 disconnected_number: Some(3),
                 attach_offset: None,
-            }),
+            })),
         ),
         (
             "closed-notify",
-            plain_record(Body::Closed {
+            plain_record(Body::Command(CommandRecord::Closed {
                 selection,
                 reason: String::new(),
                 notify_disconnected: true,
-            }),
+            })),
         ),
         ("handled", handled),
         (
             "handled-bare",
-            plain_record(Body::Handled {
+            plain_record(Body::Webhook(WebhookRecord::Handled {
                 connection_id: c1(),
                 reply: None,
                 state: empty_state,
-            }),
+            })),
         ),
         (
             "notified",
-            plain_record(Body::Notified {
+            plain_record(Body::Webhook(WebhookRecord::Notified {
                 connection_ids: vec![c1(), ConnectionId::new("c-2")],
-            }),
+            })),
         ),
     ]
 }
@@ -362,13 +386,19 @@ fn other_records() -> Vec<(&'static str, Record)> {
         expired: 0,
     };
     let ack_floors = vec![ack_floor(3, 17), ack_floor(300, 0), ack_floor(301, 1 << 40)];
-    let booted = Body::Booted {
+    let booted = Body::Cluster(ClusterRecord::Booted {
         notify_disconnected: true,
         ends_all_sessions: true,
         downtime_ms: 9_000,
         ended_epoch_prefix: Some(0xab),
-    };
-    let mut refused = fixture_record(2, 1, None, None, Body::Refused(Refusal::UnknownUser));
+    });
+    let mut refused = fixture_record(
+        2,
+        1,
+        None,
+        None,
+        Body::Command(CommandRecord::Refused(Refusal::UnknownUser)),
+    );
     refused.key.request = Some(IdempotencyKey {
         digest: RequestDigest {
             id: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff,
@@ -382,7 +412,7 @@ fn other_records() -> Vec<(&'static str, Record)> {
     vec![
         (
             "acked",
-            fixture_record(2, 1, None, None, Body::Acked { ack_floors }),
+            fixture_record(2, 1, None, None, Body::Ack(AckRecord::Acked { ack_floors })),
         ),
         ("booted-backup", fixture_record(0, 0, None, None, booted)),
         ("refused", refused),
@@ -411,12 +441,12 @@ fn node_records() -> Vec<(&'static str, Record)> {
     };
     let releases = vec![release(&c1, 300), release(&c2, 310)];
     let subprotocol = Subprotocol::JsonReliable;
-    let ended = Body::Ended {
+    let ended = Body::Session(SessionRecord::Ended {
         connection_id: c1.clone(),
         reason: EndReason::Expired,
         disconnected_number: None,
         attach_offset: Some(Offset(300)),
-    };
+    });
     let status = crate::log::NodeStatus {
         version: "1".to_owned(),
         health: crate::log::HealthStatus::Ready,
@@ -443,21 +473,33 @@ fn node_records() -> Vec<(&'static str, Record)> {
     vec![
         (
             "heartbeat",
-            plain_record(Body::Heartbeat(Box::new(heartbeat))),
+            plain_record(Body::Cluster(ClusterRecord::Heartbeat(Box::new(heartbeat)))),
         ),
         (
             "node-started",
-            fixture_record(0, 0, None, None, Body::NodeStarted(started)),
+            fixture_record(
+                0,
+                0,
+                None,
+                None,
+                Body::Cluster(ClusterRecord::NodeStarted(started)),
+            ),
         ),
-        ("node-gone", plain_record(Body::NodeGone(gone))),
+        (
+            "node-gone",
+            plain_record(Body::Cluster(ClusterRecord::NodeGone(gone))),
+        ),
         (
             "attached",
-            plain_record(Body::Attached {
+            plain_record(Body::Cluster(ClusterRecord::Attached {
                 connection_id: c1,
                 subprotocol,
-            }),
+            })),
         ),
-        ("released", plain_record(Body::Released { releases })),
+        (
+            "released",
+            plain_record(Body::Cluster(ClusterRecord::Released { releases })),
+        ),
         ("ended-attachment", plain_record(ended)),
     ]
 }
@@ -561,17 +603,17 @@ fn extension_records() -> Vec<(&'static str, Record)> {
     vec![
         (
             "configured",
-            plain_record(Body::Configured {
+            plain_record(Body::Configured(Configured {
                 rules,
                 previous: Some(Offset(300)),
-            }),
+            })),
         ),
         (
             "configured-bare",
-            plain_record(Body::Configured {
+            plain_record(Body::Configured(Configured {
                 rules: Rules::default(),
                 previous: None,
-            }),
+            })),
         ),
         (
             "producer",
@@ -589,33 +631,42 @@ fn extension_records() -> Vec<(&'static str, Record)> {
         ),
         (
             "report",
-            plain_record(Body::Report(Report {
+            plain_record(Body::Ack(AckRecord::Report(Report {
                 suppressed: 2,
                 confirmations,
-            })),
+            }))),
         ),
         (
             "retry-suppressed",
-            acked_record(Body::RetrySuppressed {
+            acked_record(Body::Ack(AckRecord::RetrySuppressed {
                 connection_id: c1(),
                 original: Offset(300),
-            }),
+            })),
         ),
-        ("invoked", plain_record(Body::Invoked(invoked))),
-        ("invoked-not-kept", plain_record(Body::Invoked(not_kept))),
-        ("transaction", acked_record(Body::Transaction(transaction))),
+        (
+            "invoked",
+            plain_record(Body::Webhook(WebhookRecord::Invoked(invoked))),
+        ),
+        (
+            "invoked-not-kept",
+            plain_record(Body::Webhook(WebhookRecord::Invoked(not_kept))),
+        ),
+        (
+            "transaction",
+            acked_record(Body::Message(MessageRecord::Transaction(transaction))),
+        ),
         (
             "sent-by-producer",
             Record {
                 producer,
-                ..plain_record(Body::Sent(sent(Audience::All)))
+                ..plain_record(Body::Message(MessageRecord::Sent(sent(Audience::All))))
             },
         ),
         (
             "acked-expired",
-            plain_record(Body::Acked {
+            plain_record(Body::Ack(AckRecord::Acked {
                 ack_floors: vec![ack_floor(3, 0), ack_floor(4, 5)],
-            }),
+            })),
         ),
     ]
 }
@@ -671,11 +722,11 @@ fn history_records() -> Vec<(&'static str, Record)> {
         }))
     };
     let joined = |start| {
-        plain_record(Body::Joined {
+        plain_record(Body::Session(SessionRecord::Joined {
             connection_id: connection_id(),
             groups: groups(),
             rewind: plan(Some(start)),
-        })
+        }))
     };
     let selection = Selection::unfiltered(Audience::All);
     let identity = SessionIdentity {
@@ -700,16 +751,21 @@ fn history_records() -> Vec<(&'static str, Record)> {
         ("joined-rewind-after", joined(RewindStart::After(Offset(7)))),
         (
             "added-rewind",
-            plain_record(Body::Added {
+            plain_record(Body::Command(CommandRecord::Added {
                 selection,
                 groups: groups(),
                 rewind: plan(None),
-            }),
+            })),
         ),
-        ("opened-rewind", plain_record(Body::Opened(opened))),
+        (
+            "opened-rewind",
+            plain_record(Body::Session(SessionRecord::Opened(opened))),
+        ),
         (
             "history-deleted",
-            plain_record(Body::HistoryDeleted(group_name("lobby"))),
+            plain_record(Body::History(HistoryRecord::HistoryDeleted(group_name(
+                "lobby",
+            )))),
         ),
     ]
 }
@@ -738,11 +794,11 @@ fn stream_records() -> Vec<(&'static str, Record)> {
             1,
             None,
             None,
-            Body::Streamed(Streamed {
+            Body::Message(MessageRecord::Streamed(Streamed {
                 stream: stream.clone(),
                 number,
                 change,
-            }),
+            })),
         )
     };
     let parts = [(PayloadKind::Text, "a"), (PayloadKind::Json, "1")];
@@ -789,11 +845,11 @@ fn subscription_records() -> Vec<(&'static str, Record)> {
         on_backlog_full: BacklogPolicy::Skip,
     };
     let change = |settings, start| {
-        Body::Subscription(Box::new(SubscriptionChange {
+        Body::Subscription(SubscriptionRecord::Changed(Box::new(SubscriptionChange {
             name: name(),
             settings,
             start,
-        }))
+        })))
     };
     let origin = MessageRef {
         offset: Offset(17),
@@ -855,36 +911,45 @@ fn subscription_records() -> Vec<(&'static str, Record)> {
             change(Some(settings), SubscriptionStart::First),
         ),
         ("subscription-deleted", change(None, SubscriptionStart::New)),
-        ("worker-join", Body::Worker(join)),
+        (
+            "worker-join",
+            Body::Subscription(SubscriptionRecord::Worker(join)),
+        ),
         (
             "worker-unsubscribe",
-            Body::Worker(WorkerChange::Unsubscribe {
+            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Unsubscribe {
                 subscription: name(),
                 connection_id: c1(),
-            }),
+            })),
         ),
         (
             "worker-leave",
-            Body::Worker(WorkerChange::Leave {
+            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Leave {
                 subscription: name(),
                 worker: previous,
-            }),
+            })),
         ),
-        ("assigned", Body::Assigned(Box::new(assigned))),
-        ("advanced", Body::Advanced(advanced.clone())),
+        (
+            "assigned",
+            Body::Subscription(SubscriptionRecord::Assigned(Box::new(assigned))),
+        ),
+        (
+            "advanced",
+            Body::Subscription(SubscriptionRecord::Advanced(advanced.clone())),
+        ),
         (
             "transaction-dead-letters",
-            Body::Transaction(Transaction {
+            Body::Message(MessageRecord::Transaction(Transaction {
                 advanced: Some(advanced),
                 ..Transaction::default()
-            }),
+            })),
         ),
         (
             "transaction-settlement",
-            Body::Transaction(Transaction {
+            Body::Message(MessageRecord::Transaction(Transaction {
                 settlements,
                 ..Transaction::default()
-            }),
+            })),
         ),
     ];
     bodies

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::filter::Filter;
-use crate::log::BootId;
 use crate::log::fixtures::{check, replace};
-use crate::wire::{Metadata, Outcome, Payload, PayloadKind, UserId};
+use crate::log::{BootId, Offset};
+use crate::wire::{Metadata, Outcome, Payload, PayloadKind, Subprotocol, UserId};
 use strategies::record;
 
 mod fixtures;
@@ -135,9 +135,8 @@ fn stored_numbers_never_change() {
 #[test]
 fn a_full_log_accepts_only_the_listed_records() {
     let names_of = |class| -> BTreeSet<_> {
-        let infos = fixtures::expected_records()
-            .into_iter()
-            .map(|(_, record)| record.body.info());
+        let records = fixtures::expected_records();
+        let infos = records.iter().map(|(_, record)| record.body.info());
         infos
             .filter(|info| info.class == class)
             .map(|info| info.name)
@@ -278,14 +277,17 @@ fn the_error_names_the_invalid_value() {
     };
     for (body, text) in [
         (
-            Body::Acked { ack_floors: vec![] },
+            Body::Ack(AckRecord::Acked { ack_floors: vec![] }),
             "invalid list of ack floors",
         ),
         (
-            Body::Released { releases: vec![] },
+            Body::Cluster(ClusterRecord::Released { releases: vec![] }),
             "invalid list of releases",
         ),
-        (Body::NodeStarted(started), "invalid record version"),
+        (
+            Body::Cluster(ClusterRecord::NodeStarted(started)),
+            "invalid record version",
+        ),
     ] {
         assert_damaged(
             &fixtures::fixture_record(2, 1, None, None, body).encode(),
@@ -384,12 +386,12 @@ fn size_estimates_include_names_and_metadata() {
         },
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
     };
-    let joined = Body::Joined {
+    let joined = Body::Session(SessionRecord::Joined {
         connection_id: ConnectionId::new(&long),
         groups,
         rewind: None,
-    };
-    for body in [Body::Published(message), joined] {
+    });
+    for body in [Body::Message(MessageRecord::Published(message)), joined] {
         let record = fixtures::fixture_record(2, 1, None, None, body);
         let stored = record.encode().len();
         assert!(

@@ -70,30 +70,30 @@ fn extension_body() -> impl Strategy<Value = Body> {
             option::of(any::<u64>())
         )
             .prop_map(|(retry_guard_seconds, message_ids, previous)| {
-                Body::Configured {
+                Body::Configured(Configured {
                     rules: Rules {
                         retry_guard_seconds,
                         message_ids,
                         ..Rules::default()
                     },
                     previous: previous.map(Offset),
-                }
+                })
             }),
         any::<(u64, bool)>().prop_map(|(name_hash, is_removed)| Body::Producer(Producer {
             name_hash,
             is_removed
         })),
         (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| {
-            Body::Report(Report {
+            Body::Ack(AckRecord::Report(Report {
                 suppressed,
                 confirmations,
-            })
+            }))
         }),
         (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| {
-            Body::RetrySuppressed {
+            Body::Ack(AckRecord::RetrySuppressed {
                 connection_id,
                 original: Offset(original),
-            }
+            })
         }),
         (
             connection_id(),
@@ -107,13 +107,13 @@ fn extension_body() -> impl Strategy<Value = Body> {
                         ack_id,
                         fingerprint: Fingerprint::from_stored(fingerprint),
                     };
-                    Body::Invoked(Invoked {
+                    Body::Webhook(WebhookRecord::Invoked(Invoked {
                         connection_id,
                         invocation,
                         reply,
                         is_reply_dropped,
                         state,
-                    })
+                    }))
                 }
             ),
         (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(
@@ -124,13 +124,13 @@ fn extension_body() -> impl Strategy<Value = Body> {
                 items,
                 sequence_id,
             )| {
-                Body::Transaction(Transaction {
+                Body::Message(MessageRecord::Transaction(Transaction {
                     publisher,
                     user_id,
                     items,
                     sequence_id,
                     ..Transaction::default()
-                })
+                }))
             }
         ),
     ]
@@ -196,41 +196,45 @@ fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
         any::<(bool, bool, u64, Option<u64>)>().prop_map(
             |(notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix)| {
-                Body::Booted {
+                Body::Cluster(ClusterRecord::Booted {
                     notify_disconnected,
                     ends_all_sessions,
                     downtime_ms,
                     ended_epoch_prefix,
-                }
+                })
             }
         ),
-        opened().prop_map(Body::Opened),
-        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Joined {
-            connection_id,
-            groups,
-            rewind: None
-        }),
-        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left {
-            connection_id,
-            groups
-        }),
-        published().prop_map(Body::Published),
+        opened().prop_map(|value| Body::Session(SessionRecord::Opened(value))),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Session(
+            SessionRecord::Joined {
+                connection_id,
+                groups,
+                rewind: None
+            }
+        )),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Session(
+            SessionRecord::Left {
+                connection_id,
+                groups
+            }
+        )),
+        published().prop_map(|value| Body::Message(MessageRecord::Published(value))),
         (connection_id(), any_permission(), group()).prop_map(
             |(connection_id, permission, group)| {
-                Body::Granted {
+                Body::Session(SessionRecord::Granted {
                     connection_id,
                     permission,
                     group,
-                }
+                })
             }
         ),
         (connection_id(), any_permission(), group()).prop_map(
             |(connection_id, permission, group)| {
-                Body::Revoked {
+                Body::Session(SessionRecord::Revoked {
                     connection_id,
                     permission,
                     group,
-                }
+                })
             }
         ),
         (
@@ -242,47 +246,52 @@ fn body() -> impl Strategy<Value = Body> {
             .prop_map(
                 |(connection_id, reason, disconnected_number, attach_offset)| {
                     let attach_offset = attach_offset.map(Offset);
-                    Body::Ended {
+                    Body::Session(SessionRecord::Ended {
                         connection_id,
                         reason,
                         disconnected_number,
                         attach_offset,
-                    }
+                    })
                 }
             ),
-        node_started().prop_map(Body::NodeStarted),
+        node_started().prop_map(|value| Body::Cluster(ClusterRecord::NodeStarted(value))),
         any::<(u128, bool, bool)>().prop_map(|(boot, is_graceful, notify_disconnected)| {
-            Body::NodeGone(NodeGone {
+            Body::Cluster(ClusterRecord::NodeGone(NodeGone {
                 boot: BootId(boot),
                 is_graceful,
                 notify_disconnected,
-            })
+            }))
         }),
-        (connection_id(), subprotocol()).prop_map(|(connection_id, subprotocol)| Body::Attached {
-            connection_id,
-            subprotocol
-        }),
+        (connection_id(), subprotocol()).prop_map(|(connection_id, subprotocol)| Body::Cluster(
+            ClusterRecord::Attached {
+                connection_id,
+                subprotocol
+            }
+        )),
         vec((connection_id(), any::<u64>()), 1..5).prop_map(|releases| {
             let release = |(connection_id, attach_offset)| Release {
                 connection_id,
                 attach_offset: Offset(attach_offset),
             };
-            Body::Released {
+            Body::Cluster(ClusterRecord::Released {
                 releases: releases.into_iter().map(release).collect(),
-            }
+            })
         }),
         (connection_id(), option::of(reply()), option::of(state())).prop_map(
-            |(connection_id, reply, state)| Body::Handled {
+            |(connection_id, reply, state)| Body::Webhook(WebhookRecord::Handled {
                 connection_id,
                 reply,
                 state
-            }
+            })
         ),
-        vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Notified { connection_ids }),
-        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5).prop_map(|ack_floors| Body::Acked {
-            ack_floors: to_ack_floors(&ack_floors)
-        }),
-        refusal().prop_map(Body::Refused),
+        vec(connection_id(), 0..4)
+            .prop_map(|connection_ids| Body::Webhook(WebhookRecord::Notified { connection_ids })),
+        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5).prop_map(|ack_floors| Body::Ack(
+            AckRecord::Acked {
+                ack_floors: to_ack_floors(&ack_floors)
+            }
+        )),
+        refusal().prop_map(|value| Body::Command(CommandRecord::Refused(value))),
         (selection(), published()).prop_map(|(selection, published)| {
             let Published {
                 ttl_seconds,
@@ -290,26 +299,30 @@ fn body() -> impl Strategy<Value = Body> {
                 metadata,
                 ..
             } = published;
-            Body::Sent(Sent {
+            Body::Message(MessageRecord::Sent(Sent {
                 selection,
                 ttl_seconds,
                 payload,
                 metadata,
-            })
+            }))
         }),
-        (selection(), groups()).prop_map(|(selection, groups)| Body::Added {
-            selection,
-            groups,
-            rewind: None
-        }),
-        (selection(), groups()).prop_map(|(selection, groups)| Body::Removed { selection, groups }),
+        (selection(), groups()).prop_map(|(selection, groups)| Body::Command(
+            CommandRecord::Added {
+                selection,
+                groups,
+                rewind: None
+            }
+        )),
+        (selection(), groups()).prop_map(|(selection, groups)| Body::Command(
+            CommandRecord::Removed { selection, groups }
+        )),
         (selection(), any::<String>(), any::<bool>()).prop_map(
             |(selection, reason, notify_disconnected)| {
-                Body::Closed {
+                Body::Command(CommandRecord::Closed {
                     selection,
                     reason,
                     notify_disconnected,
-                }
+                })
             }
         ),
     ]

@@ -10,9 +10,10 @@ mod queue;
 use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
-    Audience, Body, BootId, DeadReason, DeliveryId, MessageRef, Offset, OpenState, QueuedMessage,
-    Record, Rules, Selection, Sent, Settlement, SubscriptionChange, SubscriptionStart, Time,
-    Transaction, Worker, WorkerChange,
+    Audience, Body, BootId, ClusterRecord, DeadReason, DeliveryId, HistoryRecord, MessageRecord,
+    MessageRef, Offset, OpenState, QueuedMessage, Record, Rules, Selection, Sent, Settlement,
+    SubscriptionChange, SubscriptionRecord, SubscriptionStart, Time, Transaction, Worker,
+    WorkerChange,
 };
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Outcome, Payload, SubscriptionName, UserId,
@@ -109,14 +110,14 @@ fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
         _ => None,
     };
     match &record.body {
-        Body::Published(it) => {
+        Body::Message(MessageRecord::Published(it)) => {
             let groups = (0..).zip(&it.groups);
             groups
                 .map(|(part, group)| message(part, group, &it.user_id, &it.payload, &it.metadata))
                 .collect()
         }
-        Body::Sent(sent) => Vec::from_iter(of_sent(0, sent, &None)),
-        Body::Transaction(it) => (0..)
+        Body::Message(MessageRecord::Sent(sent)) => Vec::from_iter(of_sent(0, sent, &None)),
+        Body::Message(MessageRecord::Transaction(it)) => (0..)
             .zip(&it.items)
             .filter_map(|(part, item)| of_sent(part, &item.message, &it.user_id))
             .collect(),
@@ -180,11 +181,16 @@ impl Subscriptions {
     /// Returns false if the record at `offset` must be ignored, because a condition on subscriptions fails.
     pub fn admit(&mut self, body: &Body, offset: Offset, rules: &Rules) -> bool {
         let (name, previous) = match body {
-            Body::Subscription(change) => return self.admit_settings(change, offset, rules),
-            Body::Worker(WorkerChange::Join { subscription, .. }) => {
+            Body::Subscription(SubscriptionRecord::Changed(change)) => {
+                return self.admit_settings(change, offset, rules);
+            }
+            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
+                subscription,
+                ..
+            })) => {
                 return self.get(subscription).is_some();
             }
-            Body::Transaction(it)
+            Body::Message(MessageRecord::Transaction(it))
                 if !it
                     .settlements
                     .iter()
@@ -193,12 +199,14 @@ impl Subscriptions {
                 self.events.push(Event::Stale);
                 return false;
             }
-            Body::Assigned(assigned) => (&assigned.subscription, assigned.previous),
-            Body::Advanced(advanced)
-            | Body::Transaction(Transaction {
+            Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
+                (&assigned.subscription, assigned.previous)
+            }
+            Body::Subscription(SubscriptionRecord::Advanced(advanced))
+            | Body::Message(MessageRecord::Transaction(Transaction {
                 advanced: Some(advanced),
                 ..
-            }) => (&advanced.subscription, advanced.previous),
+            })) => (&advanced.subscription, advanced.previous),
             _ => return true,
         };
         let is_next = self
@@ -236,13 +244,17 @@ impl Subscriptions {
             .entry(record.key.append.boot)
             .or_insert(record.time);
         match &record.body {
-            Body::Subscription(change) => self.change(change, offset),
-            Body::Worker(change) => self.change_worker(change, offset, record.key.append.boot),
-            Body::Assigned(assigned) => {
+            Body::Subscription(SubscriptionRecord::Changed(change)) => self.change(change, offset),
+            Body::Subscription(SubscriptionRecord::Worker(change)) => {
+                self.change_worker(change, offset, record.key.append.boot)
+            }
+            Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
                 leased = self.assign(assigned, offset, record.time, time)?
             }
-            Body::Advanced(advanced) => self.advance(advanced, None, offset, record, time)?,
-            Body::Transaction(transaction) => {
+            Body::Subscription(SubscriptionRecord::Advanced(advanced)) => {
+                self.advance(advanced, None, offset, record, time)?
+            }
+            Body::Message(MessageRecord::Transaction(transaction)) => {
                 transaction
                     .settlements
                     .iter()
@@ -252,9 +264,11 @@ impl Subscriptions {
                 }
             }
             // Only later subscriptions are affected.
-            Body::HistoryDeleted(group) => self.published.retain(|message| message.group != *group),
-            Body::Booted { .. } => self.remove_workers(|_| true),
-            Body::LogStart(start) => {
+            Body::History(HistoryRecord::HistoryDeleted(group)) => {
+                self.published.retain(|message| message.group != *group)
+            }
+            Body::Cluster(ClusterRecord::Booted { .. }) => self.remove_workers(|_| true),
+            Body::History(HistoryRecord::LogStart(start)) => {
                 let start = self
                     .queues
                     .values()

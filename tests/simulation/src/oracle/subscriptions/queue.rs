@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::log::{
-    Body, BootId, DeadReason, MessageRef, Offset, OpenMessage, OpenState, QueuedMessage, Record,
-    SubscriptionCounts, SubscriptionSettings, Time, Worker,
+    Body, BootId, DeadReason, MessageRecord, MessageRef, Offset, OpenMessage, OpenState,
+    QueuedMessage, Record, SubscriptionCounts, SubscriptionSettings, Time, Worker,
 };
 use oncewire_protocol::wire::GroupName;
 
@@ -103,7 +103,11 @@ impl Queue {
         let knows_settings =
             *self.first_counters.entry(proposer).or_insert(key.counter) < key.resolved_below;
         let can_be_refused = match &record.body {
-            Body::Transaction(it) if it.advanced.is_some() || !it.settlements.is_empty() => false,
+            Body::Message(MessageRecord::Transaction(it))
+                if it.advanced.is_some() || !it.settlements.is_empty() =>
+            {
+                false
+            }
             body => record.key.ack.is_some() || body.connection_id().is_none(),
         };
         let limit = self

@@ -1,0 +1,79 @@
+//! The records of the application's requests for any number of sessions.
+
+use minicbor::{Decode, Encode};
+
+use super::ReserveClass::{Essential, Ordinary};
+use super::size::Size;
+use super::{BodyInfo, Refusal, RewindPlan, Selection};
+use crate::cbor;
+use crate::wire::GroupName;
+
+/// A record with which the application changes the sessions that it selects, or is refused.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[cbor(flat)]
+pub enum CommandRecord {
+    /// The application adds sessions to groups.
+    #[n(0)]
+    Added {
+        /// The sessions.
+        #[n(0)]
+        selection: Selection,
+        /// The groups to join, at least one.
+        #[n(1)]
+        groups: Vec<GroupName>,
+        /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
+        #[cbor(n(2), decode_with = "cbor::strict")]
+        rewind: Option<Box<RewindPlan>>,
+    },
+    /// The application removes sessions from groups.
+    #[n(1)]
+    Removed {
+        /// The sessions.
+        #[n(0)]
+        selection: Selection,
+        /// The groups to leave. Empty means all groups.
+        #[n(1)]
+        groups: Vec<GroupName>,
+    },
+    /// The application ends sessions permanently.
+    #[n(2)]
+    Closed {
+        /// The sessions.
+        #[n(0)]
+        selection: Selection,
+        /// The reason sent to the clients. May be empty.
+        #[n(1)]
+        reason: String,
+        /// If true, the application is notified of each session that ends.
+        #[n(2)]
+        notify_disconnected: bool,
+    },
+    /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
+    #[n(3)]
+    Refused(#[n(0)] Refusal),
+}
+
+impl CommandRecord {
+    #[inline]
+    pub(super) fn info(&self) -> BodyInfo<'_> {
+        match self {
+            Self::Added { .. } => BodyInfo::new("additions to groups", Ordinary),
+            Self::Removed { .. } => BodyInfo::new("removals from groups", Ordinary),
+            Self::Closed { .. } => BodyInfo::new("closes by the application", Essential),
+            Self::Refused(_) => BodyInfo::new("refused requests", Ordinary),
+        }
+    }
+
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Self::Added {
+                selection, groups, ..
+            }
+            | Self::Removed { selection, groups } => selection.size().add_groups(groups),
+            Self::Closed {
+                selection, reason, ..
+            } => selection.size().add_text(reason),
+            Self::Refused(_) => Size::default(),
+        }
+    }
+}

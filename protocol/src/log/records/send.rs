@@ -1,0 +1,72 @@
+//! Records that carry a message from a client or from the application.
+
+use minicbor::{Decode, Encode};
+
+use super::Selection;
+use super::size::Size;
+use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
+
+/// A message that a client publishes to groups.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct Published {
+    /// The publishing session. The format allows `None`, but a gateway always sets it.
+    #[n(0)]
+    pub publisher: Option<ConnectionId>,
+    /// The publisher's user.
+    #[n(1)]
+    pub user_id: Option<UserId>,
+    /// The receiving groups. A session in several of them receives the message once per group.
+    #[n(2)]
+    pub groups: Vec<GroupName>,
+    /// If true, the publishing session does not receive the message.
+    #[n(3)]
+    pub no_echo: bool,
+    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
+    #[n(4)]
+    pub ttl_seconds: u16,
+    /// The message's payload.
+    #[n(5)]
+    pub payload: Payload,
+    /// The metadata sent with the payload.
+    #[n(6)]
+    pub metadata: Metadata,
+}
+
+impl Published {
+    pub(super) fn size(&self) -> Size {
+        Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
+            .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
+            .add_groups(&self.groups)
+            .add_message(&self.payload, &self.metadata)
+    }
+}
+
+/// A message sent by the application.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct Sent {
+    /// The receiving sessions.
+    #[n(0)]
+    pub selection: Selection,
+    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
+    #[n(1)]
+    pub ttl_seconds: u16,
+    /// The message's payload.
+    #[n(2)]
+    pub payload: Payload,
+    /// The metadata sent with the payload.
+    #[n(3)]
+    pub metadata: Metadata,
+}
+
+impl Sent {
+    /// Returns the size of payload and metadata, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        self.payload.content_bytes(&self.metadata)
+    }
+
+    pub(super) fn size(&self) -> Size {
+        self.selection
+            .size()
+            .add_message(&self.payload, &self.metadata)
+    }
+}
