@@ -165,7 +165,7 @@ fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
 
 /// Returns a file's numbered lines of production code, without tests and comments.
 fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_test_file = ["tests.rs", "conformance.rs", "testing.rs"]
+    let is_test_file = ["tests.rs", "conformance.rs", "testing.rs", "fixtures.rs"]
         .iter()
         .any(|end| file.ends_with(end))
         || file.contains("/tests/");

@@ -17,8 +17,7 @@ use bytes::Bytes;
 
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::StoredPages;
-use crate::hub::features::history::buffers::StoredHistoryPages;
-use crate::hub::features::state::StoredState;
+use crate::hub::features::state::{StoredHistoryPages, StoredState};
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
     Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, classify,

@@ -2,13 +2,16 @@
 //!
 //! This state depends only on the log, so it is the same on every gateway. It contains no sessions.
 
+use std::collections::BTreeMap;
+
 use super::dedup::StoredPages;
-use super::history::buffers::StoredHistoryPages;
 use super::{HubState, each_state};
 use crate::hub::apply::state::LogState;
 use crate::hub::apply::verdict::{IgnoreReason, Verdict};
 use crate::hub::ownership::nodes::Nodes;
-use crate::log::{Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Rules, Time};
+use crate::log::{
+    Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, Record, Rules, Time,
+};
 use crate::session::{MemoryBudget, Rejection};
 
 /// The hub-wide part of a feature.
@@ -83,6 +86,10 @@ impl Entry<'_> {
         (downtime_ms > 0).then_some(downtime_ms)
     }
 }
+
+/// The items of each stored history page, by the page's id. `None` stands for an item that was removed before
+/// the page was stored.
+pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 
 /// The parts of a checkpoint that hold hub-wide state.
 pub struct StoredState<'a> {

@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::pages::{Page, Pages};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
+use crate::hub::features::state::StoredHistoryPages;
 use crate::log::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules,
     Time,
@@ -35,10 +36,6 @@ const NAME_BYTES: usize = 128;
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
 /// The cost of adding or pruning a message, in *steps*, the unit in which a hub counts its work.
 const MESSAGE_STEPS: usize = 20;
-
-/// The items of each stored history page, by the page's id. `None` stands for an item that was removed before
-/// the page was stored.
-pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 
 /// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all
 /// groups in order of arrival, for checkpoints.

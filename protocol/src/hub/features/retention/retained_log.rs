@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::restarts::Restarts;
-use crate::hub::{RecordClass, classify};
+use crate::hub::apply::messages::MessageSource;
 use crate::log::{
     Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint,
     Time,
@@ -394,7 +394,7 @@ fn bytes_per_offset(is_in_memory: bool) -> u64 {
 }
 
 fn has_group_message(body: &Body) -> bool {
-    matches!(classify(body), RecordClass::Delivery(source) if source.group_parts().next().is_some())
+    MessageSource::published_by(body).is_some_and(|source| source.group_parts().next().is_some())
 }
 
 fn deletion_bytes<'a>(groups: impl Iterator<Item = &'a String>) -> usize {
