@@ -5,7 +5,7 @@
 //! during its append, and afterwards in the hub's `RequestWindow`. A duplicate of a pending request waits for
 //! its outcome (R7, R8).
 //!
-//! A *repeatable* request carries the time at which it was first sent. If it is refused because of the state
+//! A repeatable request carries the time at which it was first sent. If it is refused because of the state
 //! of the sessions, the refusal is appended too. Its retries then get the same response even if the sessions
 //! have changed.
 
@@ -168,7 +168,7 @@ fn starts_epoch(producer: &Producer) -> bool {
     !producer.is_removed
 }
 
-/// Returns the outcome of a command that repeats an earlier one, the *original*. The original is found by
+/// Returns the outcome of a command that repeats an earlier one, the original. The original is found by
 /// `request`, the command's idempotency key, or else by the message id in `body`.
 ///
 /// The outcome is rebuilt from the offset of the original's record, so that it reports the same position,

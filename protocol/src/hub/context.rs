@@ -1,8 +1,8 @@
 //! The two views of a hub that its code works with.
 //!
 //! Code that applies a record gets an [`ApplyContext`]. It has no clock, configuration, timers or means to
-//! *propose* a record (to ask for it to be appended), so a replay cannot give a different result (R5). It
-//! reports what it did as [`Change`]s. All other code, the *live side*, gets a [`LiveContext`].
+//! propose a record (to ask for it to be appended), so a replay cannot give a different result (R5). It
+//! reports what it did as [`Change`]s. All other code, the live side, gets a [`LiveContext`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -371,7 +371,7 @@ impl<'a> LiveContext<'a> {
         }
     }
 
-    /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
+    /// Asks the driver to append a record, and tracks the record until it is resolved: read back from the
     /// log, or given up after a failure. `purpose` says who waits for the result.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {
         self.propose_with(body, RecordOptions::default(), purpose);

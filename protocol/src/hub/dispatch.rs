@@ -20,14 +20,14 @@ pub struct Dispatcher<'a> {
     /// The queue of sessions whose retention has expired.
     pub expiry: &'a mut Expiry,
     /// The hub's state for eviction. When the process exceeds its memory budget, all hubs take part in an
-    /// *eviction round*, which ends sessions to free memory.
+    /// eviction round, which ends sessions to free memory.
     pub eviction: &'a mut Eviction,
     /// The changes that the apply side has reported, and that the live side has not handled yet.
     pub changes: &'a mut Vec<Change>,
 }
 
 impl Dispatcher<'_> {
-    /// Does this hub's work for an eviction round, if any, and for the features. Also *proposes* (asks the
+    /// Does this hub's work for an eviction round, if any, and for the features. Also proposes (asks the
     /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called
     /// after every input.
     pub fn after_input(&mut self) {
@@ -77,7 +77,7 @@ impl Dispatcher<'_> {
     /// starts an eviction round if the process is over its memory budget, and lets the features react.
     /// `applied` is the offset of the last record that has been applied completely.
     ///
-    /// `was_live` is true if the hub was *live* before the batch: this boot's start record had taken
+    /// `was_live` is true if the hub was live before the batch: this boot's start record had taken
     /// effect, and the boot was not gone. If the hub has become live in this batch, it first completes its
     /// startup:
     ///
@@ -185,7 +185,7 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Handles the failed append of a *proposal*: a single record appended with `propose` or `propose_with`.
+    /// Handles the failed append of a proposal: a single record appended with `propose` or `propose_with`.
     /// `counter` is the number of the record among this gateway's appends.
     ///
     /// Returns false if the append must be retried: this or an earlier attempt may have stored the record, or

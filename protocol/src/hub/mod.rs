@@ -10,7 +10,7 @@
 //! input --> live side --record--> log --record--> apply side --changes--> live side --> outputs
 //!           LiveContext                           ApplyContext            LiveContext
 //! ```
-//! The *apply side* computes the state that all gateways share, from records alone (R5). The *live side*
+//! The apply side computes the state that all gateways share, from records alone (R5). The live side
 //! makes this gateway's decisions, and has the clock, the configuration and the timers.
 //!
 //! * `apply`: validates and applies records, a limited amount of work at a time.
@@ -147,7 +147,7 @@ pub struct Hub {
     /// This boot's standing in the hub: joined or not, and leader or not. It determines which decisions the
     /// hub may make.
     role: Role,
-    /// Assigns keys and timestamps to the records that this gateway *proposes*, that is, submits for
+    /// Assigns keys and timestamps to the records that this gateway proposes, that is, submits for
     /// appending.
     proposer: Proposer,
     /// The unresolved records that this gateway has proposed, other than batches of client requests.
@@ -171,7 +171,7 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Creates an empty hub. It accepts no sockets until this boot's *start record*, `Booted` or
+    /// Creates an empty hub. It accepts no sockets until this boot's start record, `Booted` or
     /// `NodeStarted`, has been applied.
     pub fn new(config: HubConfig, boot: BootId, process_budget: Arc<MemoryBudget>) -> Self {
         let budget = process_budget.new_part();
@@ -265,7 +265,7 @@ impl Hub {
         self.observer = Some(observer);
     }
 
-    /// Sets how much work the hub does on records before it pauses for other inputs, in *steps*, the unit
+    /// Sets how much work the hub does on records before it pauses for other inputs, in steps, the unit
     /// in which it counts work. The default is [`FOLD_STEPS_MAX`]. The limit does not affect the resulting
     /// state. Tests lower it to interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {

@@ -153,7 +153,7 @@ pub enum OpenError {
     /// The user is at the session limit. [`Input::Evict`](super::Input::Evict) can end an older session.
     #[error("the user has reached the session limit")]
     UserAtCapacity,
-    /// The client is in a *reconnect loop*: it keeps closing its socket and resuming without acknowledging a
+    /// The client is in a reconnect loop: it keeps closing its socket and resuming without acknowledging a
     /// message. The driver must wait and then submit the resume again.
     #[error("the client has to wait for {delay_ms} ms")]
     TooEarly {
@@ -207,7 +207,7 @@ pub enum CommandOutcome {
         /// The position of the command's record.
         position: Position,
         /// The outcome of the rewind, for a command that added a session. For a duplicate command, this is
-        /// set only while the session still remembers the outcome of the original (its *receipt*).
+        /// set only while the session still remembers the outcome of the original (its receipt).
         rewind: Option<RewindOutcome>,
         /// True if the command repeated the one that has this position.
         is_duplicate: bool,

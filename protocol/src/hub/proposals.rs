@@ -1,5 +1,5 @@
-//! The records that a hub has *proposed*, that is, submitted for appending, other than those in a session's
-//! batch of requests (R7). Each is kept until it is *resolved*: read back from the log, or known not to be
+//! The records that a hub has proposed, that is, submitted for appending, other than those in a session's
+//! batch of requests (R7). Each is kept until it is resolved: read back from the log, or known not to be
 //! stored.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use crate::log::{AckKey, Offset, Record};
 use crate::session::{Reservation, SessionCharge};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
-/// The unresolved proposals, by their record's *counter*: the number that the hub gives to each record that
+/// The unresolved proposals, by their record's counter: the number that the hub gives to each record that
 /// it proposes, as part of the record's key (R8).
 pub type Proposals = BTreeMap<u64, Proposal>;
 

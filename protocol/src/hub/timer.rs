@@ -39,7 +39,7 @@ pub enum FeatureTimer {
     LogStart,
     /// An expired message id may be due for removal.
     MessageIds,
-    /// A WebSocket ping may be due for a session with *unconfirmed* requests: executed ones whose acks may
+    /// A WebSocket ping may be due for a session with unconfirmed requests: executed ones whose acks may
     /// not have reached the client. The pong proves that those acks have arrived.
     Ping(SessionKey),
     /// The time for which a pull waits for messages has run out.

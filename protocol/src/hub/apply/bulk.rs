@@ -1,5 +1,5 @@
 //! Applies `Added`, `Removed` and `Closed` records in batches, so that other work is served in between (R15).
-//! They are *bulk records*: each may change very many sessions. A batch is limited in *steps*, units of work
+//! They are bulk records: each may change very many sessions. A batch is limited in steps, units of work
 //! of about 20 ns.
 //!
 //! Adding many sessions to groups, removing them or closing them in one go would block the hub. No other

@@ -23,7 +23,7 @@ pub enum RecordClass<'a> {
 }
 
 impl<'a> RecordClass<'a> {
-    /// Returns the record's *selection*, if it has one: the application's description of the sessions that
+    /// Returns the record's selection, if it has one: the application's description of the sessions that
     /// the record addresses, such as all sessions of a user. Those sessions must be found before the record
     /// is applied.
     pub fn selection(self) -> Option<&'a Selection> {

@@ -3,7 +3,7 @@
 //!
 //! Applying a record reads no clock and enforces no local limit (R5). It refuses no request, because that
 //! happens before the append, but it may ignore a record (R4). A session that exceeds a limit is only
-//! reported to the *live side*, the code that makes this gateway's decisions.
+//! reported to the live side, the code that makes this gateway's decisions.
 
 mod appends;
 pub mod bulk;
@@ -80,7 +80,7 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     Verdict::TakesEffect
 }
 
-/// Applies a record that takes effect. Not for *bulk records*, which may change very many sessions and are
+/// Applies a record that takes effect. Not for bulk records, which may change very many sessions and are
 /// applied in batches.
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     apply_ack_floor(ctx);

@@ -1,4 +1,4 @@
-//! Tracks a partly applied bulk record. A *bulk record* may change very many sessions or deliver many
+//! Tracks a partly applied bulk record. A bulk record may change very many sessions or deliver many
 //! messages, so it is applied in batches, and other work is served in between (R15).
 
 use super::bulk::BulkProgress;

@@ -1,7 +1,7 @@
 //! Finds the sessions that a record's selection matches, in batches.
 //!
-//! A *selection* is an audience (all sessions, a group, a user or one session), an optional filter, and ids
-//! to exclude. Work is measured in *steps* of about 20 ns. The search runs once, before the record is
+//! A selection is an audience (all sessions, a group, a user or one session), an optional filter, and ids
+//! to exclude. Work is measured in steps of about 20 ns. The search runs once, before the record is
 //! applied. Later records wait, so the state that the selection depends on cannot change. Sockets, timers and
 //! queries are served between batches, and see the hub as it was before the record.
 
@@ -16,7 +16,7 @@ use crate::hub::{SessionKey, SessionTable};
 use crate::log::{Audience, Selection};
 use crate::session::Session;
 
-/// The number of sessions in a *window*: a run of sessions whose group memberships are looked up together.
+/// The number of sessions in a window: a run of sessions whose group memberships are looked up together.
 /// Each group that the filter names is scanned once per window, and the result is kept as one bit per session
 /// and group. The window's size bounds that memory, which is 128 bytes per session for a filter that names a
 /// thousand groups.
@@ -49,7 +49,7 @@ struct Window {
     indexes: IndexMap<SessionKey, usize, BuildHasherDefault<KeyHasher>>,
     /// The number of the filter's groups looked up so far.
     groups_done: usize,
-    /// Membership bitmasks. The window is divided into *blocks* of [`SUBJECTS_MAX`] candidates. The list has
+    /// Membership bitmasks. The window is divided into blocks of [`SUBJECTS_MAX`] candidates. The list has
     /// the masks of the first block, one per group that the filter names, then those of the second block, and
     /// so on. Bit `i` of a mask is set if the block's candidate `i` is in that group.
     membership_masks: Vec<u64>,

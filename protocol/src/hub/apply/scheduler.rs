@@ -1,8 +1,8 @@
 //! Queues the records to apply, and limits the work per batch (R15).
 //!
-//! A *batch* is the work that the fold does without interruption. An expensive record takes several batches.
+//! A batch is the work that the fold does without interruption. An expensive record takes several batches.
 //! It delays the records after it, but sockets, timers and queries are served in between. Work is measured in
-//! *steps* of about 20 ns.
+//! steps of about 20 ns.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

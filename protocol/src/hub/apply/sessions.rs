@@ -113,7 +113,7 @@ fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 /// Applies a change in the boots that share a log. If the record makes a boot gone, that boot's sessions
 /// change as follows:
 ///
-/// * A reliable session that it held becomes an *orphan*, which has no holder.
+/// * A reliable session that it held becomes an orphan, which has no holder.
 /// * An unreliable session that it held ends. With `notify`, the application is notified.
 /// * A session that it owned but no longer held gets its holder, if any, as the new owner.
 fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {

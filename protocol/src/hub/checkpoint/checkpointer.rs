@@ -1,6 +1,6 @@
 //! Schedules and writes checkpoints, and decides how far the log may be trimmed.
 //!
-//! A checkpoint is written in a *round*. Sessions are hashed into a fixed number of *chunks*. The hub saves a
+//! A checkpoint is written in a round. Sessions are hashed into a fixed number of chunks. The hub saves a
 //! few chunks at a time between the turns of its event loop, and is never paused. The parts of one checkpoint
 //! are therefore taken at different offsets:
 //!
@@ -11,8 +11,8 @@
 //! H(k-1)  the same for the previous round; after round k, the log is trimmed up to here
 //! V(n)    the offset at which this round visits and saves chunk n
 //! ```
-//! 1. The hub takes a snapshot of the *hub part*, the state that belongs to no session, at H(k). The history,
-//!    and the application requests that are remembered for deduplication, are kept in runs called *pages*.
+//! 1. The hub takes a snapshot of the hub part, the state that belongs to no session, at H(k). The history,
+//!    and the application requests that are remembered for deduplication, are kept in runs called pages.
 //!    The snapshot shares these pages with the hub rather than copying them, and each page is stored as a
 //!    separate part.
 //! 2. The hub visits its chunks. It records the offset V of the visit, and writes the chunk unless the store
@@ -56,7 +56,7 @@
 //!
 //! # Several gateways
 //!
-//! Only the leader runs rounds. It writes its own set of checkpoints under its *term*, the offset at which it
+//! Only the leader runs rounds. It writes its own set of checkpoints under its term, the offset at which it
 //! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
 //! round had ended at its term with nothing stored, so its set needs no record before its term.
 //!

@@ -1,5 +1,5 @@
 //! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of messages that
-//! sessions still need, and pages of remembered application requests, message ids and history. The *hub part*
+//! sessions still need, and pages of remembered application requests, message ids and history. The hub part
 //! holds the state that belongs to no session, and refers to the pages.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,8 +5,8 @@
 //!    messages, and its stored responses to invocations.
 //! 3. `RestoredHub` contains the hub, ready to fold the rest of the log.
 //!
-//! Each part of a checkpoint *covers* an offset: that of the last record that it includes. The hub folds the
-//! log after the offset covered by the *hub part*, the state that belongs to no session. A chunk may cover a
+//! Each part of a checkpoint covers an offset: that of the last record that it includes. The hub folds the
+//! log after the offset covered by the hub part, the state that belongs to no session. A chunk may cover a
 //! later offset, and its sessions then skip the records that it already includes.
 
 use std::collections::BTreeMap;
@@ -179,7 +179,7 @@ impl CheckpointLoader {
     /// the chunk was unchanged and so not written again, and the second if an unfinished round has written
     /// it.
     fn coverage(&self) -> Coverage {
-        // A *visit* is a chunk's number, with the offset that the hub part lists for that chunk.
+        // A visit is a chunk's number, with the offset that the hub part lists for that chunk.
         let visits = (0..).zip(
             self.hub
                 .iter()

@@ -7,7 +7,7 @@
 //! a session's requests, that record also carries the session's floor.
 //!
 //! The floors are listed in `Acked` records, of which each hub has at most one in flight. A session is
-//! queued when its floor moves. A *round* writes the floors of all sessions that were queued at its start, in
+//! queued when its floor moves. A round writes the floors of all sessions that were queued at its start, in
 //! several records if there are many. A failed record is not retried, because the next record supersedes it.
 
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub struct AckFloors {
 /// An `Acked` record that is being appended.
 #[derive(Debug)]
 struct InFlight {
-    /// The record's *counter*: its number among this gateway's appends.
+    /// The record's counter: its number among this gateway's appends.
     counter: u64,
     /// The sessions that it lists, each identified by the offset of its `Opened` record.
     sessions: Vec<Offset>,

@@ -6,9 +6,9 @@
 //! owed      = delivered
 //! delivered = acknowledged + expired + waiting + ended unacknowledged
 //! ```
-//! A message is *owed* to each session that it is addressed to, and *delivered* once it enters that session's
-//! outbox. From there it is *acknowledged* by the client, *expired* by its time-to-live, still *waiting*, or
-//! *ended unacknowledged* because the session ended first.
+//! A message is owed to each session that it is addressed to, and delivered once it enters that session's
+//! outbox. From there it is acknowledged by the client, expired by its time-to-live, still waiting, or
+//! ended unacknowledged because the session ended first.
 //!
 //! The two sides of each equation come from different code. The session table counts the owed messages,
 //! mostly with one counter per group. The outbox counts the messages that enter and leave it, and `waiting`
@@ -129,7 +129,7 @@ impl EndedCounts {
     }
 }
 
-/// Returns a session's counts with their *imbalance*: the number of messages by which the two equations in
+/// Returns a session's counts with their imbalance: the number of messages by which the two equations in
 /// the module's documentation fail. `owed` is the number of messages that have been addressed to the session.
 /// The imbalance is computed per session, so that one session's lost message can't hide another's duplicate.
 pub fn balance(session: &Session, owed: u64) -> DeliveryCounts {

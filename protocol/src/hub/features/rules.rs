@@ -112,7 +112,7 @@ impl HubRules {
         Some(rule)
     }
 
-    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in *steps*, the unit in which a
+    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in steps, the unit in which a
     /// hub counts its work. The cost must be counted because it can be high: clients choose the group
     /// names, and the number of rules has no limit.
     #[inline]
@@ -121,7 +121,7 @@ impl HubRules {
     }
 
     /// Returns a group's presence rule, if any. With such a rule, the group's joins and leaves are announced
-    /// in its *companion group*.
+    /// in its companion group.
     #[inline]
     pub fn presence_rule(&self, group: &str) -> Option<&PresenceRule> {
         let rule = first_match(&self.presence_patterns, &self.rules.presence, group)?;
@@ -269,7 +269,7 @@ impl RulesStatus {
 }
 
 impl Rules {
-    /// Returns true if changing to `new` is *destructive*: the hub may delete data that these rules keep.
+    /// Returns true if changing to `new` is destructive: the hub may delete data that these rules keep.
     pub fn loses_data_to(&self, new: &Self) -> bool {
         self.loses_message_ids_to(new)
             || self.loses_history_to(new)

@@ -1,4 +1,4 @@
-//! Applies transactions. A transaction's messages are delivered in order. Then its *input* is acknowledged:
+//! Applies transactions. A transaction's messages are delivered in order. Then its input is acknowledged:
 //! the messages in the publisher's own outbox, up to the sequence id that the transaction names.
 //!
 //! A transaction can be a hundred times the work of a publish, so it is applied in batches (R15). No other

@@ -4,12 +4,12 @@
 //! user event   -> Output::Call -> handler -> Input::CallDone -> `Handled` record -> reply, new state, ack
 //! session ends -> Output::Disconnected -> handler -> Input::Notified -> `Notified` record -> done
 //! ```
-//! A *user event* is an event that a client sends to the application's handler. Applying its `Handled` record
+//! A user event is an event that a client sends to the application's handler. Applying its `Handled` record
 //! delivers the handler's reply, stores the new connection state and acks the event.
 //!
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
-//! it as *complete*: it needs no further attempt.
+//! it as complete: it needs no further attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -125,7 +125,7 @@ pub fn apply_handled(
     }
 }
 
-/// Sends an ended session's `disconnected` notification, if it has one and this boot is the *notifier*. The
+/// Sends an ended session's `disconnected` notification, if it has one and this boot is the notifier. The
 /// notifier is the session's holder, or the leader if it had none.
 fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     if ctx.role.is_live_as(ended.notifier) {

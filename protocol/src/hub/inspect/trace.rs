@@ -19,7 +19,7 @@ const CANDIDATES_MAX: usize = 64;
 /// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
     /// Called before a record takes effect, except while the stored log is replayed at startup, and except
-    /// for *bulk records*, which change many sessions or deliver many messages, and are applied in batches.
+    /// for bulk records, which change many sessions or deliver many messages, and are applied in batches.
     /// `is_own` is true if this gateway proposed the record. Returns an observer if the record is to be
     /// traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;

@@ -1,7 +1,7 @@
 //! The live side's reactions when a session changes its holder or owner. Also proposes the `NodeGone` and
 //! `Released` records that cause such changes.
 //!
-//! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
+//! After a move, the outbox runs a resume check: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
 use crate::hub::features::{history, invocations, reports};

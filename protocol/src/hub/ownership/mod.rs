@@ -1,8 +1,8 @@
 //! Moves sessions between the gateways that share a log.
 //!
-//! A session's *holder* is the gateway that its client last attached to, and sends its messages. Its *owner*
-//! is the gateway that may append its requests. The two differ during a *handoff*, the move to another
-//! gateway. An *orphan* is a session whose holder is gone.
+//! A session's holder is the gateway that its client last attached to, and sends its messages. Its owner
+//! is the gateway that may append its requests. The two differ during a handoff, the move to another
+//! gateway. An orphan is a session whose holder is gone.
 //!
 //! A handoff from gateway A to gateway B has three steps:
 //!

@@ -1,4 +1,4 @@
-//! Tracks the gateways (nodes) that share a hub's log: which boots are *live* (have joined and are not gone),
+//! Tracks the gateways (nodes) that share a hub's log: which boots are live (have joined and are not gone),
 //! and which boot is the leader.
 //!
 //! This state is hub-wide. It is empty for a log that is not shared.

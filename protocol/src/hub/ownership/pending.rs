@@ -1,4 +1,4 @@
-//! The unfinished steps of this boot's handoffs. A *handoff* moves a session between gateways: the new
+//! The unfinished steps of this boot's handoffs. A handoff moves a session between gateways: the new
 //! gateway appends an `Attached` record, and the previous owner responds with a `Released` record.
 
 use std::collections::BTreeMap;

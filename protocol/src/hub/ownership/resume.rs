@@ -12,7 +12,7 @@
 //! overtake older requests that the client sent through the other gateway. So requests and sequence acks wait
 //! for an `Attached` record that was proposed after their socket arrived.
 //!
-//! Until that record is applied, the socket is *unconfirmed*. If another gateway's `Attached` is applied in
+//! Until that record is applied, the socket is unconfirmed. If another gateway's `Attached` is applied in
 //! that time, the unconfirmed socket stays open: its own record comes later in the log, and will close the
 //! other gateway's socket. The unconfirmed socket is closed only if its own record fails, or if the other
 //! gateway executes a request of the session first.

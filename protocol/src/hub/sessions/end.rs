@@ -1,6 +1,6 @@
 //! Ends sessions: proposes their `Ended` records, and cleans up once a record has removed them.
 //!
-//! A session is *finishing* while it only completes its pending requests, and *ending* once its `Ended`
+//! A session is finishing while it only completes its pending requests, and ending once its `Ended`
 //! record has been proposed.
 
 use crate::hub::context::RecordOptions;
@@ -58,7 +58,7 @@ pub fn end_session(
     });
 }
 
-/// Ends all sessions because the process is stopping. Does nothing unless this boot is *live*: its start
+/// Ends all sessions because the process is stopping. Does nothing unless this boot is live: its start
 /// record has been applied, and the log has not declared it gone.
 pub fn end_all_sessions(ctx: &mut LiveContext) {
     if ctx.role.is_live() {

@@ -1,9 +1,9 @@
 //! Ends sessions to free memory (R9): those whose outbox is over its limits, and the victims of eviction
 //! rounds.
 //!
-//! An *eviction round* starts when the process is over its memory budget, and spans all of the process's
-//! hubs (see [`EvictionParticipant`]). Each hub measures the memory of its sessions in a *usage scan*,
-//! and reports it. The round then picks the *victims*, the sessions to end, from all reports, and each hub
+//! An eviction round starts when the process is over its memory budget, and spans all of the process's
+//! hubs (see [`EvictionParticipant`]). Each hub measures the memory of its sessions in a usage scan,
+//! and reports it. The round then picks the victims, the sessions to end, from all reports, and each hub
 //! ends its own.
 
 use std::cmp::Reverse;
@@ -33,7 +33,7 @@ const EVICTION_PAUSE_MS: u64 = 200;
 /// A hub's state in the eviction rounds.
 #[derive(Debug, Default)]
 pub struct Eviction {
-    /// The hub's membership in the rounds. Set once the hub is *live*: this boot's start record has been
+    /// The hub's membership in the rounds. Set once the hub is live: this boot's start record has been
     /// applied.
     participant: Option<EvictionParticipant>,
     /// The report of a usage scan in progress, and the connection id at which its next batch starts.

@@ -1,6 +1,6 @@
 //! Rate limiting. Requests over the rate limits are delayed before they are validated or appended (R4).
 //!
-//! In this module, a session's *backlog* is its queue of delayed requests, and is unrelated to a
+//! In this module, a session's backlog is its queue of delayed requests, and is unrelated to a
 //! subscription's backlog. A session whose backlog grows too long is ended.
 
 use std::collections::BTreeSet;

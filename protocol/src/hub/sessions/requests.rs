@@ -1,6 +1,6 @@
 //! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
-//! *finishing* session accepts no new requests, and ends once its pending ones are resolved. An *ending*
-//! session waits for its `Ended` record. A session is *paused* for a few milliseconds after its requests were
+//! finishing session accepts no new requests, and ends once its pending ones are resolved. An ending
+//! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
 //! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
@@ -73,7 +73,7 @@ pub fn receive(
 /// requests at the front of the batch that need no record. May also call an event handler, pause the session
 /// if validation was expensive, or close the socket to refuse a request.
 ///
-/// Does nothing while the socket is *unconfirmed*: its `Attached` record has not been applied yet. Otherwise
+/// Does nothing while the socket is unconfirmed: its `Attached` record has not been applied yet. Otherwise
 /// first starts the waiting invocations, which are not part of any batch. Then no batch starts in these
 /// cases, of which the first that matches applies:
 ///

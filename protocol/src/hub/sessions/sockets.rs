@@ -219,7 +219,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
 /// has any. Returns false if the client names an id that this gateway can't have sent, which reveals a
 /// rollback (R12).
 ///
-/// Otherwise frees the acknowledged messages, and cancels the outbox's *resume check*. That check looks for a
+/// Otherwise frees the acknowledged messages, and cancels the outbox's resume check. That check looks for a
 /// rollback in the client's first sequence ack after a resume, and may hold back new messages until the ack
 /// arrives. It is not needed once the URL has shown how far the client has got.
 fn acknowledge_before_redelivery(

@@ -1,7 +1,7 @@
 //! The table that owns a hub's sessions and their indexes.
 //!
 //! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some
-//! sessions therefore already include the record that is being applied: their checkpoint *covers* it. The
+//! sessions therefore already include the record that is being applied: their checkpoint covers it. The
 //! fold sees the table only through [`UncoveredSessions`], which hides those sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ const DELIVERY_STEPS: usize = 5;
 /// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
 const PREFETCH_OUTBOXES: usize = 32;
 
-/// A group's members, in the order in which a *fan-out* delivers a message to them all. Each entry has the
+/// A group's members, in the order in which a fan-out delivers a message to them all. Each entry has the
 /// outbox, so a fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
@@ -45,7 +45,7 @@ pub struct Group {
     members: Members,
     /// The number of publishes to the group since this entry was created.
     ///
-    /// The delivery audit needs the number of messages that each session is *owed*, that is, that were
+    /// The delivery audit needs the number of messages that each session is owed, that is, that were
     /// addressed to it. So that a publish need not update each member, a session subtracts `published` from
     /// its `Session::owed` when it joins, and adds `published` when it leaves. The net effect is to add the
     /// publishes during its membership. While the session is in any group, `Session::owed` alone is therefore

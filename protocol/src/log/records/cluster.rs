@@ -28,7 +28,7 @@ pub enum ClusterRecord {
         /// clients may have received messages that the restored log lacks (R12).
         #[n(1)]
         ends_all_sessions: bool,
-        /// The *downtime*: the time from the log's previous record to the start of the process, by the wall
+        /// The downtime: the time from the log's previous record to the start of the process, by the wall
         /// clock, in milliseconds.
         ///
         /// A long downtime may only mean that the wall clock has jumped. So the fold leaves it out of the

@@ -1,6 +1,6 @@
 //! Distinguishes a resent request from a different request with the same ack id.
 //!
-//! A fingerprint is the XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the request's *head*. The
+//! A fingerprint is the XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the request's head. The
 //! head is a tag byte for the kind of request, followed by its other fields:
 //!
 //! ```text

@@ -1,6 +1,6 @@
 //! Distinguishes a duplicate of an application request from a different request.
 //!
-//! The application may give a REST request a *request id*, and a *client id* that names the scope in which
+//! The application may give a REST request a request id, and a client id that names the scope in which
 //! the request id is unique. Such a request has two XXH3-128 hashes:
 //!
 //! * `id` covers the client id, if there is one, and then the request id's bytes.
@@ -17,8 +17,8 @@ use crate::cbor;
 
 /// The deduplication key of an application request that has an id.
 ///
-/// A request is *repeatable* if it carries the time at which it was first sent. The application thereby asks
-/// that every retry get the same response, even a refusal. Other requests are *plain*.
+/// A request is repeatable if it carries the time at which it was first sent. The application thereby asks
+/// that every retry get the same response, even a refusal. Other requests are plain.
 ///
 /// The key is part of the record format, so its hashes never change within a record version. The key also
 /// carries the limits on how many requests are remembered, and for how long, so that a configuration change

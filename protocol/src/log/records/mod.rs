@@ -215,7 +215,7 @@ impl<'a> BodyInfo<'a> {
     }
 }
 
-/// Determines whether a full log still accepts a record. The *reserve* is space beyond the log's size limit
+/// Determines whether a full log still accepts a record. The reserve is space beyond the log's size limit
 /// that only some records may use. The higher a record's class, the more the log may grow before the record
 /// is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,6 @@
 //! Presence notifications, and the record that sends and removes them.
 //!
-//! A *presence notification* is a report about a group's members that the hub stores until it has been sent.
+//! A presence notification is a report about a group's members that the hub stores until it has been sent.
 //! It has one of two destinations: the group's companion group, or the application's event handlers.
 
 use bytes::Bytes;
@@ -38,7 +38,7 @@ pub enum PresenceKind {
     /// The session has left the group, or has ended.
     #[n(1)]
     Left,
-    /// The session is a *watcher*, a member of the companion group, and needs the list of the watched group's
+    /// The session is a watcher, a member of the companion group, and needs the list of the watched group's
     /// members. Never sent to handlers.
     #[n(2)]
     Present,

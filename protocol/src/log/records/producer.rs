@@ -1,7 +1,7 @@
-//! The names and epochs of producers. A *producer* is a named publisher of which only the newest instance may
+//! The names and epochs of producers. A producer is a named publisher of which only the newest instance may
 //! publish.
 //!
-//! Each instance has a *producer epoch*: the offset of the `Producer` record that started it. Applications
+//! Each instance has a producer epoch: the offset of the `Producer` record that started it. Applications
 //! write a producer epoch as `NAME@POSITION`, the producer's name and that record's position. A producer
 //! epoch is unrelated to the epoch of the log.
 
@@ -69,7 +69,7 @@ impl ProducerEpoch {
         offset: 0,
     };
 
-    /// The prefix of the role that makes a session publish under a producer epoch. A *role* is a permission
+    /// The prefix of the role that makes a session publish under a producer epoch. A role is a permission
     /// string, as in a client's access token.
     pub const ROLE_PREFIX: &str = "oncewire.producer.";
 

@@ -1,4 +1,4 @@
-//! The form that a *rewind*, the delivery of a group's earlier messages to a session as it joins, takes in
+//! The form that a rewind, the delivery of a group's earlier messages to a session as it joins, takes in
 //! the record of the join.
 
 use minicbor::{Decode, Encode};

@@ -145,7 +145,7 @@ pub struct Opened {
     /// The session's identity.
     #[n(0)]
     pub identity: SessionIdentity,
-    /// The *roles*, strings that grant permissions, as written in the access token or returned by the
+    /// The roles, strings that grant permissions, as written in the access token or returned by the
     /// application's `connect` event handler.
     #[n(1)]
     pub roles: Box<[String]>,

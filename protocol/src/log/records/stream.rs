@@ -28,7 +28,7 @@ pub struct Stream {
     pub options: StreamOptions,
 }
 
-/// The record of one *step* of a stream: its start, some of its parts, or its end. A start is ignored if the
+/// The record of one step of a stream: its start, some of its parts, or its end. A start is ignored if the
 /// stream is already open. Any other step is ignored unless the stream is open and `number` is the number of
 /// the stream's next message.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]

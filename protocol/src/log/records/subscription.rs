@@ -1,5 +1,5 @@
-//! The records of durable subscriptions. A *subscription* is a named queue of the messages that are published
-//! to some groups. A *worker* gets a *lease* on a message, and *settles* it when it is done.
+//! The records of durable subscriptions. A subscription is a named queue of the messages that are published
+//! to some groups. A worker gets a lease on a message, and settles it when it is done.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -84,7 +84,7 @@ pub struct SubscriptionSettings {
     /// to all later attempts.
     #[n(3)]
     pub backoff_seconds: Vec<u32>,
-    /// The maximum number of *open* messages: those that are leased, wait for their next attempt, or wait to
+    /// The maximum number of open messages: those that are leased, wait for their next attempt, or wait to
     /// be published as dead letters. With 1, messages are processed in order.
     #[n(4)]
     pub outstanding_max: u32,
@@ -145,7 +145,7 @@ pub enum SubscriptionStart {
     #[default]
     #[n(0)]
     New,
-    /// At the *log start*: the first offset of the part of the log that the hub keeps readable.
+    /// At the log start: the first offset of the part of the log that the hub keeps readable.
     #[n(1)]
     First,
     /// After the record at this offset.
@@ -171,7 +171,7 @@ pub struct SubscriptionChange {
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 #[cbor(flat)]
 pub enum WorkerChange {
-    /// A session subscribes, or a *pull* (an HTTP request for the next messages) begins. If the session is
+    /// A session subscribes, or a pull (an HTTP request for the next messages) begins. If the session is
     /// already a worker of this subscription, this join replaces its earlier one. A pull stops being a worker
     /// with the first record that assigns messages to it.
     #[n(0)]
@@ -239,7 +239,7 @@ pub struct Assigned {
     /// Open messages that are due for another attempt, and then the next waiting messages.
     #[n(4)]
     pub messages: Vec<QueuedMessage>,
-    /// If all of `messages` are leased, the subscription's cursor moves at least to this place. The *cursor*
+    /// If all of `messages` are leased, the subscription's cursor moves at least to this place. The cursor
     /// is the place in the log from which messages have yet to be delivered for the first time.
     #[n(5)]
     pub cursor: MessageRef,

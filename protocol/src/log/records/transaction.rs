@@ -1,4 +1,4 @@
-//! The record of a transaction. It publishes several messages, and may also acknowledge the *input*: the
+//! The record of a transaction. It publishes several messages, and may also acknowledge the input: the
 //! messages that the publisher received and is responding to. It may also settle deliveries from
 //! subscriptions. Either all of that takes effect, or none.
 

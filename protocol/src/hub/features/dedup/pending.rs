@@ -1,7 +1,7 @@
 //! Deduplicates application requests against those that this gateway is still appending (R7).
 //!
-//! A request has an id, which the application chooses. A *duplicate* has the same id and the same content as
-//! an earlier request, the *original*. A `RequestDigest` holds the hashes of both id and content.
+//! A request has an id, which the application chooses. A duplicate has the same id and the same content as
+//! an earlier request, the original. A `RequestDigest` holds the hashes of both id and content.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl PendingRequests {
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is the
     /// result of `RequestWindow::look_up`, which compares the request with those that have been applied.
     ///
-    /// A *strict* request, one that is repeatable or has `is_strict` set, must not reuse the id of a
+    /// A strict request, one that is repeatable or has `is_strict` set, must not reuse the id of a
     /// different request. It is refused if a different request with its id has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();

@@ -1,9 +1,9 @@
 //! Remembers recent application requests, so that a duplicate is not executed again (R8).
 //!
-//! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
+//! A repeatable request carries the time at which it was first sent, and a plain one does not. The kinds
 //! are kept separately, so that neither evicts the other.
 //!
-//! The *window* is the set of remembered requests. It evicts the oldest ones to stay within its limits. So a
+//! The window is the set of remembered requests. It evicts the oldest ones to stay within its limits. So a
 //! request that is not in the window is either new, or was executed and evicted. A plain request is then
 //! taken to be new. For repeatable requests, the window keeps the latest first-sent time of those that it has
 //! evicted:

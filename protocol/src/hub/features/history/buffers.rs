@@ -1,11 +1,11 @@
 //! The history buffers of a hub: the last messages of each group that has a history rule.
 //!
-//! To *prune* is to remove a buffer's oldest message. A buffer that already has its rule's `messages_max`
+//! To prune is to remove a buffer's oldest message. A buffer that already has its rule's `messages_max`
 //! messages is pruned as soon as another is added. Other pruning, by age, by size or after a change of rules,
 //! may take long. So the hub does it in batches between two records (R15). The next record and the next
 //! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
 //!
-//! A buffer whose messages have all been pruned stays as an *empty buffer*, which holds only the mark of its
+//! A buffer whose messages have all been pruned stays as an empty buffer, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
@@ -34,7 +34,7 @@ const NAME_BYTES: usize = 128;
 /// The maximum total size of the empty buffers, in bytes. That is enough for 100,000 buffers whose group
 /// names are of ordinary length.
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
-/// The cost of adding or pruning a message, in *steps*, the unit in which a hub counts its work.
+/// The cost of adding or pruning a message, in steps, the unit in which a hub counts its work.
 const MESSAGE_STEPS: usize = 20;
 
 /// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all

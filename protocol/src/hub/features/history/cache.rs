@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use crate::log::{HistoryMessage, MessageRef};
 use crate::session::{MemoryBudget, SharedMessage};
 
-/// A *cleanup* removes the cache entries of freed messages. It runs once the cache has at least this many
+/// A cleanup removes the cache entries of freed messages. It runs once the cache has at least this many
 /// entries, and at least twice as many as the last cleanup left. Until then, the entry of a freed message
 /// still takes about 400 bytes, because its weak reference keeps the allocation alive.
 const CLEANUP_ENTRIES_MIN: usize = 4_096;

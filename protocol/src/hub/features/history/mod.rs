@@ -1,5 +1,5 @@
 //! History and rewind: groups keep their last messages, and a session that joins can get those before any new
-//! message. A group has history if one of the hub's *history rules* matches its name. That rule says how many
+//! message. A group has history if one of the hub's history rules matches its name. That rule says how many
 //! messages the group keeps, and for how long.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints,
@@ -114,7 +114,7 @@ impl Feature for HistoryUpkeep {
 impl HistoryUpkeep {
     /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
     /// now. Does nothing if the timer is already set for an earlier time, the history has no message, or the
-    /// hub is not *live*: this boot's start record has not taken effect yet, or the boot is gone.
+    /// hub is not live: this boot's start record has not taken effect yet, or the boot is gone.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         if ctx.role.is_live()
             && let Some(time) = prune_time(ctx)

@@ -1,13 +1,13 @@
-//! Keeps the *items* of all history buffers in one sequence, in order of arrival, so that a checkpoint can
+//! Keeps the items of all history buffers in one sequence, in order of arrival, so that a checkpoint can
 //! store them cheaply. An item is a message, or the mark (offset and time) of the last pruned message of a
 //! buffer that has become empty.
 //!
-//! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
+//! The sequence is divided into pages. A checkpoint shares the pages instead of copying them, and a page
 //! that changes meanwhile is copied on write.
 //!
 //! Each page has an id, and a checkpoint writes only the pages whose ids are not stored yet. Removing an item
 //! does not change the id. It only sets a bit in the page's bitmap, which is stored apart from the page, in
-//! the checkpoint's hub part. Once half of a page's bytes are removed, the page is *compacted*: rebuilt
+//! the checkpoint's hub part. Once half of a page's bytes are removed, the page is compacted: rebuilt
 //! without the removed items. That bounds both the stored size and how often a message is written again.
 //!
 //! A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the

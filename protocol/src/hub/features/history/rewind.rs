@@ -11,7 +11,7 @@ use crate::hub::{
 use crate::log::{Audience, Body, CommandRecord, Receipt, RewindError, RewindPlan, SessionRecord};
 use crate::wire::{GroupName, RewindOutcome};
 
-/// The cost of finding a group's history or of selecting one message, in *steps*, the unit in which a hub
+/// The cost of finding a group's history or of selecting one message, in steps, the unit in which a hub
 /// counts its work.
 const SELECTION_STEPS: usize = 15;
 

@@ -1,7 +1,7 @@
 //! Deduplicates messages by an id in their metadata, across sessions, restarts and gateways.
 //!
 //! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
-//! every fold finds the same id in the same record. An id *expires* after a time that the rules also set.
+//! every fold finds the same id in the same record. An id expires after a time that the rules also set.
 
 pub mod state;
 
@@ -15,7 +15,7 @@ use crate::hub::{LiveContext, Timer};
 use crate::log::Time;
 use crate::session::MemoryBudget;
 
-/// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. To sweep is to append a
+/// The time from an id's expiry until the leader starts a sweep, in milliseconds. To sweep is to append a
 /// `Report` record, which may be empty: the fold removes expired ids whenever it applies a report. A busy hub
 /// needs no sweeps, because inserting a new id also removes expired ones.
 const SWEEP_DELAY_MS: u64 = 5_000;

@@ -1,4 +1,4 @@
-//! The message ids that a hub remembers. An id *expires* `MessageIdRules::window_seconds` after its message
+//! The message ids that a hub remembers. An id expires `MessageIdRules::window_seconds` after its message
 //! was published, not counting the hub's downtime.
 
 use crate::hub::features::dedup::pages::RequestPages;

@@ -1,7 +1,7 @@
 //! Sends notifications to the application's event handlers, as `joined` and `left` events. Runs on the
 //! leader.
 //!
-//! A session has at most one event in flight, which keeps its events in order. An event is *done* once the
+//! A session has at most one event in flight, which keeps its events in order. An event is done once the
 //! driver needs no further attempt to send it. Only then does a record remove its notification, so a new
 //! leader may repeat the last events. If too many notifications wait, the oldest are dropped unsent.
 
@@ -20,7 +20,7 @@ pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
 /// While the memory for notifications is full, each record that this sender proposes drops the oldest
-/// *waiting* notifications: those whose events are neither in flight nor done. It drops one in `DROP_DIVISOR`
+/// waiting notifications: those whose events are neither in flight nor done. It drops one in `DROP_DIVISOR`
 /// of them, rounded up, but at most `NOTIFICATIONS_PER_RECORD_MAX`.
 const DROP_DIVISOR: usize = 8;
 

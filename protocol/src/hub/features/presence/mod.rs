@@ -1,4 +1,4 @@
-//! Presence: tells a group's *watchers*, the members of its companion group, and the application's event
+//! Presence: tells a group's watchers, the members of its companion group, and the application's event
 //! handlers who joins and leaves the group.
 //!
 //! ```text
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! When a record is applied, each join or leave that the hub's rules select for presence makes a
-//! *notification*. Notifications are part of the fold, and are stored in their session's chunk. So all
+//! notification. Notifications are part of the fold, and are stored in their session's chunk. So all
 //! gateways have the same ones, and a new leader continues with those that are left. Only the leader sends
 //! them. Its `NotificationsSent` records remove the notifications, and carry the messages for watchers.
 //!
@@ -294,7 +294,7 @@ impl Presence {
         }
     }
 
-    /// Notes that the events of these notifications are *done*, which means that they need no further
+    /// Notes that the events of these notifications are done, which means that they need no further
     /// attempt. Then starts further events, and proposes the removal of the done notifications. Does nothing
     /// unless this gateway is the leader.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {

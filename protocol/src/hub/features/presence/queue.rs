@@ -11,7 +11,7 @@ use crate::wire::ConnectionId;
 const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(SortKey, u64)>());
 
 /// The chunk of a notification's session, and the `NotificationKey`. The latter consists of the session's
-/// connection id, the offset of the record that caused the notification, and an *index* that numbers the
+/// connection id, the offset of the record that caused the notification, and an index that numbers the
 /// notifications with the same id and offset. Sorting by `SortKey` keeps the notifications of a chunk
 /// adjacent, and also those of a session.
 type SortKey = (u16, NotificationKey);

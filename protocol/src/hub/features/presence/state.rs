@@ -1,4 +1,4 @@
-//! The groups whose presence messages are *suspended*, because they have too many members, or because the
+//! The groups whose presence messages are suspended, because they have too many members, or because the
 //! list of their members is too large for a message.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Writes `Report` records, which log the facts that only this gateway has seen: *confirmations* (ranges of
+//! Writes `Report` records, which log the facts that only this gateway has seen: confirmations (ranges of
 //! requests whose acks have reached the client, so that the retry guard may forget them), and the number of
 //! duplicates that were answered without a record. No request waits for a report, so the facts are collected
 //! for a while first.

@@ -1,6 +1,6 @@
 //! Log retention: keeps the newest part of a hub's log, so that the application can read old messages.
 //!
-//! A hub with log retention or a subscription has a *log start*, the first offset that may be read. The log
+//! A hub with log retention or a subscription has a log start, the first offset that may be read. The log
 //! is never trimmed past it (R13). The leader raises the log start by appending `LogStart` records as the
 //! retained records expire or outgrow their size limit, but not past the oldest message that a subscription
 //! needs.

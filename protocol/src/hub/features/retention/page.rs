@@ -1,4 +1,4 @@
-//! Reads a page of a group's messages for the application. A *listing* is a series of such pages, each
+//! Reads a page of a group's messages for the application. A listing is a series of such pages, each
 //! continuing the one before.
 //!
 //! The group's history buffer and the retained log each have all messages from some point up to the newest.
@@ -9,7 +9,7 @@
 //!     |------ scanned ------|------ from the buffer ------|
 //! ```
 //!
-//! The log is read outside the hub (R15), in *scans* of a few megabytes. The driver alternates between two
+//! The log is read outside the hub (R15), in scans of a few megabytes. The driver alternates between two
 //! calls until the page is complete:
 //!
 //! 1. [`Hub::plan_page`](crate::hub::Hub::plan_page) takes messages from the buffer, and chooses the next
@@ -58,7 +58,7 @@ pub struct Cursor {
 
 /// The point that a listing has reached, and its bounds.
 ///
-/// A listing reads forwards. For `PageStart::Last(n)`, a *backward search* comes first: it counts `n`
+/// A listing reads forwards. For `PageStart::Last(n)`, a backward search comes first: it counts `n`
 /// messages back from the newest, to find the listing's first message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {

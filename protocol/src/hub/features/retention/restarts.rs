@@ -4,7 +4,7 @@
 //! The first is its downtime, which does not count towards the age of a message.
 //!
 //! The second is whether it ended an epoch, as a start from a restored backup does. Workers recognise a
-//! repeated delivery of a message by its *idempotency key*, which contains the epoch's *prefix*: its upper 64
+//! repeated delivery of a message by its idempotency key, which contains the epoch's prefix: its upper 64
 //! bits. The key must stay the same after a restore, so it uses the epoch in which the message was published,
 //! even if that epoch has ended.
 

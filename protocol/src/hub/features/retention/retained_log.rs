@@ -1,8 +1,8 @@
-//! The hub-wide state that describes the *retained log*: the records from the *log start* on, which the
+//! The hub-wide state that describes the retained log: the records from the log start on, which the
 //! application can read again.
 //!
 //! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
-//! those are, so this state lists them in the *skip list*.
+//! those are, so this state lists them in the skip list.
 //!
 //! The list has only the records that hub-wide validation (`HubState::fold`) ignores. A record can also
 //! be ignored because of its session's state. Such records need not be listed, because they have no messages
@@ -41,7 +41,7 @@ const DELETION_BYTES: usize = 80;
 pub struct RetainedLog {
     /// The first offset that may be read.
     start: Offset,
-    /// The *index*: the retained records, divided into consecutive spans, oldest first.
+    /// The index: the retained records, divided into consecutive spans, oldest first.
     spans: VecDeque<LogSpan>,
     /// The sum of the spans' sizes, in bytes.
     bytes: u64,

@@ -5,11 +5,11 @@
 //!                      validates                                  checks the number
 //! ```
 //! A gateway also ends streams by itself. The gateway that is responsible for a session (R5) ends a stream if
-//! it is idle, or if one of its records could not be stored or was *fenced*: ignored because its producer
+//! it is idle, or if one of its records could not be stored or was fenced: ignored because its producer
 //! epoch is no longer current. The leader ends the streams of a session that has ended.
 //!
 //! The official JavaScript client continues its streams after a resume only once it gets a second `Connected`
-//! message. So that message is sent after a resume if the session has an open stream or an *unconfirmed end*:
+//! message. So that message is sent after a resume if the session has an open stream or an unconfirmed end:
 //! the end of a stream that its client may not have learned of. An end is reported in a `StreamClosed`
 //! message, and is confirmed by the pong to a later ping.
 

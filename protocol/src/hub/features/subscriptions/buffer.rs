@@ -1,7 +1,7 @@
 //! The leader's copies of a subscription's messages.
 //!
 //! The leader copies each message into the buffer when it applies the message's record, so it need not read
-//! the log again for workers that keep up. Once the buffer is full, further messages form a *gap*, which
+//! the log again for workers that keep up. Once the buffer is full, further messages form a gap, which
 //! scans fill later:
 //!
 //! ```text
@@ -9,7 +9,7 @@
 //!   |---- head: in memory ----|---- gap ----|---- tail: in memory ----|
 //! ```
 //!
-//! The *tail* collects the messages that are published once a scan has been planned to reach the gap's end.
+//! The tail collects the messages that are published once a scan has been planned to reach the gap's end.
 //! Without it, each of them would extend the gap, and a steady flow would keep the gap from ever closing.
 
 use std::collections::VecDeque;

@@ -1,5 +1,5 @@
 //! Predicts how many more messages a subscription can lease once this gateway's records in flight have been
-//! applied. That gain is called *capacity* here.
+//! applied. That gain is called capacity here.
 //!
 //! For example, a record that completes a message frees its worker. The leader appends an `Assigned` record
 //! right behind such records, without waiting to read them back. A completion and the next delivery then
@@ -22,7 +22,7 @@ pub struct Capacity {
 }
 
 /// The capacity that each record in flight will add to one subscription. A record is identified by its
-/// *counter* (`AppendKey::counter`), which increases with each record that the hub proposes.
+/// counter (`AppendKey::counter`), which increases with each record that the hub proposes.
 #[derive(Debug, Default)]
 pub struct Forecast(VecDeque<(u64, Capacity)>);
 

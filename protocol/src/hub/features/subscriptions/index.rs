@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::log::Offset;
 
-/// The subscriptions by the *prefixes* of their patterns: the text before the first wildcard or escape. The
+/// The subscriptions by the prefixes of their patterns: the text before the first wildcard or escape. The
 /// outer key is the prefix's length in bytes, and the inner key is the prefix. Each `Offset` is a
 /// subscription's id: the offset of the record that created it.
 #[derive(Debug, Default)]

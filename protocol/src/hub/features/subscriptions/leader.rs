@@ -27,7 +27,7 @@ const APPENDING_BYTES_MAX: usize = 8 << 20;
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
-/// The maximum *grace period*, in seconds: the time in which no lease expires after a gateway has become the
+/// The maximum grace period, in seconds: the time in which no lease expires after a gateway has become the
 /// leader, or after an outage. A subscription's grace period is its ack wait, up to this maximum. Workers
 /// need that time to reconnect and renew their leases.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
@@ -53,7 +53,7 @@ pub struct Leader {
     /// The subscriptions that wait for `appending_bytes` to fall below its limit.
     append_queue: VecDeque<Offset>,
     /// The counter of the newest record that has been added to the forecasts. A hub numbers the records
-    /// that it proposes with an increasing *counter* (`AppendKey::counter`). A *forecast* predicts the
+    /// that it proposes with an increasing counter (`AppendKey::counter`). A forecast predicts the
     /// further leases that the hub's records in flight will make possible.
     forecast_through: u64,
     /// This gateway's records up to this counter have been read back or may have failed, so the forecasts no
@@ -210,7 +210,7 @@ impl Leader {
         }
     }
 
-    /// Restarts the *grace period*, in which no lease expires. Call it when workers may have been unable to
+    /// Restarts the grace period, in which no lease expires. Call it when workers may have been unable to
     /// renew their leases.
     pub fn restart_grace(&mut self, now: Time) {
         for entry in self.entries.values_mut() {

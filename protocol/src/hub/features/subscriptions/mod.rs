@@ -1,10 +1,10 @@
 //! Durable subscriptions: named queues over groups, with competing workers.
 //!
-//! A subscription stores no messages. It consists of a *cursor* into the hub's log, and a short list of
-//! *open* messages: those that have been delivered and have not ended. The log is trimmed neither past the
+//! A subscription stores no messages. It consists of a cursor into the hub's log, and a short list of
+//! open messages: those that have been delivered and have not ended. The log is trimmed neither past the
 //! cursor nor past an open message (R13). The leader reads the next messages and appends them again in an
-//! `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The
-//! worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
+//! `Assigned` record. The fold leases each to a worker: a subscribed session, or a pull over HTTP. The
+//! worker settles its lease in a transaction, which is ignored unless the lease is still current.
 //!
 //! The hub-wide state:
 //!

@@ -35,7 +35,7 @@ pub struct Subscriptions {
     reserved_bytes: usize,
     worker_count: usize,
     last_record: RecordEffects,
-    /// The work of matching group names against patterns since the last call of `take_steps`, in *steps*, the
+    /// The work of matching group names against patterns since the last call of `take_steps`, in steps, the
     /// unit in which a hub counts its work.
     steps: usize,
 }

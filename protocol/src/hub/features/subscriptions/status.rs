@@ -17,7 +17,7 @@ pub struct SubscriptionStatus {
     /// The offset of the record that created the subscription.
     pub created: Offset,
     /// A position up to and including which all of the subscription's messages have ended. A message ends
-    /// when it is completed, published as a dead letter, or *skipped*, which means dropped.
+    /// when it is completed, published as a dead letter, or skipped, which means dropped.
     pub position: Position,
     /// The number of messages that no worker has got yet. Those that were published before the subscription
     /// was created are not counted.
