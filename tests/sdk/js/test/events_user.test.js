@@ -18,9 +18,10 @@ import { inParallel, until } from "../support/waiting.js";
 /** The id of the event with ack id 0: an event that is sent again has the same one. */
 const FIRST_ID_OF_ACKS = 10n ** 15n;
 
-const application = await Application.start("chat", "few", "busy", "closing", "noisy!");
+const application = await Application.start("chat", "retried", "few", "busy", "closing", "noisy!");
 const toml = `
   ${application.toml("chat")}
+  ${application.toml("retried", "timeout_seconds = 20")}
   ${application.toml("closing")}
   ${application.toml("noisy")}
   [[hubs."few".event_handlers]]
@@ -101,20 +102,20 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
   });
 
   test(`${kind}: a failed event can be retried with its ack id, and a successful one is not handled twice (8)`, async (t) => {
-    const client = await connect(t, { protocol });
+    const client = await connect(t, { protocol, token: { hub: "retried" } });
     const again = () => client.event("e", "x", { ackId: 7 });
     for (const status of [400, 403, 404, 429, 500, 503]) {
-      application.answer("chat", "user", refuse(status, "the secret reason"));
+      application.answer("retried", "user", refuse(status, "the secret reason"));
       await assert.rejects(again(), (error) => {
         assert.doesNotMatch(error.errorDetail.message, /secret/);
         return failedWith("InternalServerError")(error);
       });
     }
-    application.answer("chat", "user", reply("done", "text"));
+    application.answer("retried", "user", reply("done", "text"));
     assert.equal((await again()).isDuplicated, false);
     assert.equal((await again()).isDuplicated, true);
-    const calls = application.of("chat", "user");
-    assert.equal(calls.length, 7);
+    const calls = application.of("retried", "user");
+    assert.equal(calls.length, 4 + 2 * 4 + 1, "only 500 and 503 are attempted four times");
     assert.deepEqual([...new Set(calls.map(({ wire }) => wire["ce-id"]))], [`${FIRST_ID_OF_ACKS + 7n}`]);
     assert.deepEqual(await client.replies(1), ["done"]);
     assert.equal(client.connections.length, 1);
