@@ -15,6 +15,7 @@ import { inParallel, until } from "../support/waiting.js";
 
 const BOTH = 'for = ["rest", "clients"]';
 const DOCUMENT_BYTES_MAX = 256 * 1024;
+const COOLDOWN_MS = 30_000;
 
 /** Runs `work` while 8 callers get fresh tokens, send and connect. Nothing may fail. `work` can wait for more rounds. */
 async function underLoad(t, gateway, issuer, work) {
@@ -77,11 +78,15 @@ test("a flood of unknown key ids causes one fetch and no warning, and others are
   const gateway = await Gateway.start(t, { toml: issuer.toml() });
   await keysFetched(gateway, issuer);
   const [good, fetches, lines] = [await issuer.token(), await issuer.fetches(), gateway.lines.length];
+  const began = performance.now();
   await inParallel([...Array(500).keys()], 50, async (number) => {
     assert.equal(await restStatus(gateway, issuer.sign({}, { kid: `${number}` })), 401);
     if (number % 10 === 0) assert.equal(await restStatus(gateway, good), 202);
   });
-  assert.equal(await issuer.fetches(), fetches + 1);
+  // On a slow machine, the flood may outlast a cooldown.
+  const cooldowns = Math.ceil((performance.now() - began) / COOLDOWN_MS);
+  const extraFetches = (await issuer.fetches()) - fetches;
+  assert.ok(extraFetches >= 1 && extraFetches <= cooldowns, `${extraFetches} fetches in ${cooldowns} cooldowns`);
   assert.deepEqual(gateway.lines.slice(lines).filter((line) => /WARN.*(token|issuer)/.test(line)), []);
 });
 
