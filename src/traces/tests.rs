@@ -89,7 +89,9 @@ fn only_a_valid_and_sampled_traceparent_is_continued() {
         ("ab", "00"),
         ("cd", "00"),
         ("ab", "AB"),
+        ("ab", "abc"),
         ("00-", "ff-"),
+        ("-01", "-+1"),
         ("-01", ""),
         ("-01", "-01-more"),
     ] {

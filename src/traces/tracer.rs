@@ -68,7 +68,7 @@ impl Tracer {
         name: impl FnOnce() -> String,
     ) -> Option<Span> {
         let caller = TraceContextPropagator::new().extract(&HeaderExtractor(headers));
-        if !caller.has_active_span() {
+        if !caller.has_active_span() || !has_strict_traceparent(headers) {
             return self.start_trace(SpanKind::Server, name);
         }
         let builder = SpanBuilder::from_name(name()).with_kind(SpanKind::Server);
@@ -177,4 +177,16 @@ impl Drop for Span {
             self.inner.set_status(Status::error(error));
         }
     }
+}
+
+/// Checks the fields of `traceparent` as W3C Trace Context defines them. The SDK's propagator also accepts
+/// signs and additional zeros.
+fn has_strict_traceparent(headers: &HeaderMap) -> bool {
+    let Some(header) = headers.get("traceparent") else {
+        return false;
+    };
+    let fields = header.as_bytes().split(|byte| *byte == b'-');
+    fields
+        .zip([2, 32, 16, 2])
+        .all(|(field, digits)| field.len() == digits && field.iter().all(u8::is_ascii_hexdigit))
 }
