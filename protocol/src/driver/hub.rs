@@ -1,4 +1,4 @@
-//! Drives one hub. A *turn* is one iteration of its event loop. A boot's *start record* is its first record
+//! Drives one hub. A turn is one iteration of its event loop. A boot's start record is its first record
 //! in the hub's log: `Booted` for a single gateway, `NodeStarted` in a shared log.
 //!
 //! ```text

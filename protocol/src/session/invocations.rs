@@ -35,7 +35,7 @@ pub enum InvocationStatus {
 pub struct RunningInvocation {
     /// The client's id for the invocation.
     pub invocation_id: String,
-    /// The hash of that id, and the request's *fingerprint*: a hash of its content.
+    /// The hash of that id, and the request's fingerprint: a hash of its content.
     pub key: AckKey,
     /// The number that identifies the handler call within the session, or `None` once the handler has
     /// answered.

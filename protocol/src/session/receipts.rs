@@ -14,7 +14,7 @@ const JOINS_WITHOUT_ACK_MAX: usize = 64;
 /// The receipts of one session, oldest first.
 #[derive(Debug, Default)]
 pub struct Receipts {
-    /// The receipts of requests with an ack id, each with that id's *insertion number*: the number of ids
+    /// The receipts of requests with an ack id, each with that id's insertion number: the number of ids
     /// that entered the session's [`AckWindow`] before it. A receipt is valid while its id is in the window.
     acks: VecDeque<(u64, Receipt)>,
     /// The receipts of joins without an ack id: the session's initial groups, and the application's requests

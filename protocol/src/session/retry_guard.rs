@@ -2,9 +2,9 @@
 //!
 //! After a socket drops, the official clients repeat each request whose ack they missed, and give it a new
 //! ack id. The guard therefore lists the executed requests whose ack may not have arrived. Such a request is
-//! *unconfirmed* until a pong answers a ping that followed its ack. When the session gets a new socket, its
-//! unconfirmed requests become *suspects*. During the *guard period* after the resume, each suspect can be
-//! *claimed* by one request with the same fingerprint (a hash of its content). That request counts as a
+//! unconfirmed until a pong answers a ping that followed its ack. When the session gets a new socket, its
+//! unconfirmed requests become suspects. During the guard period after the resume, each suspect can be
+//! claimed by one request with the same fingerprint (a hash of its content). That request counts as a
 //! retry, and is not executed.
 //!
 //! ```text

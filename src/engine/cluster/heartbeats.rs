@@ -1,7 +1,7 @@
 //! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
 //! state, discovers new hubs, and restarts hubs that lost history once an operator has removed their logs.
 //!
-//! A *probe* is a request, sent through NATS, that a running gateway answers.
+//! A probe is a request, sent through NATS, that a running gateway answers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl Engine {
     /// reported to [`Engine::wait_for_fatal_error`]. Returns immediately on a standalone gateway.
     ///
     /// In a cluster no hub can start unless this is running. `health` returns the health check's status, and
-    /// `secret_fingerprint` identifies the *reconnection secret*, the key that signs reconnection tokens.
+    /// `secret_fingerprint` identifies the reconnection secret, the key that signs reconnection tokens.
     /// Both are sent in heartbeats.
     pub async fn run_cluster_task(
         self,
@@ -65,7 +65,7 @@ struct ClusterTask<'a> {
 
 impl ClusterTask<'_> {
     /// Runs all the loops of the task until one fails. Heartbeats are read from the current end of the
-    /// *cluster log*, the log that holds the heartbeats of all gateways and belongs to no hub.
+    /// cluster log, the log that holds the heartbeats of all gateways and belongs to no hub.
     async fn run(self, health: impl Fn() -> HealthStatus) -> Result<Infallible, FatalError> {
         let log = self.node.cluster.log();
         let end = loop {

@@ -1,5 +1,5 @@
 //! Commands and queries from the application. Commands go through the hub's log; queries read the hub's
-//! state. A *duplicate* is a retry of a command that was already executed, recognized by its idempotency key.
+//! state. A duplicate is a retry of a command that was already executed, recognized by its idempotency key.
 //!
 //! Queries have read-your-writes consistency: they see every command that has been acknowledged. In a cluster
 //! another gateway may have acknowledged it, so queries, and commands that can be refused based on the hub's
@@ -19,7 +19,7 @@ use super::HubHandle;
 use crate::engine::task::HubMessage;
 use crate::traces::SpanIds;
 
-/// A command is *costly* if its filter, the expression that selects its sessions, costs more than this per
+/// A command is costly if its filter, the expression that selects its sessions, costs more than this per
 /// session. That is enough for `tolower(trim(userId))` and a few tests. Costly commands run one at a time.
 pub(crate) const CHEAP_FILTER_COST_MAX: usize = 40;
 /// A command is costly if it names more than this many groups.

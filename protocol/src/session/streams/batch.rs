@@ -3,7 +3,7 @@
 //! A batch stops after a record that ends a stream. Within a batch, a stream id therefore names only one
 //! stream.
 //!
-//! A stream's parts are numbered from 1. Its *next number* is the number that its next part must have.
+//! A stream's parts are numbered from 1. Its next number is the number that its next part must have.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

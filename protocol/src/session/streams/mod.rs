@@ -4,7 +4,7 @@
 //! them.
 //!
 //! A client must learn of each end, or it would wait forever or publish the stream again. So an end is
-//! *reported*, with a `StreamClosed` message, on every new socket until it is *confirmed*: a pong has
+//! reported, with a `StreamClosed` message, on every new socket until it is confirmed: a pong has
 //! answered a ping that followed the report.
 
 mod batch;

@@ -1,4 +1,4 @@
-//! An in-memory buffer between a log's writer and its readers, the *tails*. It keeps new records, within
+//! An in-memory buffer between a log's writer and its readers, the tails. It keeps new records, within
 //! limits, until every tail has read them.
 
 use std::collections::{HashMap, VecDeque};
