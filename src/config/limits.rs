@@ -1,28 +1,14 @@
-//! The limits that are not settings: they are fixed, or follow from a setting.
+//! The limits that are fixed instead of being settings.
 
 use std::time::Duration;
 
 use oncewire_protocol::hub::HubConfig;
-use oncewire_protocol::session::{RateLimits, RatesPerSecond, RequestLimits};
-
-use super::Config;
-
-/// The burst size of rate limits: an idle client may save up this many seconds of each rate.
-const BURST_SECONDS: u64 = 5;
-/// The time for which an idle HTTP connection stays open if there are trusted proxies. A proxy responds with
-/// 502 if it uses a connection that the gateway has just closed, and some keep theirs for ten minutes.
-const PROXY_KEEP_ALIVE: Duration = Duration::from_secs(620);
-/// The minimum time for which REST request ids are remembered, in seconds.
-const REQUEST_ID_SECONDS_MIN: u32 = 300;
-/// The lower bound of [`RequestIdWindow::ids_max`].
-const REQUEST_IDS_MIN: u32 = 100_000;
-/// The upper bound of [`RequestIdWindow::ids_max`]. Each id takes 40 bytes in every checkpoint.
-const REQUEST_IDS_MAX: u32 = 1_000_000;
+use oncewire_protocol::session::RequestLimits;
 
 /// The fixed limits. Users can't change them, but tests that run a gateway in their own process lower them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Replaces the value that [`Config::handshakes_max`] derives.
+    /// Replaces the value that `Config::handshakes_max` derives.
     pub handshakes_max: Option<usize>,
     /// The time that a client has to send a request head.
     pub head_timeout: Duration,
@@ -37,7 +23,7 @@ pub struct Limits {
     pub ack_window_ids: u32,
     /// The maximum number of groups that a client may join. The application may add it to twice as many.
     pub groups_per_session_max: usize,
-    /// Replaces the value that [`Config::request_id_window`] derives.
+    /// Replaces the value that `Config::request_id_window` derives.
     pub request_id_window: Option<RequestIdWindow>,
 }
 
@@ -64,136 +50,4 @@ pub struct RequestIdWindow {
     pub seconds: u32,
     /// The maximum number of ids of each kind. At the limit, the oldest is dropped.
     pub ids_max: u32,
-}
-
-impl Config {
-    /// Returns the maximum number of connections per listener that have not finished their request head or
-    /// their upgrade.
-    pub fn handshakes_max(&self) -> usize {
-        let derived = 2 * self.http_connections_max;
-        self.limits.handshakes_max.unwrap_or(derived)
-    }
-
-    /// Returns the maximum number of events that clients may wait for at one event handler.
-    pub fn handler_requests_max(&self) -> usize {
-        2 * self.http_connections_max
-    }
-
-    /// Returns the time limit for an HTTP request, an upgrade, or a blocked write of a response.
-    pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs(self.request_timeout_seconds)
-    }
-
-    /// Returns the time for which an idle HTTP connection stays open.
-    pub fn keep_alive(&self) -> Duration {
-        if self.trusted_proxies.is_empty() {
-            self.limits.keep_alive
-        } else {
-            PROXY_KEEP_ALIVE
-        }
-    }
-
-    /// Returns a hub's window of REST request ids. It grows with the window of message ids, but does not
-    /// shrink with it, because the server SDKs rely on it whenever they retry.
-    pub fn request_id_window(&self, hub: &str) -> RequestIdWindow {
-        if let Some(window) = self.limits.request_id_window {
-            return window;
-        }
-        let settings = self.hub(hub);
-        RequestIdWindow {
-            seconds: settings
-                .message_id_window_seconds
-                .max(REQUEST_ID_SECONDS_MIN),
-            ids_max: settings
-                .message_id_messages_max
-                .clamp(REQUEST_IDS_MIN, REQUEST_IDS_MAX),
-        }
-    }
-
-    /// Returns a hub's rate limits. Sessions get the same limits as users, for those that have no user.
-    pub fn rate_limits(&self, hub: &str) -> RateLimits {
-        let settings = self.hub(hub);
-        let rates = RatesPerSecond {
-            messages: settings.messages_per_second,
-            bytes: settings.bytes_per_second,
-            joins: settings.messages_per_second,
-        };
-        RateLimits {
-            session: rates,
-            user: rates,
-            burst_seconds: BURST_SECONDS,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::Overrides;
-
-    fn read(text: &str) -> Config {
-        Config::from_toml(text, Overrides::default()).unwrap()
-    }
-
-    #[test]
-    fn the_limits_have_their_documented_values() {
-        let config = Config::default();
-        assert_eq!(config.handshakes_max(), 4096);
-        assert_eq!(config.handler_requests_max(), 4096);
-        assert_eq!(config.request_timeout().as_secs(), 30);
-        assert_eq!(config.keep_alive().as_secs(), 75);
-        let limits = config.limits;
-        assert_eq!(limits.head_timeout.as_secs(), 10);
-        assert_eq!(limits.sockets_max, None);
-        assert_eq!(limits.requests.requests_max, 1024);
-        assert_eq!(limits.requests.request_bytes_max, 4_194_304);
-        assert_eq!(limits.requests.reply_bytes_max, 65_536);
-        assert_eq!(limits.ack_window_ids, 10_000);
-        assert_eq!(limits.groups_per_session_max, 10_000);
-    }
-
-    #[test]
-    fn idle_connections_outlast_those_of_a_proxy() {
-        let config = read("trusted_proxies = ['10.0.0.0/8']");
-        assert!(config.keep_alive() > Duration::from_secs(600));
-    }
-
-    #[test]
-    fn the_window_of_request_ids_grows_with_that_of_message_ids_but_never_shrinks() {
-        let config = read(
-            "[hubs.small]\nmessage_id_window_seconds = 60\nmessage_id_messages_max = 1000\n\
-             [hubs.large]\nmessage_id_window_seconds = 3600\nmessage_id_messages_max = 200000\n\
-             [hubs.huge]\nmessage_id_messages_max = 10000000",
-        );
-        for (hub, seconds, ids_max) in [
-            ("other", 300, 100_000),
-            ("small", 300, 100_000),
-            ("large", 3600, 200_000),
-            ("huge", 300, REQUEST_IDS_MAX),
-        ] {
-            let expected = RequestIdWindow { seconds, ids_max };
-            assert_eq!(config.request_id_window(hub), expected, "{hub}");
-        }
-    }
-
-    #[test]
-    fn a_hub_overrides_individual_rates() {
-        let config = read(
-            "messages_per_second = 1\nbytes_per_second = 2\n[hubs.Game]\nmessages_per_second = 0",
-        );
-        for (hub, messages) in [("chat", 1), ("GAME", 0)] {
-            let rates = RatesPerSecond {
-                messages,
-                bytes: 2,
-                joins: messages,
-            };
-            let expected = RateLimits {
-                session: rates,
-                user: rates,
-                burst_seconds: 5,
-            };
-            assert_eq!(config.rate_limits(hub), expected, "{hub}");
-        }
-        assert!(Config::default().rate_limits("chat").is_unlimited());
-    }
 }

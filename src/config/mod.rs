@@ -11,6 +11,7 @@
 
 mod active;
 mod cluster;
+mod derived;
 mod error;
 mod flat;
 mod keys;

@@ -21,7 +21,7 @@ const STEP_COPIES_MAX: usize = 4096;
 /// The maximum number of request pages or history pages deleted in one write.
 const DELETE_PAGES_MAX: usize = 4096;
 /// The approximate size of a request in a page, in bytes.
-const REQUEST_BYTES: usize = 36;
+const REQUEST_BYTES: usize = 40;
 
 /// A round in progress.
 #[derive(Debug)]
