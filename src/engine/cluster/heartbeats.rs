@@ -105,7 +105,7 @@ impl ClusterTask<'_> {
         }
     }
 
-    fn heartbeat_record(self, number: u64, health: &str) -> Record {
+    fn heartbeat_record(self, number: u64, health: HealthStatus) -> Record {
         let status = node_status(&self.engine.hub_counts(), health, self.node.clock_skew_ms());
         let config = self.engine.0.current_config.get();
         let status = NodeStatus {

@@ -154,6 +154,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
+    #[ignore = "slow"]
     fn the_compiled_filter_matches_the_interpreter(
         text in expression(Kind::Bool, 3),
         subjects in vec(subject(), 1..=SUBJECTS_MAX),

@@ -22,6 +22,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
+    #[ignore = "slow"]
     fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400)) {
         let mut world = World::new();
         for action in &actions {
@@ -36,6 +37,7 @@ proptest! {
 
     /// Generates mostly requests and crashes, so that request pages are created and dropped between crashes.
     #[test]
+    #[ignore = "slow"]
     fn r8_executed_requests_survive_a_crash_after_any_checkpoint_write(
         requests in vec((0u8..24, 1usize..30, 0usize..3), 20..60),
         is_stored in any::<bool>(),

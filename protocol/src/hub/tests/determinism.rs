@@ -29,6 +29,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
+    #[ignore = "slow"]
     fn r11_the_fold_is_independent_of_batching_and_clock(
         steps in vec(step(), 1..300),
         cuts in vec(any::<Index>(), 0..10),

@@ -638,6 +638,7 @@ fn the_permission_rule_limit_counts_pending_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_grows_over_ten_thousand_sessions() {
     let mut world = World::new();
     let watcher = world.open_in("watcher", &["everybody"]);

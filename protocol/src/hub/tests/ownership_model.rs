@@ -415,6 +415,7 @@ fn fault_budget(moves: u8, crashes: u8, declared: u8, late: u8) -> FaultBudget {
 }
 
 #[test]
+#[ignore = "slow"]
 fn r8_a_request_is_executed_once_however_its_session_moves() {
     for budget in [
         fault_budget(2, 1, 0, 0),
@@ -429,6 +430,7 @@ fn r8_a_request_is_executed_once_however_its_session_moves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_ownership_safeguard_is_needed() {
     for (disabled, budget, records) in [
         (

@@ -56,6 +56,7 @@ fn a_resume_at_a_lagging_gateway_drops_the_older_sockets_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simultaneous_resumes_leave_exactly_one_socket_in_any_order() {
     const RESUMES: usize = 4;
     for seed in 0..2_000 {

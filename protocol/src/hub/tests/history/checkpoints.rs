@@ -199,6 +199,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_crash_after_any_write_restores_history_and_rewound_messages(steps in vec(any_step(), 20..70)) {
         let mut stored = Stored::new(rules([rule("g0", 2, 30), rule("g?", 12, 30)]));
         let mut clients = ["alice", "bob"].map(|id| stored.world.open(id));

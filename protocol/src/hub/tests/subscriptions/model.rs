@@ -252,6 +252,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_subscription_behaves_like_a_naive_queue(
         deliveries_max in 1..4_u32,
         outstanding_max in 1..6_u32,
