@@ -90,7 +90,7 @@ fn a_large_state_makes_rounds_rarer() {
     let mut world = World::new();
     let alice = world.open("alice");
     for n in 0..100 {
-        world.open(&format!("bob {n} {}", "x".repeat(100)));
+        world.open(&format!("bob {n} {}", "x".repeat(50)));
     }
     let mut checkpointer = checkpointer();
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
