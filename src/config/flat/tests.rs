@@ -165,7 +165,7 @@ fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
     );
     assert_eq!(
         reload.restart_keys,
-        ["hubs_max", "hubs.old.outbox_bytes_max"]
+        ["hubs.old.outbox_bytes_max", "hubs_max"]
     );
     let config = reload.config;
     assert_eq!(

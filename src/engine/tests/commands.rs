@@ -97,17 +97,17 @@ async fn a_duplicate_add_to_groups_is_not_refused_by_the_memory_limit() {
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let _socket = hub.open(session("alice", &[])).await.unwrap();
     assert_eq!(
-        hub.execute(add_to_groups(400), hubs::idempotency_key("one"))
+        hub.execute(add_to_groups(600), hubs::idempotency_key("one"))
             .await,
         Ok(CommandOutcome::Executed)
     );
     assert_eq!(
-        hub.execute(add_to_groups(400), hubs::idempotency_key("one"))
+        hub.execute(add_to_groups(600), hubs::idempotency_key("one"))
             .await,
         Ok(CommandOutcome::Duplicate)
     );
     assert_eq!(
-        hub.execute(add_to_groups(400), hubs::idempotency_key("another"))
+        hub.execute(add_to_groups(600), hubs::idempotency_key("another"))
             .await,
         Err(CommandError::Unavailable)
     );

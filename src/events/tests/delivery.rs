@@ -385,7 +385,7 @@ async fn a_refused_client_gets_the_handlers_status() {
         assert_eq!(handlers.connect(connect_request("c")).await, Err(expected));
         assert_eq!(
             application.events().len(),
-            if [408, 503].contains(&code) { 2 } else { 1 },
+            if [408, 503].contains(&code) { 4 } else { 1 },
             "{code}"
         );
     }

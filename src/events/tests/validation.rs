@@ -87,7 +87,7 @@ async fn validation_falls_back_to_get_only_on_404() {
         );
     }
     let extra_config = "timeout_seconds = 10";
-    let methods = vec![OPTIONS, OPTIONS, OPTIONS];
+    let methods = vec![OPTIONS; 4];
     assert_eq!(
         send_event(extra_config, |_| status(500)).await,
         (Err(EventError::Failed), methods)
