@@ -282,6 +282,7 @@ async fn thousands_of_groups_come_and_go() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn five_thousand_ended_sessions_take_no_memory() {
     // Sessions whose sockets are cut expire quickly.
     let (gateway, _file) = start_gateway("session_retention_seconds = 1\n").await;

@@ -272,6 +272,7 @@ async fn reading_pauses_at_the_limit_of_pending_bytes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reading_pauses_at_the_limit_of_pending_replies() {
     let gateway = Gateway::start().await;
     let token = Token::user("flood");

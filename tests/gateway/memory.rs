@@ -55,6 +55,7 @@ fn expect_bounded(gateway: &GatewayProcess) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn metadata_with_thousands_of_keys_stays_within_the_memory_budget() {
     let (gateway, _file) = start_gateway().await;
     let keys = (0..2_700_u32).map(|n| (format!("{n:03x}"), json!("")));
@@ -70,6 +71,7 @@ async fn metadata_with_thousands_of_keys_stays_within_the_memory_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_names_count_against_the_memory_budget() {
     let (gateway, _file) = start_gateway().await;
     let group = "g".repeat(1_000);

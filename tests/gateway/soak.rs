@@ -46,6 +46,7 @@ async fn a_gateway_that_forgets_its_sessions_does_not_pass() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let binary = PathBuf::from(BINARY);

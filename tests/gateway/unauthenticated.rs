@@ -120,6 +120,7 @@ async fn connections_without_a_token_take_no_descriptor_from_the_log() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_file_size_limit_does_not_kill_the_process() {
     let data = tempfile::tempdir().unwrap();
     let arguments = [

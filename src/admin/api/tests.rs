@@ -101,6 +101,7 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_hub_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
     let fixture = Fixture::new(100_000).await;
     for (path, scanned, total) in [

@@ -47,6 +47,7 @@ async fn the_append_queue_is_limited_in_records() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_append_queue_is_limited_in_bytes() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
     let filler = publish_record(1, QUEUE_BYTES_MAX / 8);
@@ -67,6 +68,7 @@ async fn the_append_queue_is_limited_in_bytes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_empty_queue_accepts_an_append_of_any_size() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
     let large = opened

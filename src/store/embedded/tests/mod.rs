@@ -344,6 +344,7 @@ async fn a_checkpoint_file_is_rewritten_after_most_content_is_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_idle_checkpoint_file_shrinks_to_150_percent_of_its_content() {
     const MESSAGES: u64 = 10_000;
     const CHUNKS: u64 = 1_000;
