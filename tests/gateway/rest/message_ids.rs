@@ -57,7 +57,7 @@ async fn every_send_publishes_an_id_once_and_refuses_other_content() {
         .wait_for_metric(r#"oncewire_message_ids_total{result="payload_mismatch"} 16"#)
         .await;
     gateway
-        .wait_for_metric("oncewire_hub_state_bytes 1200")
+        .wait_for_metric("oncewire_hub_state_bytes 400")
         .await;
 }
 

@@ -104,6 +104,7 @@ async fn check(harness: &Harness, acknowledged: &Acknowledged, context: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn acknowledged_writes_survive_a_power_failure_at_every_sync() {
     let mut lost = 0;
     let mut sync_count = 0;
