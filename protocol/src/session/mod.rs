@@ -10,7 +10,7 @@
 //! * `receipts`: the positions of joins and publishes in groups with history.
 //! * `streams`: validates stream requests, and remembers the streams that have ended.
 //! * `retry_guard`: the requests that the client may retry under a new ack id.
-//! * `rates`, `reconnect_loop` and `user_sessions`: limits on request rates, resumes and sessions per user.
+//! * `rates` and `reconnect_loop`: limits on the rates of requests and of resumes.
 //! * `memory`: the process-wide memory budget, and eviction.
 
 mod ack_floor;

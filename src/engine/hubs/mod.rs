@@ -1,5 +1,5 @@
 //! The hub registry and lifecycle: hubs start on first use, close when idle, and are eventually removed. Here
-//! a hub is live while it is in service, and busy while it is being started, closed or removed.
+//! a hub is "live" while it is in service, and "busy" while it is being started, closed or removed.
 //!
 //! ```text
 //! state         event                           state after being busy

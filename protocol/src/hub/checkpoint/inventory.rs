@@ -41,7 +41,7 @@ impl Default for Inventory {
     /// Returns the inventory of a store without a checkpoint, which is equivalent to having empty chunks.
     fn default() -> Self {
         let mut empty_chunk = StoredChunk::from_bytes(&ChunkCheckpoint::default().encode());
-        // These chunks are not stored, so they must not make rounds rarer.
+        // These chunks are not stored, so they must not count in `chunk_bytes`.
         empty_chunk.bytes = 0;
         let chunks = vec![empty_chunk; usize::from(CHUNKS)];
         Self {

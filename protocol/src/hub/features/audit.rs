@@ -6,9 +6,9 @@
 //! owed      = delivered
 //! delivered = acknowledged + expired + waiting + ended unacknowledged
 //! ```
-//! A message is owed to each session that it is addressed to, and delivered once it enters that session's
-//! outbox. From there it is acknowledged by the client, expired by its time-to-live, still waiting, or
-//! ended unacknowledged because the session ended first.
+//! A message is `owed` to each session that it is addressed to, and `delivered` once it enters that session's
+//! outbox. From there it is `acknowledged` by the client, `expired` by its time-to-live, still `waiting`, or
+//! `ended unacknowledged` because the session ended first.
 //!
 //! The two sides of each equation come from different code. The session table counts the owed messages,
 //! mostly with one counter per group. The outbox counts the messages that enter and leave it, and `waiting`

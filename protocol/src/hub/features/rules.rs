@@ -112,9 +112,8 @@ impl HubRules {
         Some(rule)
     }
 
-    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in steps, the unit in which a
-    /// hub counts its work. The cost must be counted because it can be high: clients choose the group
-    /// names, and the number of rules has no limit.
+    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in steps. The cost must be
+    /// counted because it can be high: clients choose the group names, and the number of rules has no limit.
     #[inline]
     pub fn history_rule_steps(&self, group: &str) -> usize {
         self.history_patterns.len() * group.len()

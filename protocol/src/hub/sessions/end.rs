@@ -1,6 +1,6 @@
 //! Ends sessions: proposes their `Ended` records, and cleans up once a record has removed them.
 //!
-//! A session is finishing while it only completes its pending requests, and ending once its `Ended`
+//! A session is "finishing" while it only completes its pending requests, and "ending" once its `Ended`
 //! record has been proposed.
 
 use crate::hub::context::RecordOptions;

@@ -1,5 +1,5 @@
 //! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
-//! replaced. In this module, mark always means the high-water mark.
+//! replaced. In this module, "mark" always means the high-water mark.
 //!
 //! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
 //! a deleted or replaced segment leaves no trace in the other segments. So the end of the log is also kept in

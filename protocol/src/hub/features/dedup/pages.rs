@@ -1,6 +1,6 @@
 //! Stores the application requests that are remembered for deduplication, in insertion order. Repeatable
 //! requests, other (plain) requests and message ids each have their own `RequestPages`. This file calls all
-//! three requests.
+//! three "requests".
 //!
 //! Requests are numbered consecutively, and each run of `REQUESTS_PER_PAGE` numbers forms a page. A full
 //! page never changes. A checkpoint can therefore share the pages without copying, and store only the new

@@ -34,7 +34,7 @@ const NAME_BYTES: usize = 128;
 /// The maximum total size of the empty buffers, in bytes. That is enough for 100,000 buffers whose group
 /// names are of ordinary length.
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
-/// The cost of adding or pruning a message, in steps, the unit in which a hub counts its work.
+/// The cost of adding or pruning a message, in steps.
 const MESSAGE_STEPS: usize = 20;
 
 /// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all

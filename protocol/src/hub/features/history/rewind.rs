@@ -11,8 +11,7 @@ use crate::hub::{
 use crate::log::{Audience, Body, CommandRecord, Receipt, RewindError, RewindPlan, SessionRecord};
 use crate::wire::{GroupName, RewindOutcome};
 
-/// The cost of finding a group's history or of selecting one message, in steps, the unit in which a hub
-/// counts its work.
+/// The cost of finding a group's history or of selecting one message, in steps.
 const SELECTION_STEPS: usize = 15;
 
 /// Returns the error for a join that the fold has ignored because it rewinds from a position that the log has

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! `Assigned` and `Advanced` are records of the leader. `complete`, `abandon` and `deadLetter` are a worker's
-//! settlements. Retention means that the message has become older than the subscription's
+//! settlements. "Retention" means that the message has become older than the subscription's
 //! `retention_seconds`. A skipped message is dropped without being published as a dead letter.
 //!
 //! Waiting messages are not stored here, only counted. They are the matching messages in the log from the
