@@ -24,13 +24,10 @@ pub struct Figure {
 pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Result<()> {
     let mut out = io::stderr();
     write_titles(&mut out, about, machine)?;
-    figures.iter().try_for_each(
-        |Figure {
-             name,
-             unit,
-             summary,
-         }| write_row(&mut out, name, unit, summary, 2),
-    )
+    for figure in figures {
+        write_row(&mut out, figure.name, figure.unit, &figure.summary, 2)?;
+    }
+    Ok(())
 }
 
 /// Returns this process's command line.

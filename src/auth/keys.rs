@@ -71,14 +71,14 @@ impl AccessKeys {
         }
         let new_mac = |key: &str| Hmac::new_from_slice(key.as_bytes());
         let keys = std::iter::once(primary).chain(secondary);
-        let keys = KeySet {
+        let set = KeySet {
             // Never fails: HMAC accepts keys of any length.
             event_macs: keys.filter_map(|key| new_mac(key).ok()).collect(),
             signing_key: EncodingKey::from_secret(primary.as_bytes()),
             primary: DecodingKey::from_secret(primary.as_bytes()),
             secondary: secondary.map(|key| DecodingKey::from_secret(key.as_bytes())),
         };
-        Ok(Self(Arc::new(RwLock::new(Arc::new(keys)))))
+        Ok(Self(Arc::new(RwLock::new(Arc::new(set)))))
     }
 
     /// Atomically replaces both keys with those of `other`, in all clones.
@@ -97,10 +97,8 @@ impl AccessKeys {
     /// Same as [`AccessKeys::new`].
     pub fn derive(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
-        Self::new(
-            &HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()),
-            None,
-        )
+        let key = ring::hmac::sign(&secret, b"oncewire client token key");
+        Self::new(&HEXLOWER.encode(key.as_ref()), None)
     }
 
     /// Returns the `ce-signature` header for event handlers: the HMAC-SHA256 of the connection id under each
@@ -115,11 +113,10 @@ impl AccessKeys {
                 .chain_update(connection_id)
                 .finalize()
                 .into_bytes();
-            signature.push_str(if signature.is_empty() {
-                "sha256="
-            } else {
-                ",sha256="
-            });
+            if !signature.is_empty() {
+                signature.push(',');
+            }
+            signature.push_str("sha256=");
             HEXLOWER.encode_append(&mac, &mut signature);
         }
         signature

@@ -108,11 +108,8 @@ impl ReconnectionTokens {
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
         token.extend_from_slice(&expiry.to_be_bytes());
-        token.extend(
-            self.compute_mac(hub, connection_id, log_epoch, expiry)
-                .finalize()
-                .into_bytes(),
-        );
+        let mac = self.compute_mac(hub, connection_id, log_epoch, expiry);
+        token.extend(mac.finalize().into_bytes());
         URL_SAFE_NO_PAD.encode(token)
     }
 

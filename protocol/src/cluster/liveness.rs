@@ -60,7 +60,7 @@ struct Peer {
     last_heartbeat: u64,
     /// The value of `Liveness::heartbeats` at the last `check_peer` call for this peer. Each hub makes that
     /// call regularly for as long as the peer is live in it.
-    last_listed: u64,
+    last_checked: u64,
     /// The number of consecutive probes that found the peer absent since its last heartbeat.
     absent_probes: u64,
 }
@@ -102,7 +102,7 @@ impl Liveness {
             self.next_heartbeat_at = Some(now.plus_ms(HEARTBEAT_INTERVAL_MS));
             self.in_flight_since = None;
             self.peers
-                .retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
+                .retain(|_, peer| number - peer.last_checked < PEER_EXPIRY_HEARTBEATS);
         } else if let Some(peer) = self.peers.get_mut(&boot) {
             peer.last_heartbeat = self.heartbeats;
             peer.absent_probes = 0;
@@ -117,12 +117,11 @@ impl Liveness {
     /// Records a probe's result. Set `is_absent` only if the store reported the boot absent, not on a
     /// timeout.
     pub fn on_probe_result(&mut self, now: Time, boot: BootId, is_absent: bool) {
-        let counts_as_absent = is_absent
-            && self
-                .in_flight_since
-                .is_none_or(|since| now <= since.plus_ms(STALLED_MS));
+        let is_stalled = self
+            .in_flight_since
+            .is_some_and(|since| now > since.plus_ms(STALLED_MS));
         if let Some(peer) = self.peers.get_mut(&boot) {
-            peer.absent_probes = if counts_as_absent {
+            peer.absent_probes = if is_absent && !is_stalled {
                 peer.absent_probes + 1
             } else {
                 0
@@ -162,10 +161,10 @@ impl Liveness {
         let heartbeats = self.heartbeats;
         let peer = self.peers.entry(boot).or_insert(Peer {
             last_heartbeat: heartbeats,
-            last_listed: heartbeats,
+            last_checked: heartbeats,
             absent_probes: 0,
         });
-        peer.last_listed = heartbeats;
+        peer.last_checked = heartbeats;
         match heartbeats - peer.last_heartbeat {
             MISSED_HEARTBEATS.. if peer.absent_probes >= ABSENT_PROBES => Some(Suspicion::Absent),
             SILENT_HEARTBEATS.. => Some(Suspicion::Silent),

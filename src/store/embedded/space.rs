@@ -226,7 +226,6 @@ impl SpaceTracker {
     fn measure_capacity(&self) {
         let mut state = self.state.lock();
         self.measure(&mut state);
-        // With more free space than this, the reserve is at its maximum whatever the size of the files.
         if state.volume.available < RESERVE_DIVISOR * RESERVE_BYTES_MAX
             && !is_within(state.scanned_at, SCAN_INTERVAL)
         {
@@ -254,15 +253,10 @@ impl SpaceTracker {
     fn create_ballast(&self, state: &mut State) {
         let path = self.path.join(BALLAST_FILE);
         let bytes = state.target_ballast_bytes();
-        let allocate = || -> io::Result<()> {
-            Ok(rustix::fs::fallocate(
-                File::create(&path)?,
-                FallocateFlags::empty(),
-                0,
-                bytes,
-            )?)
-        };
-        match allocate() {
+        let result = File::create(&path).and_then(|file| {
+            rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from)
+        });
+        match result {
             Ok(()) => state.ballast_bytes = bytes,
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "the ballast file could not be created");

@@ -55,12 +55,11 @@ impl KeyValueStore {
     /// Returns true if `hub` has a high-water mark or is marked as lost. Returns false if this stream does not
     /// exist. Does not retry.
     pub async fn remembers(&self, hub: &HubName) -> Result<bool> {
-        Ok(self.stream.info_from_any_replica().await?.is_some()
-            && (self
-                .high_water_mark(&StreamKind::Hub(hub.clone()))
-                .await?
-                .is_some()
-                || self.get(&lost_key(hub)).await?.is_some()))
+        if self.stream.info_from_any_replica().await?.is_none() {
+            return Ok(false);
+        }
+        let mark = self.high_water_mark(&StreamKind::Hub(hub.clone())).await?;
+        Ok(mark.is_some() || self.get(&lost_key(hub)).await?.is_some())
     }
 
     /// Reads the reconnection secret, or creates it if there is none. Does not retry after an error, and
@@ -127,11 +126,8 @@ impl KeyValueStore {
 
     /// Reads a value from the stream's leader, without retrying.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
-        Ok(self
-            .stream
-            .last_message(&self.subject(key))
-            .await?
-            .map(|message| message.bytes))
+        let message = self.stream.last_message(&self.subject(key)).await?;
+        Ok(message.map(|message| message.bytes))
     }
 
     /// Stores a value, without retrying.
@@ -166,11 +162,8 @@ impl KeyValueStore {
     /// Sets a log's high-water mark to the last sequence that `fetcher` has read. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
-        let mark = [
-            &fetcher.source.epoch.0.to_le_bytes()[..],
-            &last_sequence.to_le_bytes(),
-        ]
-        .concat();
+        let mut mark = fetcher.source.epoch.0.to_le_bytes().to_vec();
+        mark.extend_from_slice(&last_sequence.to_le_bytes());
         self.put(&high_water_key(kind), mark).await
     }
 

@@ -77,24 +77,21 @@ impl Driver {
     }
 
     /// Assigns the request's ack id and passes the request to the session, or replies with an error.
-    fn submit(
-        &mut self,
-        Submission {
+    fn submit(&mut self, submission: Submission) {
+        let Submission {
             request,
             ack_id: source,
             state,
             capacity,
             reply,
-        }: Submission,
-    ) {
+        } = submission;
         let ack_id = match self.choose_ack_id(&source) {
             Ok(ack_id) => ack_id,
             Err(error) => return self.session.reply(reply, Err(error)),
         };
-        let input = if let AckIdSource::Input(input) = source {
-            Some(input)
-        } else {
-            None
+        let input = match source {
+            AckIdSource::Input(input) => Some(input),
+            AckIdSource::Counter | AckIdSource::Given(_) => None,
         };
         self.has_raw_subscription |= matches!(request, Upstream::Subscribe { .. });
         self.groups.on_request(&request);

@@ -66,9 +66,9 @@ pub fn validate(
 /// executed. The record would look like a duplicate, and recipients whose checkpoint does not include it yet
 /// would never get it. Skipping the check is safe, because a real duplicate is caught before the append (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
-    if session
-        .zip(record.key.ack)
-        .is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id))
+    if let Some(session) = session
+        && let Some(ack) = record.key.ack
+        && session.ack_window.contains(ack.ack_id)
     {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
     }

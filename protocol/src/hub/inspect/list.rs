@@ -95,13 +95,9 @@ impl Hub {
             rows.truncate(count_max);
         }
         rows.sort_unstable_by_key(|identity| &identity.connection_id);
-        let to_member = |SessionIdentity {
-                             connection_id,
-                             user_id,
-                             ..
-                         }| Member {
-            connection_id,
-            user_id,
+        let to_member = |identity: SessionIdentity| Member {
+            connection_id: identity.connection_id,
+            user_id: identity.user_id,
         };
         rows.into_iter().cloned().map(to_member).collect()
     }

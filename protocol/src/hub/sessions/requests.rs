@@ -139,17 +139,12 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             .admit(body, ctx.now, ctx.budget)
             .inspect_err(|why| ctx.stats.record_rejection(*why))
     };
-    let plan_rewind = |Join {
-                           group,
-                           rewind,
-                           is_new,
-                           outbox,
-                       }: Join<'_>| {
+    let plan_rewind = |join: Join<'_>| {
         rewinds.plan(
-            rewind,
-            std::slice::from_ref(group),
-            |_| is_new,
-            || outbox.lock().free_capacity(),
+            join.rewind,
+            std::slice::from_ref(join.group),
+            |_| join.is_new,
+            || join.outbox.lock().free_capacity(),
         )
     };
     let admission =

@@ -24,8 +24,8 @@ impl Feature for InvocationUpkeep {
         validated: Option<&ValidatedRecord>,
     ) {
         if let FeaturePurpose::Invoke(key, invocation) = purpose {
-            let is_stored = validated.is_some_and(ValidatedRecord::takes_effect);
-            super::on_resolved(ctx, key, invocation, is_stored);
+            let took_effect = validated.is_some_and(ValidatedRecord::takes_effect);
+            super::on_resolved(ctx, key, invocation, took_effect);
             requests::append_next_batch(ctx, key);
         }
     }

@@ -224,12 +224,12 @@ pub fn on_call_done(
     );
 }
 
-/// Answers an invocation whose `Invoked` record is resolved. `is_stored` is true if the record took effect,
-/// and false if the fold ignored it or its append definitely failed.
-fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
+/// Answers an invocation whose `Invoked` record is resolved. `took_effect` is false if the fold ignored
+/// the record or its append definitely failed.
+fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, took_effect: bool) {
     let not_stored =
         "The response could not be stored. The invocation may be repeated with the same id.";
-    let outcome = if is_stored {
+    let outcome = if took_effect {
         Ok(())
     } else {
         Err(error(ErrorName::InternalServerError, not_stored))

@@ -219,12 +219,12 @@ impl RecordBuilder<'_> {
             } else {
                 self.companion_of(group)
             };
-            if let Some(companion) = companion.clone()
+            if let Some(companion) = &companion
                 && !is_suspended
                 && self.is_too_large(group)
             {
                 if is_first {
-                    return Some(self.suspension(group.clone(), companion, true));
+                    return Some(self.suspension(group.clone(), companion.clone(), true));
                 }
                 break;
             }
@@ -274,26 +274,23 @@ impl RecordBuilder<'_> {
         let group = &notification.group;
         let identity = &notification.subject.identity;
         let event = notification.kind.name();
-        let own_id = || vec![identity.connection_id.clone()];
-        let (json, recipients) = match notification.kind {
+        let json = match notification.kind {
             PresenceKind::Joined | PresenceKind::Left => {
                 let at = notification.offset.0;
                 let member = member_json(identity);
                 let members = members.unwrap_or_else(|| self.members.count(group));
-                (
-                    format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#),
-                    Vec::new(),
-                )
+                format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#)
             }
             PresenceKind::Present => {
                 let at = self.at.0;
                 let list = self.members.list(group);
-                (
-                    format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#),
-                    own_id(),
-                )
+                format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#)
             }
-            PresenceKind::Suspended => (status_json(event), own_id()),
+            PresenceKind::Suspended => status_json(event),
+        };
+        let recipients = match notification.kind {
+            PresenceKind::Joined | PresenceKind::Left => Vec::new(),
+            PresenceKind::Present | PresenceKind::Suspended => vec![identity.connection_id.clone()],
         };
         let is_suspended = notification.kind == PresenceKind::Suspended;
         (json.len() <= self.bytes_max).then(|| PresenceMessage {

@@ -35,8 +35,7 @@ pub struct Subscriptions {
     reserved_bytes: usize,
     worker_count: usize,
     last_record: RecordEffects,
-    /// The work of matching group names against patterns since the last call of `take_steps`, in steps, the
-    /// unit in which a hub counts its work.
+    /// The steps spent on matching group names against patterns since the last call of `take_steps`.
     steps: usize,
 }
 
@@ -75,8 +74,8 @@ impl State for Subscriptions {
 
     fn restore(stored: &StoredState) -> Option<Self> {
         let mut subscriptions = Self::default();
-        for stored in &stored.hub.subscriptions {
-            subscriptions.insert(Subscription::restore(stored.clone()));
+        for checkpoint in &stored.hub.subscriptions {
+            subscriptions.insert(Subscription::restore(checkpoint.clone()));
         }
         Some(subscriptions)
     }
@@ -94,7 +93,9 @@ impl State for Subscriptions {
         };
         let old = state.subscriptions.get(&change.name);
         let old_bytes = old.map(|old| reserved_bytes(old.settings()));
-        if change.settings.as_ref().map(reserved_bytes) > old_bytes {
+        let new_bytes = change.settings.as_ref().map(reserved_bytes);
+        // `None`, for a subscription that does not exist, is less than any size.
+        if new_bytes > old_bytes {
             return require_memory(budget);
         }
         Ok(())
@@ -494,13 +495,9 @@ impl Subscriptions {
         name: &SubscriptionName,
         previous: Offset,
     ) -> Result<(), IgnoreReason> {
-        let is_current = self
-            .get(name)
-            .is_some_and(|subscription| subscription.previous() == previous);
-        if is_current {
-            Ok(())
-        } else {
-            Err(IgnoreReason::ConditionFailed)
+        match self.get(name) {
+            Some(subscription) if subscription.previous() == previous => Ok(()),
+            Some(_) | None => Err(IgnoreReason::ConditionFailed),
         }
     }
 
@@ -509,25 +506,16 @@ impl Subscriptions {
     /// * Its settlements must be well-formed, and each must name a lease that is still current.
     /// * If it has `advanced`, it is the leader's transaction for publishing dead letters, and must pass
     ///   `check_previous`.
-
     fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
-        let Transaction {
-            settlements,
-            advanced,
-            ..
-        } = transaction;
-        let is_current = |Settlement {
-                              subscription,
-                              delivery,
-                              ..
-                          }: &Settlement| {
-            self.get(subscription)
-                .is_some_and(|subscription| subscription.leased(*delivery).is_some())
+        let settlements = &transaction.settlements;
+        let is_current = |settlement: &Settlement| {
+            self.get(&settlement.subscription)
+                .is_some_and(|subscription| subscription.leased(settlement.delivery).is_some())
         };
         if !settlements.iter().all(is_current) || Settlement::validate_all(settlements).is_err() {
             return Err(SubscriptionError::Stale.into());
         }
-        match advanced {
+        match &transaction.advanced {
             Some(advanced) => self.check_previous(&advanced.subscription, advanced.previous),
             None => Ok(()),
         }

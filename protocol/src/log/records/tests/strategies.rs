@@ -342,11 +342,10 @@ fn state() -> impl Strategy<Value = HandlerState> {
 }
 
 fn reply() -> impl Strategy<Value = HandlerReply> {
-    published().prop_map(
-        |Published {
-             payload, metadata, ..
-         }| HandlerReply { payload, metadata },
-    )
+    published().prop_map(|published| HandlerReply {
+        payload: published.payload,
+        metadata: published.metadata,
+    })
 }
 
 fn selection() -> impl Strategy<Value = Selection> {
