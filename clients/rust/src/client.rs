@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::Stream;
 use oncewire_protocol::wire::{
-    EventName, InvokeResponse, Metadata, Payload, StreamOptions, TransactionMessage, Upstream,
+    EventName, InvokeResponse, Metadata, Payload, StreamOptions, Upstream,
 };
 use tokio::sync::{Mutex, mpsc, oneshot};
 
@@ -403,24 +403,8 @@ impl Client {
         mut content: Content,
     ) -> Result<(Upstream, Option<Bytes>), Error> {
         let state = content.state.take();
-        let TransactionMessage {
-            group,
-            payload,
-            metadata,
-            no_echo,
-            ttl_seconds,
-        } = content.into_message(group, &self.handle.settings.message_id_key)?;
-        Ok((
-            Upstream::SendToGroup {
-                group,
-                payload,
-                metadata,
-                ack_id: UNASSIGNED,
-                no_echo,
-                ttl_seconds,
-            },
-            state,
-        ))
+        let message = content.into_message(group, &self.handle.settings.message_id_key)?;
+        Ok((message.into_request(UNASSIGNED), state))
     }
 
     /// Validates and returns the name, payload and metadata of an event or invocation.

@@ -159,6 +159,20 @@ pub struct TransactionMessage {
     pub ttl_seconds: u16,
 }
 
+impl TransactionMessage {
+    /// Returns the request that publishes this message on its own, outside a transaction.
+    pub fn into_request(self, ack_id: Option<AckId>) -> Upstream {
+        Upstream::SendToGroup {
+            group: self.group,
+            payload: self.payload,
+            metadata: self.metadata,
+            ack_id,
+            no_echo: self.no_echo,
+            ttl_seconds: self.ttl_seconds,
+        }
+    }
+}
+
 impl Upstream {
     /// Returns true if the request subscribes, unsubscribes, or settles a delivery.
     pub fn is_from_worker(&self) -> bool {

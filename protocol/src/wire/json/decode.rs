@@ -200,21 +200,7 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
     if let Some(stream) = object.object(Property::Stream)? {
         return stream_request(&stream, stream_start(object, &stream, group)?, ack_id);
     }
-    let TransactionMessage {
-        group,
-        payload,
-        metadata,
-        no_echo,
-        ttl_seconds,
-    } = publish(frame, object, group)?;
-    Ok(Upstream::SendToGroup {
-        group,
-        payload,
-        metadata,
-        ack_id,
-        no_echo,
-        ttl_seconds,
-    })
+    Ok(publish(frame, object, group)?.into_request(ack_id))
 }
 
 /// Reads the payload, metadata, `noEcho` and `ttlSeconds` of a `sendToGroup` request, or of a message in a
