@@ -144,13 +144,6 @@ impl HubClock {
         }
     }
 
-    /// Returns a clock that belongs to no real hub.
-    #[cfg(test)]
-    pub(crate) fn for_test() -> Self {
-        BootClock::start(wall_clock())
-            .hub_clock(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
-    }
-
     /// Starts the clock after the existing log has been folded, and returns the current hub time.
     /// `last_log_time` is the latest timestamp in the log. Warns, once per boot, if a log is far ahead of the
     /// boot clock.
@@ -177,6 +170,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    impl HubClock {
+        /// Returns a clock that belongs to no real hub.
+        pub(crate) fn for_test() -> Self {
+            BootClock::start(wall_clock()).hub_clock(&HubName::new("test").unwrap())
+        }
+    }
 
     fn hub() -> HubName {
         HubName::new("chat").unwrap()

@@ -149,18 +149,12 @@ impl Webhooks {
     /// Events in flight stay with their old handler. Pending `disconnected`, `joined` and `left`
     /// notifications go to the new handler, if there is one.
     ///
-    /// # Errors
-    /// Fails if a handler's settings can't be used. The old handlers then stay in place.
-    pub fn reload(&self, config: &Config) -> Result<bool, WebhookConfigError> {
-        self.reload_with(config, || ())
-    }
-
-    /// Like `reload`, but also calls `on_reload` while no event can look up its handler, so that the effects
-    /// of `on_reload` become visible together with the new handlers. `on_reload` is called even if the
-    /// handlers are unchanged.
+    /// Calls `on_reload` while no event can look up its handler, so that its effects become visible together
+    /// with the new handlers. It is called even if the handlers are unchanged.
     ///
     /// # Errors
-    /// Fails like `reload`, without calling `on_reload`.
+    /// Fails if a handler's settings can't be used. The old handlers then stay in place, and `on_reload` is
+    /// not called.
     pub fn reload_with(
         &self,
         config: &Config,

@@ -110,11 +110,6 @@ impl State {
 }
 
 impl SocketRegistry {
-    #[cfg(test)]
-    pub fn new(sockets_max: Option<usize>) -> Arc<Self> {
-        Self::with_budget(sockets_max, None, Arc::default())
-    }
-
     /// Creates a registry that is limited by `sockets_max` and by the descriptors in `budget`.
     pub fn with_budget(
         sockets_max: Option<usize>,
@@ -467,6 +462,13 @@ mod tests {
     use oncewire_protocol::wire::{Subprotocol, UserId};
 
     use super::*;
+
+    impl SocketRegistry {
+        /// Creates a registry without a budget of descriptors.
+        pub fn new(sockets_max: Option<usize>) -> Arc<Self> {
+            Self::with_budget(sockets_max, None, Arc::default())
+        }
+    }
 
     fn outbox() -> (SharedOutbox, AttachId) {
         let limits = OutboxLimits {

@@ -34,6 +34,12 @@ use crate::auth::AccessKeys;
 use crate::config::{Config, Overrides};
 use crate::engine::ConnectRequest;
 
+impl Webhooks {
+    fn reload(&self, config: &Config) -> Result<bool, super::WebhookConfigError> {
+        self.reload_with(config, || ())
+    }
+}
+
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 /// Turns a hang into a test failure.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

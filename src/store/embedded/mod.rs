@@ -200,15 +200,6 @@ impl EmbeddedStore {
         Ok(())
     }
 
-    /// Returns the secret for reconnection tokens, generating a random one on first use. It does not depend
-    /// on any access key.
-    ///
-    /// # Errors
-    /// Fails if the secret cannot be read or written, or is damaged.
-    pub fn reconnection_secret(&self) -> Result<[u8; 32]> {
-        self.directory.secret()
-    }
-
     /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not
     /// exist. `on_hub_done` receives each hub's result. A hub is left out without a result if it is only in
     /// memory, or if a reboot may have lost its unsynced writes. Blocks the calling thread; set

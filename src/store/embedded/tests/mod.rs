@@ -25,6 +25,13 @@ use super::*;
 use crate::store::conformance::CheckpointLookup;
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
+impl EmbeddedStore {
+    /// Like [`Store::secret`], but blocks.
+    fn reconnection_secret(&self) -> Result<[u8; 32]> {
+        self.directory.secret()
+    }
+}
+
 /// A store in a directory of its own.
 struct Harness {
     directory: TempDir,
