@@ -19,7 +19,7 @@
 
 use std::fmt;
 
-use super::retained_log::{RetainedLog, SCAN_BYTES};
+use super::retained_log::RetainedLog;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
@@ -340,8 +340,7 @@ impl PageReader {
             if let Some(log) = log
                 && to > oldest
             {
-                let from =
-                    MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
+                let from = MessageRef::at(log.offset_before(last_offset(to))).max(oldest);
                 return Ok(self.start_scan(log, from, to));
             }
             progress.left_to_find = 0;
@@ -370,7 +369,7 @@ impl PageReader {
             && next < buffer_start
         {
             let to = log
-                .offset_after(next.offset, SCAN_BYTES)
+                .offset_after(next.offset)
                 .map_or(buffer_start, MessageRef::at)
                 .min(buffer_start);
             return Ok(self.start_scan(log, next, to));

@@ -22,7 +22,7 @@ use crate::wire::GroupName;
 pub const SKIPPED_RANGES_MAX: usize = 500_000;
 
 /// The size of the records that one read of old records covers, in bytes. It is rounded up to whole spans.
-pub const SCAN_BYTES: u64 = 4 << 20;
+const SCAN_BYTES: u64 = 4 << 20;
 
 /// A span covers about 1/`SPAN_DIVISOR` of the time for which records are retained, or of the retained bytes,
 /// whichever it reaches first. The constants below bound a span's duration and size. The log start rises by
@@ -331,29 +331,29 @@ impl RetainedLog {
         }
     }
 
-    /// Returns the exclusive end of a forward scan of about `bytes` bytes. Adds up whole spans, starting with
+    /// Returns the exclusive end of a forward scan of about `SCAN_BYTES`. Adds up whole spans, starting with
     /// the one that contains `offset`, until they have that size. Returns `None` if the rest of the log is
     /// smaller.
-    pub fn offset_after(&self, offset: Offset, bytes: u64) -> Option<Offset> {
+    pub fn offset_after(&self, offset: Offset) -> Option<Offset> {
         let mut spans = self.spans.range(self.span_index(offset)..);
         let mut sum = 0_u64;
         let last = spans.find(|span| {
             sum = sum.saturating_add(span.bytes);
-            sum >= bytes
+            sum >= SCAN_BYTES
         });
         last.map(|span| Offset(span.end))
     }
 
-    /// Returns the start of a backward scan of about `bytes`. Adds up whole spans, going back from the one
-    /// that contains `offset`, until they have that size. Returns the log start if they never do.
-    pub fn offset_before(&self, offset: Offset, bytes: u64) -> Offset {
+    /// Returns the start of a backward scan of about `SCAN_BYTES`. Adds up whole spans, going back from the
+    /// one that contains `offset`, until they have that size. Returns the log start if they never do.
+    pub fn offset_before(&self, offset: Offset) -> Offset {
         let mut spans = self
             .spans
             .range(..self.spans.len().min(self.span_index(offset) + 1));
         let mut sum = 0_u64;
         let first = spans.rposition(|span| {
             sum = sum.saturating_add(span.bytes);
-            sum >= bytes
+            sum >= SCAN_BYTES
         });
         self.start_of_span(first.unwrap_or(0))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::queue::{Patterns, Subscription};
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::retention::retained_log::{RetainedLog, SCAN_BYTES};
+use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 
 /// A request to read a part of the log. It also collects the messages that are found there.
@@ -45,7 +45,7 @@ impl LogScan {
         last: Offset,
         bytes_max: usize,
     ) -> Self {
-        let end = log.offset_after(start.offset, SCAN_BYTES);
+        let end = log.offset_after(start.offset);
         let last = end.map_or(last, |end| last.min(Offset(end.0.saturating_sub(1))));
         Self {
             subscription: subscription.created(),
