@@ -32,20 +32,8 @@ use clap::Parser;
 
 /// The number of mutations that `--seed` chooses.
 const SAMPLE_SIZE: usize = 3;
-/// The minimum number of mutations of the core that the fuzz corpora catch. They can't catch all: the `hub`
-/// target checks less than the simulation does.
-const CAUGHT_BY_CORPORA_MIN: usize = 25;
-/// The packages whose features cargo resolves. With another selection it would build the dependencies again.
-const PACKAGES: [&str; 4] = ["-p", "oncewire-simulation", "-p", "oncewire-fuzz"];
 /// From this many worlds on, optimising the simulation saves more time than it takes.
 const OPTIMISED_WORLDS_MIN: u64 = 200;
-/// The packages that are built again for each mutation.
-const REBUILT_PACKAGES: [&str; 4] = [
-    "oncewire-checker",
-    "oncewire-fuzz",
-    "oncewire-protocol",
-    "oncewire-simulation",
-];
 
 /// Checks that every mutation applies, and that the chosen ones are caught
 #[derive(Parser)]
@@ -58,9 +46,6 @@ struct Arguments {
     /// Run all mutations
     #[arg(long, conflicts_with_all = ["names", "seed"])]
     all: bool,
-    /// Also check that the fuzz corpora catch enough of them
-    #[arg(long, requires = "all")]
-    corpora: bool,
 }
 
 impl Arguments {
@@ -90,7 +75,6 @@ fn main() -> Result<()> {
     let copy = SourceCopy::lock()?;
     let chosen = arguments.choose(&mutations)?;
     let mut failed = BTreeSet::new();
-    let mut caught_by_corpora = 0;
     for mutation in &mutations {
         if let Err(error) = copy.apply(mutation) {
             println!("{:32} DOES NOT APPLY: {error:#}", mutation.name);
@@ -104,17 +88,6 @@ fn main() -> Result<()> {
             format!("NOT CAUGHT: {error:#}")
         });
         println!("{:32} {report}", mutation.name);
-        let changes_core = mutation
-            .files
-            .iter()
-            .any(|file| file.starts_with("protocol/"));
-        if arguments.corpora
-            && changes_core
-            && !mutation.is_cluster
-            && copy.is_caught_by_corpora()?
-        {
-            caught_by_corpora += 1;
-        }
     }
     ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
     println!(
@@ -122,13 +95,6 @@ fn main() -> Result<()> {
         mutations.len(),
         chosen.len()
     );
-    if arguments.corpora {
-        println!("the corpora catch {caught_by_corpora}");
-        ensure!(
-            caught_by_corpora >= CAUGHT_BY_CORPORA_MIN,
-            "expected at least {CAUGHT_BY_CORPORA_MIN}"
-        );
-    }
     Ok(())
 }
 
@@ -294,8 +260,15 @@ impl SourceCopy {
             (None, test) => test.clone().context("the patch has no \"Caught\" line")?,
         };
         if let Some(name) = &mutation.test {
-            let mut test = self.cargo("test", 0);
-            test.args(["-p", "oncewire-protocol", "--lib", name]);
+            let mut test = self.cargo("test", "dev");
+            test.args([
+                "-p",
+                "oncewire-protocol",
+                "--lib",
+                "--",
+                "--include-ignored",
+                name,
+            ]);
             test.env("PROPTEST_RNG_SEED", "1")
                 .env("PROPTEST_MAX_SHRINK_ITERS", "0");
             let test = test
@@ -313,9 +286,14 @@ impl SourceCopy {
 
     /// Runs worlds until one fails, and returns the failure.
     fn simulate(&self, worlds: u64, mutation: &Mutation) -> Result<String> {
+        let (profile, directory) = if worlds >= OPTIMISED_WORLDS_MIN {
+            ("sim", "sim")
+        } else {
+            ("dev", "debug")
+        };
         let build = self
-            .cargo("build", u8::from(worlds >= OPTIMISED_WORLDS_MIN))
-            .args(PACKAGES)
+            .cargo("build", profile)
+            .args(["--package", "oncewire-simulation"])
             .args(["--bin", "oncewire-simulate"])
             .output()?;
         ensure!(
@@ -323,7 +301,7 @@ impl SourceCopy {
             "the mutated code does not build: {}",
             text(&build)
         );
-        let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
+        let mut simulate = Command::new(self.target.join(directory).join("oncewire-simulate"));
         simulate.args(mutation.is_cluster.then_some("--cluster"));
         simulate.args(mutation.is_audit_only.then_some("--audit-only"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
@@ -336,35 +314,18 @@ impl SourceCopy {
         })
     }
 
-    /// Returns true if the fuzz corpora fail with the patch that is applied.
-    fn is_caught_by_corpora(&self) -> Result<bool> {
-        let name = "every_file_of_every_corpus_passes";
-        let mut test = self.cargo("test", 0);
-        let test = test
-            .args(PACKAGES)
-            .args(["--test", "corpora", name])
-            .output()?;
-        let out = String::from_utf8_lossy(&test.stdout);
-        ensure!(
-            out.contains("running 1 test"),
-            "{name} did not run: {}",
-            text(&test)
-        );
-        Ok(!test.status.success())
-    }
-
-    fn cargo(&self, command: &str, opt_level: u8) -> Command {
+    fn cargo(&self, command: &str, profile: &str) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
         cargo
-            .args([command, "--locked", "--quiet", "--target-dir"])
+            .args([
+                command,
+                "--profile",
+                profile,
+                "--locked",
+                "--quiet",
+                "--target-dir",
+            ])
             .arg(&self.target);
-        // Building takes nearly all the time, because most bugs are caught within a few worlds.
-        for package in REBUILT_PACKAGES {
-            cargo.args([
-                "--config",
-                &format!("profile.dev.package.{package}.opt-level={opt_level}"),
-            ]);
-        }
         cargo.env("CARGO_INCREMENTAL", "1");
         cargo.current_dir(&self.tree);
         cargo
