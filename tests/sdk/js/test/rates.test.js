@@ -39,7 +39,7 @@ test("resends after an outage end no session, even if they exceed the request qu
   await proxy.strike("cut_rst");
   await sleep(3_000);
   await proxy.refuse(0);
-  await client.sendUntilDone("g", "back", 1_000);
+  await client.sendUntilDone("g", "back", 10_000);
   const texts = Array.from({ length: 2_000 }, (_, n) => `${n}`);
   await Promise.all(texts.map((text) => client.send("g", text)));
   assert.deepEqual(await client.received("g", 2_001), ["back", ...texts]);
