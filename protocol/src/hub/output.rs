@@ -107,6 +107,10 @@ impl Attachment {
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
     /// which the caller must pass to the hub in [`Input::Requests`](super::Input::Requests). A sequence ack
     /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).
+    #[allow(
+        clippy::wildcard_enum_match_arm,
+        reason = "the hub handles all other messages"
+    )]
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {

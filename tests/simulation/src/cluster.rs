@@ -92,10 +92,8 @@ impl World {
             Event::AtHub { at, event, .. } => {
                 let node = &self.nodes[at.node];
                 match event {
-                    HubEvent::Append | HubEvent::CheckpointWritten { .. } => {
-                        node.appends_blocked_until
-                    }
-                    HubEvent::Tail { .. } | HubEvent::Scan { .. } => {
+                    HubEvent::Append | HubEvent::CheckpointWritten => node.appends_blocked_until,
+                    HubEvent::Tail | HubEvent::Scan { .. } => {
                         node.reads_blocked_until.max(node.frozen_until)
                     }
                     _ => node.frozen_until,

@@ -326,23 +326,20 @@ impl Workload for Rewinder {
         _: u64,
         result: CommandResult,
     ) -> Check {
-        match result {
-            Ok(CommandOutcome::Positioned {
-                position,
-                rewind: Some(outcome),
-                ..
-            }) => {
-                let mut sessions = world.hubs[link.hub].oracle.sessions.values();
-                let expected =
-                    sessions.find_map(|session| session.rewinds.get(&position.offset_in(EPOCH)?));
-                check_outcome(
-                    outcome,
-                    expected.ok_or(format!("nothing was rewound at {position}"))?,
-                )?;
-                world.cover(Path::RewindByApplication);
-            }
-            _ => {}
-        }
+        let Ok(CommandOutcome::Positioned {
+            position,
+            rewind: Some(outcome),
+            ..
+        }) = result
+        else {
+            return Ok(());
+        };
+        let mut sessions = world.hubs[link.hub].oracle.sessions.values();
+        let expected =
+            sessions.find_map(|session| session.rewinds.get(&position.offset_in(EPOCH)?));
+        let expected = expected.ok_or(format!("nothing was rewound at {position}"))?;
+        check_outcome(outcome, expected)?;
+        world.cover(Path::RewindByApplication);
         Ok(())
     }
 
