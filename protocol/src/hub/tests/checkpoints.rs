@@ -47,10 +47,10 @@ proptest! {
             for id in [id, (id + 7) % 24] {
                 world.perform(&Action::Log(Step::Command(SelectionSpec::everybody(), Some(id), CommandKind::Refused)));
             }
-            world.perform(&Action::Fold( usize::MAX));
+            world.perform(&Action::Fold(usize::MAX));
             for _ in 0..steps {
                 world.perform(&Action::Step);
-                (0..writes).for_each(|_| world.perform(&Action::WriteDone( true, true)));
+                (0..writes).for_each(|_| world.perform(&Action::WriteDone(true, true)));
             }
             if steps % 4 == 0 {
                 world.perform(&Action::Crash(is_stored));
@@ -69,6 +69,8 @@ enum Action {
     Step,
     /// The hub's write completes: stored, refused, or stored but reported as failed.
     WriteDone(bool, bool),
+    /// The hub completes its round. With single steps alone, few runs would trim a message that a session keeps.
+    FinishRound,
     /// A client sends a sequence ack that is not recorded in the log.
     Acknowledge(&'static str, u64),
     /// A crash. The flag is true if the write in flight is stored.
@@ -82,6 +84,7 @@ fn action() -> impl Strategy<Value = Action> {
         16 => Just(Action::Step),
         16 => (prop::bool::weighted(0.95), any::<bool>())
             .prop_map(|(is_ok, is_stored)| Action::WriteDone(is_ok, is_ok || is_stored)),
+        1 => Just(Action::FinishRound),
         2 => (prop::sample::select(SESSIONS.to_vec()), 0u64..200)
             .prop_map(|(id, sequence_id)| Action::Acknowledge(id, sequence_id)),
         1 => any::<bool>().prop_map(Action::Crash),
@@ -175,6 +178,14 @@ impl World {
                         .unwrap_or(count);
                 }
             }
+            Action::FinishRound => loop {
+                self.perform(&Action::WriteDone(true, true));
+                match self.checkpointer.step(NOW, &self.hub) {
+                    CheckpointStep::Idle => break,
+                    CheckpointStep::Continue => {}
+                    CheckpointStep::Write(changes) => self.write = Some(changes),
+                }
+            },
             Action::Acknowledge(id, sequence_id) => {
                 let hub = &self.hub;
                 if let Some(&key) = hub.sessions.by_connection_id().get(*id) {
