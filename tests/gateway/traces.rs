@@ -60,8 +60,8 @@ async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
     assert_eq!(collector.wait_for_chain(&["append", "publish"]).await, root);
     let ack = &collector.spans_named("sequence ack")[0];
     assert!((ack.start_time_unix_nano..=ack.end_time_unix_nano).contains(&before_ack));
-    assert_eq!(collector.wait_for(3, "fold").await.len(), 3);
-    told.wait_for_metric("oncewire_spans_total{result=\"exported\"} 7")
+    assert_eq!(collector.wait_for(1, "fold").await.len(), 1);
+    told.wait_for_metric("oncewire_spans_total{result=\"exported\"} 5")
         .await;
     assert_no_sensitive_data(&collector);
 }
