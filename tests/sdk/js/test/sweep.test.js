@@ -100,7 +100,7 @@ test("a cut at every byte of a publish and its ack", async (t) => {
     await session.proxy.faultAfter(direction, offset, action);
     const result = await session.client.sendUntilDone(session.group, "once", ACK_ID);
     const report = await sweep.finish(session, ["once"], what);
-    assert.equal(report.faults, 1, what);
+    assert.equal(report.faults, 1, `${what}: ${JSON.stringify(report)}`);
     seen.duplicates += result.isDuplicated ? 1 : 0;
     seen.repeated += result.tries > 1 ? 1 : 0;
   });
