@@ -196,17 +196,8 @@ impl Builder {
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
     pub async fn connect(self) -> Result<Client, Error> {
-        let Self {
-            get_url,
-            mut settings,
-            store,
-            watermark,
-            uses_watermark,
-            tls,
-            on_event,
-            on_frame,
-        } = self;
-        if uses_watermark && settings.acknowledge != Acknowledge::Processed {
+        let mut settings = self.settings;
+        if self.uses_watermark && settings.acknowledge != Acknowledge::Processed {
             // With `Acknowledge::Received`, a message would be acknowledged before the application has saved
             // the message's effect and watermark.
             return Err(Error::invalid(
@@ -226,7 +217,7 @@ impl Builder {
                 "it must be at least 1 ms",
             ));
         }
-        let store = store.map(StoreWriter::new);
+        let store = self.store.map(StoreWriter::new);
         let mut snapshot = match &store {
             Some(store) => store.load().await.map_err(Error::store)?,
             None => Snapshot::default(),
@@ -235,7 +226,7 @@ impl Builder {
             settings.protocol = snapshot.protocol;
         }
         if let Some(recovery) = &snapshot.session.recovery
-            && let Some(watermark) = watermark
+            && let Some(watermark) = self.watermark
             && recovery.connection_id == watermark.connection_id
         {
             snapshot.session.acknowledged =
@@ -248,7 +239,7 @@ impl Builder {
         let stop_reason = Arc::new(OnceLock::new());
         let handle = Handle::new(settings.clone(), command_sender, Arc::clone(&stop_reason));
         let restored_state = snapshot.state.clone();
-        let dialer = Dialer::new(get_url, tls, settings.protocol);
+        let dialer = Dialer::new(self.get_url, self.tls, settings.protocol);
         let setup = Setup {
             settings,
             dialer,
@@ -257,8 +248,8 @@ impl Builder {
             messages,
             stop_reason,
             ready,
-            on_event,
-            on_frame,
+            on_event: self.on_event,
+            on_frame: self.on_frame,
         };
         let capacity_for = |request: &_| {
             let bytes = handle.check(request).unwrap_or_default();

@@ -60,12 +60,12 @@ impl Client {
     /// Fails if `group` is not a valid group name. Fails with the name `Forbidden` if the session lacks the
     /// permission to join or leave the group.
     pub async fn join(&self, group: &str) -> Result<Ack, Error> {
-        self.request(Upstream::JoinGroup {
+        let request = Upstream::JoinGroup {
             group: group_name(group)?,
             ack_id: UNASSIGNED,
             rewind: None,
-        })
-        .await
+        };
+        self.handle.request(request, None).await
     }
 
     /// Joins a group that keeps history, and first gets earlier messages: the newest ones (`"20"`), those of
@@ -79,12 +79,12 @@ impl Client {
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
         let group = group_name(group)?;
         let rewind = Some(rewind.into());
-        self.request(Upstream::JoinGroup {
+        let request = Upstream::JoinGroup {
             group,
             ack_id: UNASSIGNED,
             rewind,
-        })
-        .await
+        };
+        self.handle.request(request, None).await
     }
 
     /// Leaves a group.
@@ -92,11 +92,11 @@ impl Client {
     /// # Errors
     /// Fails as [`Client::join`] does.
     pub async fn leave(&self, group: &str) -> Result<Ack, Error> {
-        self.request(Upstream::LeaveGroup {
+        let request = Upstream::LeaveGroup {
             group: group_name(group)?,
             ack_id: UNASSIGNED,
-        })
-        .await
+        };
+        self.handle.request(request, None).await
     }
 
     /// Publishes a message, and waits until the gateway has stored it.
@@ -124,9 +124,7 @@ impl Client {
         content: impl Into<Content>,
     ) -> Result<PendingAck, Error> {
         let (request, state) = self.publish_request(group, content.into())?;
-        self.handle
-            .enqueue(request, AckIdSource::Counter, state)
-            .await
+        self.handle.enqueue(request, state).await
     }
 
     /// Like [`Client::enqueue`], but fails instead of waiting.
@@ -162,10 +160,7 @@ impl Client {
             metadata,
             ack_id: UNASSIGNED,
         };
-        self.handle
-            .enqueue(request, AckIdSource::Counter, state)
-            .await?
-            .await
+        self.handle.request(request, state).await
     }
 
     /// Calls the hub's event handler and returns its response. Dropping the future asks the gateway to cancel
@@ -385,14 +380,6 @@ impl Client {
                 should_keep_session: false,
                 reply,
             })
-            .await
-    }
-
-    /// Submits a request under the next ack id, and waits for its outcome.
-    async fn request(&self, request: Upstream) -> Result<Ack, Error> {
-        self.handle
-            .enqueue(request, AckIdSource::Counter, None)
-            .await?
             .await
     }
 

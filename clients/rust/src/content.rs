@@ -26,20 +26,12 @@ pub struct Content {
 impl Content {
     /// Creates text.
     pub fn text(text: impl Into<String>) -> Self {
-        Payload {
-            kind: PayloadKind::Text,
-            bytes: text.into().into(),
-        }
-        .into()
+        Self::new(PayloadKind::Text, text.into())
     }
 
     /// Creates binary data.
     pub fn binary(bytes: impl Into<Bytes>) -> Self {
-        Payload {
-            kind: PayloadKind::Binary,
-            bytes: bytes.into(),
-        }
-        .into()
+        Self::new(PayloadKind::Binary, bytes)
     }
 
     /// Serializes `value` as JSON. A client can't send a bare `null`.
@@ -48,11 +40,12 @@ impl Content {
     /// Fails with [`Error::Invalid`] if `value` has no JSON form.
     pub fn json(value: &impl serde::Serialize) -> Result<Self, Error> {
         let bytes = serde_json::to_vec(value).map_err(|error| Error::invalid("JSON", error))?;
-        Ok(Payload {
-            kind: PayloadKind::Json,
-            bytes: bytes.into(),
-        }
-        .into())
+        Ok(Self::new(PayloadKind::Json, bytes))
+    }
+
+    fn new(kind: PayloadKind, bytes: impl Into<Bytes>) -> Self {
+        let bytes = bytes.into();
+        Self::from(Payload { kind, bytes })
     }
 
     /// Sets the message id, or the id of an invocation.
@@ -192,10 +185,6 @@ impl From<Vec<u8>> for Content {
 
 impl From<serde_json::Value> for Content {
     fn from(value: serde_json::Value) -> Self {
-        Payload {
-            kind: PayloadKind::Json,
-            bytes: value.to_string().into(),
-        }
-        .into()
+        Self::new(PayloadKind::Json, value.to_string())
     }
 }

@@ -133,16 +133,20 @@ impl Handle {
             .await;
     }
 
-    /// Checks a request, waits for capacity, and submits it.
+    /// Like `enqueue`, but also waits for the request's outcome.
+    pub async fn request(&self, request: Upstream, state: Option<Bytes>) -> Result<Ack, Error> {
+        self.enqueue(request, state).await?.await
+    }
+
+    /// Checks a request, waits for capacity, and submits it under the next ack id.
     pub async fn enqueue(
         &self,
         request: Upstream,
-        ack_id: AckIdSource,
         state: Option<Bytes>,
     ) -> Result<PendingAck, Error> {
         let bytes = self.check(&request)?;
         self.with_capacity(bytes, |capacity| {
-            self.submit(request, ack_id, state, Some(capacity))
+            self.submit(request, AckIdSource::Counter, state, Some(capacity))
         })
         .await
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oncewire_protocol::wire::{GroupName, Upstream};
 use tokio::sync::watch;
 
-use crate::command::{AckIdSource, Command};
+use crate::command::Command;
 use crate::error::Error;
 use crate::handle::{DropNotifier, Handle, UNASSIGNED};
 use crate::roster::{Member, Roster};
@@ -35,19 +35,13 @@ impl Presence {
             group: group.clone(),
             ack_id: UNASSIGNED,
         };
-        for request in [
-            leave,
-            Upstream::JoinGroup {
-                group,
-                ack_id: UNASSIGNED,
-                rewind: None,
-            },
-        ] {
-            handle
-                .enqueue(request, AckIdSource::Counter, None)
-                .await?
-                .await?;
-        }
+        handle.request(leave, None).await?;
+        let join = Upstream::JoinGroup {
+            group,
+            ack_id: UNASSIGNED,
+            rewind: None,
+        };
+        handle.request(join, None).await?;
         Ok(presence)
     }
 

@@ -34,8 +34,6 @@
 mod compile;
 mod evaluate;
 mod expression;
-#[cfg(test)]
-mod interpreter;
 mod parse;
 mod program;
 #[cfg(test)]
@@ -82,28 +80,6 @@ pub trait Subject {
     fn group_count(&self) -> usize;
     /// Returns true if the connection is in `group`.
     fn is_in_group(&self, group: &str) -> bool;
-}
-
-impl<S: Subject> Subject for &S {
-    fn connection_id(&self) -> &str {
-        (**self).connection_id()
-    }
-
-    fn user_id(&self) -> Option<&str> {
-        (**self).user_id()
-    }
-
-    fn protocol(&self) -> Option<&str> {
-        (**self).protocol()
-    }
-
-    fn group_count(&self) -> usize {
-        (**self).group_count()
-    }
-
-    fn is_in_group(&self, group: &str) -> bool {
-        (**self).is_in_group(group)
-    }
 }
 
 /// A validated, compiled filter. `Debug` shows only its size, because the text may contain user ids.
@@ -248,7 +224,7 @@ impl Filter {
             .groups()
             .map(|group| u64::from(subject.is_in_group(group)))
             .collect();
-        self.select(&[subject], &members).0 != 0
+        self.select(std::slice::from_ref(subject), &members).0 != 0
     }
 
     /// Returns index lookups that together contain every connection that the filter can select, or `None` if

@@ -1,4 +1,5 @@
 mod compiled;
+mod interpreter;
 mod text;
 
 use std::collections::BTreeSet;

@@ -82,7 +82,7 @@ pub use input::{
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, PullRequest, ResumeOptions,
     ResumeRequest, SessionHandle, SocketEnd,
 };
-pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
+pub use inspect::list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};
 pub use inspect::stats::{Stats, StreamStats, Traffic};
 pub use inspect::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use output::{
@@ -435,7 +435,7 @@ impl Hub {
         recipients: Vec<SessionKey>,
     ) {
         let previous_offset = self.state.applied();
-        let validated = apply::validate(
+        let validated = apply::begin_record(
             &mut self.state,
             &mut self.sessions,
             offset,
@@ -476,52 +476,29 @@ impl Hub {
         &'a mut self,
         record: &'a ValidatedRecord,
     ) -> (ApplyContext<'a>, &'a mut Features) {
-        let Self {
-            state,
-            sessions,
-            budget,
-            effects,
-            features,
-            ..
-        } = self;
-        (
-            ApplyContext::new(record, state, sessions, budget, effects),
-            features,
-        )
+        let ctx = ApplyContext::new(
+            record,
+            &self.state,
+            &mut self.sessions,
+            &self.budget,
+            &mut self.effects,
+        );
+        (ctx, &mut self.features)
     }
 
     /// Borrows the parts of the hub that the live side may use.
     #[inline]
     fn dispatcher(&mut self, now: Time) -> Dispatcher<'_> {
-        let Self {
-            config,
-            rate_limits,
-            budget,
-            state,
-            sessions,
-            features,
-            expiry,
-            eviction,
-            ..
-        } = self;
-        let Effects {
-            outputs,
-            wakers,
-            changes,
-            overflowed,
-            stats,
-            ..
-        } = &mut self.effects;
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
-            notify_disconnected: features.webhooks.should_notify(),
-            config,
-            rate_limits,
+            notify_disconnected: self.features.webhooks.should_notify(),
+            config: &self.config,
+            rate_limits: &self.rate_limits,
             epoch: &self.epoch,
-            budget,
-            state,
-            sessions,
+            budget: &self.budget,
+            state: &self.state,
+            sessions: &mut self.sessions,
             user_rates: &mut self.user_rates,
             user_limit: &mut self.user_limit,
             role: &mut self.role,
@@ -531,17 +508,17 @@ impl Hub {
             handoffs: &mut self.handoffs,
             reports: &mut self.reports,
             backpressure: &mut self.backpressure,
-            outputs,
-            wakers,
-            overflowed,
-            stats,
+            outputs: &mut self.effects.outputs,
+            wakers: &mut self.effects.wakers,
+            overflowed: &mut self.effects.overflowed,
+            stats: &mut self.effects.stats,
         };
         Dispatcher {
             ctx,
-            features,
-            expiry,
-            eviction,
-            changes,
+            features: &mut self.features,
+            expiry: &mut self.expiry,
+            eviction: &mut self.eviction,
+            changes: &mut self.effects.changes,
         }
     }
 }

@@ -104,24 +104,6 @@ impl Timers {
         self.entries.remove(&(deadline, timer));
     }
 
-    #[cfg(test)]
-    pub fn contains(&self, deadline: Time, timer: Timer) -> bool {
-        self.entries.contains(&(deadline, timer))
-    }
-
-    #[cfg(test)]
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    #[cfg(test)]
-    pub fn count_of(&self, timer: Timer) -> usize {
-        self.entries
-            .iter()
-            .filter(|(_, candidate)| *candidate == timer)
-            .count()
-    }
-
     pub fn next_deadline(&self) -> Option<Time> {
         self.entries.first().map(|(deadline, _)| *deadline)
     }
@@ -132,5 +114,27 @@ impl Timers {
             return None;
         }
         self.entries.pop_first().map(|(_, timer)| timer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Time, Timer, Timers};
+
+    impl Timers {
+        pub fn contains(&self, deadline: Time, timer: Timer) -> bool {
+            self.entries.contains(&(deadline, timer))
+        }
+
+        pub fn len(&self) -> usize {
+            self.entries.len()
+        }
+
+        pub fn count_of(&self, timer: Timer) -> usize {
+            self.entries
+                .iter()
+                .filter(|(_, candidate)| *candidate == timer)
+                .count()
+        }
     }
 }

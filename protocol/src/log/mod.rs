@@ -34,14 +34,14 @@
 
 mod checkpoint;
 mod counter_set;
-#[cfg(test)]
-mod fixtures;
 mod hub_time;
 mod ownership;
 mod position;
 mod proposer;
 mod records;
 mod rewind;
+#[cfg(test)]
+mod tests;
 
 pub use checkpoint::{
     AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
@@ -49,9 +49,9 @@ pub use checkpoint::{
     HistoryMessage, HubCheckpoint, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
     OffsetRange, OpenMessage, OpenState, PermissionRulesCheckpoint, PublishCounts,
     REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
-    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint,
-    SequenceIdsCheckpoint, SessionCheckpoint, SubscriptionCheckpoint, SubscriptionCounts, Worker,
-    chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
+    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
+    SessionCheckpoint, SubscriptionCheckpoint, SubscriptionCounts, Worker, chunk_of,
+    decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;

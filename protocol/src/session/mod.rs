@@ -46,7 +46,7 @@ pub use memory::{
 };
 pub use outbox::{
     AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox,
-    Ping, SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
+    Ping, SentItem, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};

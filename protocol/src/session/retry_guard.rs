@@ -126,7 +126,10 @@ impl RetryGuard {
 
     /// Forgets the requests whose records are in a range of offsets.
     pub fn remove(&mut self, offsets: RangeInclusive<Offset>) {
-        let Some(list) = self.list.as_mut().filter(|_| !offsets.is_empty()) else {
+        if offsets.is_empty() {
+            return;
+        }
+        let Some(list) = &mut self.list else {
             return;
         };
         let start = list
@@ -146,7 +149,9 @@ impl RetryGuard {
     /// Starts the guard period, because a socket has resumed the session.
     pub fn on_resume(&mut self, now: Time) {
         self.period_start = now;
-        self.list.iter_mut().for_each(|list| list.stopped_at = None);
+        if let Some(list) = &mut self.list {
+            list.stopped_at = None;
+        }
     }
 
     /// Returns the last time at which a request may arrive and still claim a suspect, or time 0 if the guard
@@ -304,16 +309,11 @@ impl RetryGuard {
     /// `period_ms` is the length of the guard period.
     pub fn next_ping(&self, now: Time, period_ms: u64) -> Option<Ping> {
         let list = self.list.as_ref()?;
-        let last_suspect = list
-            .suspects
-            .keys()
-            .next_back()
-            .filter(|_| now > self.period_end(period_ms));
-        let through = list
-            .recent
-            .back()
-            .map(|(offset, _)| offset)
-            .or(last_suspect)?;
+        let through = match list.recent.back() {
+            Some((offset, _)) => offset,
+            None if now > self.period_end(period_ms) => list.suspects.keys().next_back()?,
+            None => return None,
+        };
         Some(Ping {
             through: *through,
             sent_at: now,
@@ -343,9 +343,10 @@ impl RetryGuard {
             .back()
             .map(|(offset, _)| offset)
             .or(last_suspect)?;
-        let first = last_suspect
-            .filter(|_| !is_over)
-            .map_or(1, |offset| offset.0.saturating_add(1));
+        let first = match last_suspect {
+            Some(offset) if !is_over => offset.0.saturating_add(1),
+            _ => 1,
+        };
         Some(Offset(first)..=ping.through.min(*last)).filter(|offsets| !offsets.is_empty())
     }
 }

@@ -197,25 +197,22 @@ fn validate_name(
     extra_chars: &str,
     allowed: &'static str,
 ) -> Result<(), NameError> {
-    let Some(first) = name.chars().next() else {
-        return Err(NameError::Blank);
-    };
     if name.trim().is_empty() {
         return Err(NameError::Blank);
     }
     if name.len() > chars_max {
         return Err(NameError::TooLong);
     }
-    let is_invalid = |c: &char| !c.is_ascii_alphanumeric() && !extra_chars.contains(*c);
-    let invalid_char = if first.is_ascii_alphabetic() {
-        name.chars().find(is_invalid)
-    } else {
-        Some(first)
-    };
-    match invalid_char {
-        Some(character) => Err(NameError::BadCharacter { character, allowed }),
-        None => Ok(()),
+    for (index, character) in name.char_indices() {
+        let is_allowed = match index {
+            0 => character.is_ascii_alphabetic(),
+            _ => character.is_ascii_alphanumeric() || extra_chars.contains(character),
+        };
+        if !is_allowed {
+            return Err(NameError::BadCharacter { character, allowed });
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -138,24 +138,14 @@ impl Driver {
         snapshot: Snapshot,
         capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
-        let Setup {
-            settings,
-            dialer,
-            store,
-            commands,
-            messages,
-            stop_reason,
-            ready,
-            on_event,
-            on_frame,
-        } = setup;
+        let settings = setup.settings;
         let processed = snapshot.session.acknowledged;
-        let mut session = Session::new(&settings, snapshot.session, on_event, capacity_for);
+        let mut session = Session::new(&settings, snapshot.session, setup.on_event, capacity_for);
         Self {
-            commands,
-            connection: Connection::new(dialer, on_frame),
+            commands: setup.commands,
+            connection: Connection::new(setup.dialer, setup.on_frame),
             inbox: Inbox::new(
-                messages,
+                setup.messages,
                 settings.backlog_bytes_max,
                 processed,
                 snapshot.state,
@@ -166,10 +156,10 @@ impl Driver {
             streams: Streams::default(),
             workers: Workers::restore(&mut session, snapshot.jobs),
             session,
-            store,
+            store: setup.store,
             write: None,
             timer: Box::pin(tokio::time::sleep_until(Instant::now())),
-            ready: Some(ready),
+            ready: Some(setup.ready),
             unknown: Vec::new(),
             is_ignoring_messages: false,
             has_raw_subscription: false,
@@ -178,7 +168,7 @@ impl Driver {
                 &Upstream::Ping,
             ),
             stop: None,
-            stop_reason,
+            stop_reason: setup.stop_reason,
             settings,
         }
     }

@@ -93,7 +93,9 @@ mod tests {
         let payload = |ping: u8| vec![ping; PONGS_BYTES_MAX / usize::from(PINGS_MAX) - 2];
         let pongs_for = |pings: std::ops::Range<u8>| {
             let mut pongs = PongQueue::default();
-            pings.for_each(|ping| pongs.push(&payload(ping)));
+            for ping in pings {
+                pongs.push(&payload(ping));
+            }
             pongs
         };
         let written_ids = |mut pongs: PongQueue| {

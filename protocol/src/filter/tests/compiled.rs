@@ -4,7 +4,7 @@ use proptest::collection::{btree_set, vec};
 use proptest::option;
 use proptest::sample::select;
 
-use super::super::{interpreter, parse};
+use super::super::parse;
 use super::*;
 
 #[derive(Debug)]

@@ -30,7 +30,7 @@ use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 ///
 /// A session restored from a checkpoint may already include the record's effect. The result leaves out such
 /// sessions, so that the record is not applied to them twice.
-pub fn validate(
+pub fn begin_record(
     state: &mut HubState,
     table: &mut SessionTable,
     offset: Offset,

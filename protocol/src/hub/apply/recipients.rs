@@ -259,7 +259,7 @@ fn candidates_from_indexes(
     Some(keys)
 }
 
-impl Subject for Session {
+impl Subject for &Session {
     fn connection_id(&self) -> &str {
         self.identity.connection_id.as_str()
     }

@@ -62,15 +62,6 @@ pub struct SessionSummary {
     pub outbox_millionths: u64,
 }
 
-/// An entry in a list of group members.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The session's connection id.
-    pub connection_id: ConnectionId,
-    /// The session's user, if any.
-    pub user_id: Option<UserId>,
-}
-
 impl Hub {
     /// Returns up to `count_max` of a group's members, in connection id order, starting after the id `after`.
     /// Sessions that are finishing their last requests or ending are left out.
@@ -79,7 +70,7 @@ impl Hub {
         group: &GroupName,
         after: Option<&ConnectionId>,
         count_max: usize,
-    ) -> Vec<Member> {
+    ) -> Vec<SessionIdentity> {
         let sessions = self
             .sessions
             .keys_in_group(group.as_str())
@@ -95,11 +86,7 @@ impl Hub {
             rows.truncate(count_max);
         }
         rows.sort_unstable_by_key(|identity| &identity.connection_id);
-        let to_member = |identity: SessionIdentity| Member {
-            connection_id: identity.connection_id,
-            user_id: identity.user_id,
-        };
-        rows.into_iter().cloned().map(to_member).collect()
+        rows.into_iter().cloned().collect()
     }
 
     /// Returns the page of sessions after the id `after`. If `group` is set, the page is filtered to that

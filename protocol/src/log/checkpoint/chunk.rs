@@ -67,7 +67,7 @@ pub struct SessionCheckpoint {
     pub token_expiry: Option<TokenExpiry>,
     /// The state that determines the next sequence id.
     #[n(9)]
-    pub sequence_ids: SequenceIdsCheckpoint,
+    pub sequence_ids: SequenceIdGenerator,
     /// The sequence id and the location in the log of each unacknowledged message, oldest first.
     #[cbor(n(10), with = "cbor::deltas")]
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
@@ -181,9 +181,9 @@ pub struct PermissionRulesCheckpoint {
     pub denied: Vec<GroupName>,
 }
 
-/// The state of a session's sequence id generator (R2).
+/// A session's sequence id generator (R2): the last assigned id, and the amount delivered since the last jump.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-pub struct SequenceIdsCheckpoint {
+pub struct SequenceIdGenerator {
     /// The last sequence id assigned, or 0 if there is none.
     #[n(0)]
     pub last: SequenceId,

@@ -33,7 +33,7 @@ mod tests;
 
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
-    ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,
+    ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdGenerator, SessionCheckpoint,
 };
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
@@ -164,7 +164,10 @@ impl CheckpointKey {
     pub fn parse(key: &str) -> Option<Self> {
         let parse_number = |text: &str, digits: usize| {
             let is_decimal = text.len() >= digits && text.bytes().all(|b| b.is_ascii_digit());
-            text.parse::<u64>().ok().filter(|_| is_decimal)
+            if !is_decimal {
+                return None;
+            }
+            text.parse::<u64>().ok()
         };
         if key == "hub" {
             return Some(Self::Hub);

@@ -219,7 +219,7 @@ mod tests {
                 digest: RequestDigest { id, fingerprint },
                 time: Time(time),
                 first_sent_at: is_repeatable.then_some(first_sent_at),
-                refusal: refusal.filter(|_| is_repeatable),
+                refusal: if is_repeatable { refusal } else { None },
                 offset: Default::default(),
             },
         )

@@ -53,7 +53,9 @@ impl Fingerprint {
                 ack_id: _,
             } => {
                 head.tag(1).text(group.as_str());
-                rewind.iter().for_each(|rewind| _ = head.text(rewind));
+                if let Some(rewind) = rewind {
+                    head.text(rewind);
+                }
                 head.finish(&[])
             }
             Upstream::LeaveGroup { group, ack_id: _ } => {
@@ -198,10 +200,9 @@ impl RequestDigest {
         let id = Self::message_id(body, id_key)?;
         let mut head = Head(Vec::with_capacity(128));
         let (payload, metadata) = if let Body::Message(MessageRecord::Published(published)) = body {
-            published
-                .groups
-                .iter()
-                .for_each(|group| _ = head.tag(1).text(group.as_str()));
+            for group in &published.groups {
+                head.tag(1).text(group.as_str());
+            }
             (&published.payload, &published.metadata)
         } else if let Body::Message(MessageRecord::Sent(sent)) = body {
             head.selection(&sent.selection);
@@ -293,26 +294,19 @@ impl Head {
             .number(delay_seconds.unwrap_or_default().into())
     }
 
-    fn selection(
-        &mut self,
-        Selection {
-            audience,
-            excluded,
-            filter,
-        }: &Selection,
-    ) {
-        match audience {
+    fn selection(&mut self, selection: &Selection) {
+        match &selection.audience {
             Audience::Group(group) => self.tag(1).text(group.as_str()),
             Audience::User(user_id) => self.tag(2).text(user_id.as_str()),
             Audience::Connection(id) => self.tag(3).text(id.as_str()),
             Audience::All => self.tag(4),
         };
-        excluded
-            .iter()
-            .for_each(|id| _ = self.tag(5).text(id.as_str()));
-        filter
-            .iter()
-            .for_each(|filter| _ = self.tag(6).text(filter.as_str()));
+        for id in &selection.excluded {
+            self.tag(5).text(id.as_str());
+        }
+        if let Some(filter) = &selection.filter {
+            self.tag(6).text(filter.as_str());
+        }
     }
 
     /// Adds the payload's kind to the head, and returns the fingerprint of head and payload.

@@ -105,14 +105,6 @@ impl IdempotencyKey {
 impl RequestDigest {
     /// Hashes a request.
     pub fn of(parts: RequestParts<'_>) -> Self {
-        let RequestParts {
-            id,
-            client_id,
-            method,
-            target,
-            headers,
-            body,
-        } = parts;
         let mut hash = Xxh3::new();
         let write_number =
             |hash: &mut Xxh3, number: usize| hash.update(&(number as u64).to_le_bytes());
@@ -120,21 +112,21 @@ impl RequestDigest {
             write_number(hash, text.len());
             hash.update(text);
         };
-        for part in [id, method, target] {
+        for part in [parts.id, parts.method, parts.target] {
             write_text(&mut hash, part.as_bytes());
         }
-        write_number(&mut hash, headers.len());
-        for (name, value) in headers {
+        write_number(&mut hash, parts.headers.len());
+        for (name, value) in parts.headers {
             write_text(&mut hash, name.as_bytes());
             write_text(&mut hash, value);
         }
-        hash.update(body);
-        let id = match client_id {
-            None => xxh3_128(id.as_bytes()),
+        hash.update(parts.body);
+        let id = match parts.client_id {
+            None => xxh3_128(parts.id.as_bytes()),
             Some(client_id) => {
                 let mut hash = Xxh3::new();
                 write_text(&mut hash, client_id.as_bytes());
-                hash.update(id.as_bytes());
+                hash.update(parts.id.as_bytes());
                 hash.digest128()
             }
         };

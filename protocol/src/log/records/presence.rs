@@ -177,7 +177,10 @@ impl NotificationsSent {
     /// If the record suspends or resumes a group, returns that group, paired with true for a suspension and
     /// false for a resumption.
     pub fn suspension(&self) -> Option<(&GroupName, bool)> {
-        let message = self.messages.first().filter(|_| self.changes_suspension)?;
+        if !self.changes_suspension {
+            return None;
+        }
+        let message = self.messages.first()?;
         Some((&message.group, message.is_suspended))
     }
 

@@ -17,27 +17,23 @@ pub struct ShareCharge {
 impl ShareCharge {
     /// Returns an empty charge to the share for hub-wide state.
     pub fn hub_state(budget: &Arc<MemoryBudget>) -> Self {
-        Self {
-            budget: Arc::clone(budget),
-            adjust: MemoryBudget::adjust_hub_state_bytes,
-            bytes: 0,
-        }
+        Self::new(budget, MemoryBudget::adjust_hub_state_bytes)
     }
 
     /// Returns an empty charge to the share for history.
     pub fn history(budget: &Arc<MemoryBudget>) -> Self {
-        Self {
-            budget: Arc::clone(budget),
-            adjust: MemoryBudget::adjust_history_bytes,
-            bytes: 0,
-        }
+        Self::new(budget, MemoryBudget::adjust_history_bytes)
     }
 
     /// Returns an empty charge to the share for pending notifications.
     pub fn notifications(budget: &Arc<MemoryBudget>) -> Self {
+        Self::new(budget, MemoryBudget::adjust_notification_bytes)
+    }
+
+    fn new(budget: &Arc<MemoryBudget>, adjust: fn(&MemoryBudget, isize)) -> Self {
         Self {
             budget: Arc::clone(budget),
-            adjust: MemoryBudget::adjust_notification_bytes,
+            adjust,
             bytes: 0,
         }
     }

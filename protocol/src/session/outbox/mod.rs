@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use super::limits::shrink_if_empty;
 use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
-use crate::log::SequenceIdsCheckpoint;
+use crate::log::SequenceIdGenerator;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 use counts::Departures;
 use resume_check::ResumeCheck;
@@ -44,7 +44,6 @@ use resume_check::ResumeCheck;
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
-pub use sequence_ids::SequenceIdGenerator;
 pub use shared_message::SharedMessage;
 pub use transmit::{SentItem, TransmitStatus};
 
@@ -268,11 +267,11 @@ impl Outbox {
         subprotocol: Subprotocol,
         limits: OutboxLimits,
         request_limits: RequestLimits,
-        ids: SequenceIdsCheckpoint,
+        ids: SequenceIdGenerator,
         unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
     ) -> Self {
         let mut outbox = Self::new(subprotocol, limits, request_limits);
-        outbox.ids = SequenceIdGenerator::restore(ids);
+        outbox.ids = ids;
         outbox.entries = unacknowledged
             .map(|(id, message)| Entry {
                 id,
@@ -362,8 +361,8 @@ impl Outbox {
     }
 
     /// Returns the state of the sequence id generator, for a checkpoint.
-    pub fn sequence_ids(&self) -> SequenceIdsCheckpoint {
-        self.ids.to_checkpoint()
+    pub fn sequence_ids(&self) -> SequenceIdGenerator {
+        self.ids
     }
 
     /// Starts the resume check, unless it is running already.

@@ -3,7 +3,7 @@
 //! The ids normally rise by one. At intervals they jump by `JUMP_SIZE`, to prompt the client to acknowledge
 //! immediately.
 
-use crate::log::SequenceIdsCheckpoint;
+use crate::log::SequenceIdGenerator;
 use crate::wire::SequenceId;
 
 /// The size of a jump. The official JavaScript client acknowledges immediately when an id is more than 300
@@ -13,14 +13,6 @@ pub const JUMP_SIZE: u64 = 301;
 pub const JUMP_DELIVERIES: u32 = 128;
 /// The payload bytes after which the id jumps, if that comes before `JUMP_DELIVERIES` deliveries.
 pub const JUMP_PAYLOAD_BYTES: u64 = 4 * 1024 * 1024;
-
-/// A session's sequence id generator: the last assigned id, and the amount delivered since the last jump.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct SequenceIdGenerator {
-    last: SequenceId,
-    deliveries: u32,
-    payload_bytes: u64,
-}
 
 impl SequenceIdGenerator {
     /// Assigns and returns the id for a delivery with a payload of `payload_bytes` bytes.
@@ -37,24 +29,6 @@ impl SequenceIdGenerator {
         self.deliveries += 1;
         self.payload_bytes += payload_bytes as u64;
         self.last
-    }
-
-    /// Returns the generator's state, for a checkpoint.
-    pub fn to_checkpoint(&self) -> SequenceIdsCheckpoint {
-        SequenceIdsCheckpoint {
-            last: self.last,
-            deliveries: self.deliveries,
-            payload_bytes: self.payload_bytes,
-        }
-    }
-
-    /// Restores the generator from a checkpoint.
-    pub fn restore(stored: SequenceIdsCheckpoint) -> Self {
-        Self {
-            last: stored.last,
-            deliveries: stored.deliveries,
-            payload_bytes: stored.payload_bytes,
-        }
     }
 
     /// Returns the last assigned id, or 0 if there is none yet.

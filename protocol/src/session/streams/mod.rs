@@ -104,9 +104,9 @@ impl SessionStreams {
     /// Restores the ended streams of a checkpoint, oldest first. Returns `None` if there are none.
     pub fn restore(ended: Vec<EndedStream>) -> Option<Box<Self>> {
         let mut streams: Option<Box<Self>> = None;
-        ended
-            .into_iter()
-            .for_each(|stream| streams.get_or_insert_default().apply_end(stream));
+        for stream in ended {
+            streams.get_or_insert_default().apply_end(stream);
+        }
         streams
     }
 
@@ -159,9 +159,9 @@ impl SessionStreams {
 
     /// Stops each stream's idle timeout, until the caller sets its `active_at` again.
     pub fn reset_idle_timeouts(&mut self) {
-        self.progress
-            .values_mut()
-            .for_each(|progress| progress.active_at = None);
+        for progress in self.progress.values_mut() {
+            progress.active_at = None;
+        }
     }
 
     /// Call this after `apply_end` if this gateway holds the session. It marks the end of that stream as due
@@ -243,11 +243,16 @@ impl SessionStreams {
     /// open.
     pub fn finish_batch(&mut self, open: &OpenStreamsById, mut send: impl FnMut(Downstream)) {
         for (id, progress) in &mut self.progress {
-            if std::mem::take(&mut progress.owes_ack) && progress.failure.is_none() {
-                open.get(id).map(stream_ack).into_iter().for_each(&mut send);
+            if std::mem::take(&mut progress.owes_ack)
+                && progress.failure.is_none()
+                && let Some(stream) = open.get(id)
+            {
+                send(stream_ack(stream));
             }
         }
-        self.refusal.take().into_iter().for_each(send);
+        if let Some(refusal) = self.refusal.take() {
+            send(refusal);
+        }
     }
 }
 

@@ -119,7 +119,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
                 invocation_id: operation_id(invoke.invocation_id, "invocation_id")?,
                 event: EventName::new(&invoke.event)?,
                 payload: payload(frame, invoke.data)?,
-                metadata: metadata(&invoke.metadata)?,
+                metadata: Metadata::new(&invoke.metadata)?,
             })
         }
         Request::CancelInvocation(cancel) => Ok(Upstream::CancelInvocation {
@@ -135,16 +135,11 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             stream_request(data.stream_id, action, None)
         }
         Request::StreamEnd(end) => {
-            let error = end.error.map(
-                |schema::stream_end::Error {
-                     message,
-                     user_error_code,
-                 }| StreamError {
-                    name: ErrorName::UserError,
-                    message: message.unwrap_or_default(),
-                    user_error_code,
-                },
-            );
+            let error = end.error.map(|error| StreamError {
+                name: ErrorName::UserError,
+                message: error.message.unwrap_or_default(),
+                user_error_code: error.user_error_code,
+            });
             stream_request(end.stream_id, StreamAction::End(error.map(Box::new)), None)
         }
         Request::SetGroupState(schema::SetGroupState { group, ack_id, .. })
@@ -302,7 +297,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             Downstream::InvokeResponse(Box::new(InvokeResponse {
                 invocation_id: response.invocation_id,
                 payload: payload(frame, response.data)?,
-                metadata: metadata(&response.metadata)?,
+                metadata: Metadata::new(&response.metadata)?,
                 is_duplicate: response.duplicate,
             }))
         }
@@ -335,7 +330,7 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
             group,
             no_echo: send.no_echo.unwrap_or(false),
             ttl_seconds: ttl_seconds(send.ttl_seconds)?,
-            metadata: metadata(&send.metadata)?,
+            metadata: Metadata::new(&send.metadata)?,
             idle_timeout_ms: stream.idle_timeout_ms.unwrap_or(STREAM_IDLE_MS_DEFAULT),
         };
         let has_data = payload(frame, send.data)?.is_some_and(|payload| !payload.bytes.is_empty());
@@ -374,25 +369,15 @@ fn stream_id(id: String) -> Result<StreamId, DecodeError> {
 }
 
 fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeError> {
-    let error = position.error.map(
-        |schema::stream_position::Error {
-             name,
-             message,
-             user_error_code,
-         }| {
-            StreamError {
-                name: ErrorName::from_wire(&name),
-                message,
-                user_error_code,
-            }
-        },
-    );
-    let number = position.stream_sequence_id;
-    let is_end = position.end_of_stream.unwrap_or(false);
+    let error = position.error.map(|error| StreamError {
+        name: ErrorName::from_wire(&error.name),
+        message: error.message,
+        user_error_code: error.user_error_code,
+    });
     Ok(StreamPart {
         stream_id: stream_id(position.stream_id)?,
-        number,
-        is_end,
+        number: position.stream_sequence_id,
+        is_end: position.end_of_stream.unwrap_or(false),
         error,
     })
 }
@@ -465,9 +450,9 @@ fn content(
     entries: &BTreeMap<String, String>,
 ) -> Result<(Payload, Metadata), DecodeError> {
     match payload(frame, data)? {
-        Some(payload) => Ok((payload, metadata(entries)?)),
+        Some(payload) => Ok((payload, Metadata::new(entries)?)),
         None if entries.is_empty() => Err(DecodeError::Property("data")),
-        None => Ok((Payload::empty_text(), metadata(entries)?)),
+        None => Ok((Payload::empty_text(), Metadata::new(entries)?)),
     }
 }
 
@@ -493,8 +478,4 @@ fn payload(
         Bytes::copy_from_slice(&bytes)
     };
     Ok(Some(Payload { kind, bytes }))
-}
-
-fn metadata(entries: &BTreeMap<String, String>) -> Result<Metadata, DecodeError> {
-    Ok(Metadata::new(entries)?)
 }

@@ -199,11 +199,10 @@ impl RecordBuilder<'_> {
         // For each group, the index in `sent.messages` of the message that lists its members. All watchers
         // that need the list become recipients of that one message.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
-        let entries = queue
-            .iter_from(0)
-            .map(|(_, entry)| entry)
-            .take(NOTIFICATIONS_PER_RECORD_MAX);
-        for entry in entries.take_while(|entry| entry.notification.offset <= self.at) {
+        for (_, entry) in queue.iter_from(0).take(NOTIFICATIONS_PER_RECORD_MAX) {
+            if entry.notification.offset > self.at {
+                break;
+            }
             let key = entry.notification.key();
             let group = &entry.notification.group;
             let kind = entry.notification.kind;
@@ -228,28 +227,36 @@ impl RecordBuilder<'_> {
                 }
                 break;
             }
-            let list = if kind == PresenceKind::Present {
+
+            let wants_list = kind == PresenceKind::Present;
+            let existing_list = if wants_list {
                 lists.get(group).copied()
             } else {
                 None
             };
             let message = match companion {
-                Some(companion) if list.is_none() => self.message(entry, companion),
+                Some(companion) if existing_list.is_none() => self.message(entry, companion),
                 Some(_) | None => None,
             };
+
             bytes += NOTIFICATION_OVERHEAD_BYTES + 2 * key.connection_id.as_str().len();
-            bytes += message.as_ref().map_or(0, |message| {
-                message.json.len() + 2 * message.companion.as_str().len()
-            });
+            if let Some(message) = &message {
+                bytes += message.json.len() + 2 * message.companion.as_str().len();
+            }
             if bytes > self.bytes_max && !is_first {
                 break;
             }
-            if let Some(list) = list.and_then(|index| sent.messages.get_mut(index)) {
-                list.recipients.push(key.connection_id.clone());
-            } else if kind == PresenceKind::Present && message.is_some() {
-                lists.insert(group, sent.messages.len());
+
+            if let Some(index) = existing_list {
+                sent.messages[index]
+                    .recipients
+                    .push(key.connection_id.clone());
+            } else if let Some(message) = message {
+                if wants_list {
+                    lists.insert(group, sent.messages.len());
+                }
+                sent.messages.push(message);
             }
-            sent.messages.extend(message);
             sent.removed_for_watchers.push(key);
         }
         for PresenceMessage { recipients, .. } in &mut sent.messages {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::log::fixtures::check;
+use crate::log::tests::check;
 use crate::log::{
     DeliveryId, EndedStream, OpenStream, PresenceKind, PresenceNotification, ProducerEpoch,
     Refusal, RequestDigest, Rules, Stream, SubscriptionSettings, TokenExpiry,
@@ -301,7 +301,7 @@ fn session() -> SessionCheckpoint {
         executed_acks: vec![key(5), key(4)],
         retention_seconds: 60,
         token_expiry: TokenExpiry::new(Time(5_000)),
-        sequence_ids: SequenceIdsCheckpoint {
+        sequence_ids: SequenceIdGenerator {
             last: 9,
             deliveries: 8,
             payload_bytes: 300,

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::log::fixtures::replace;
+use crate::log::tests::replace;
 use crate::log::{
     AckKey, BootId, Disconnected, EndReason, EventId, EventSubject, Fingerprint, HandlerState,
     NodeName, Ownership, SessionIdentity, Time,
@@ -187,7 +187,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     ack_window_size: 5,
                     executed_acks: executed.collect(),
                     retention_seconds,
-                    sequence_ids: SequenceIdsCheckpoint {
+                    sequence_ids: SequenceIdGenerator {
                         last,
                         deliveries,
                         payload_bytes,

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::filter::Filter;
-use crate::log::fixtures::{check, replace};
+use crate::log::tests::{check, replace};
 use crate::log::{BootId, Offset};
 use crate::wire::{Metadata, Outcome, Payload, PayloadKind, Subprotocol, UserId};
 use strategies::record;

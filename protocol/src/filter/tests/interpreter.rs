@@ -6,9 +6,11 @@
 
 use std::borrow::Cow;
 
-use super::Subject;
-use super::expression::{Comparison, Expression, Function, Identifier};
-use super::text::{index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
+use crate::filter::Subject;
+use crate::filter::expression::{Comparison, Expression, Function, Identifier};
+use crate::filter::text::{
+    index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len,
+};
 
 #[derive(Debug, PartialEq)]
 enum Value<'a> {
