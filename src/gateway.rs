@@ -271,27 +271,23 @@ impl Gateway {
     }
 
     /// Tells the built-in demo page whether a supervisor process restarts this one when it is killed.
-    pub fn with_supervisor(self, is_supervised: bool) -> Self {
-        Self {
-            is_supervised,
-            ..self
-        }
+    pub fn with_supervisor(mut self, is_supervised: bool) -> Self {
+        self.is_supervised = is_supervised;
+        self
     }
 
     /// Registers this gateway's sockets with `faults`, so that a test can break them by calling the injector.
     /// This does not expose the injector over HTTP. If the demo is enabled, the demo's own injector is used
     /// and `faults` is ignored.
-    pub fn with_faults(self, faults: Arc<FaultInjector>) -> Self {
-        Self {
-            faults: Some(faults),
-            ..self
-        }
+    pub fn with_faults(mut self, faults: Arc<FaultInjector>) -> Self {
+        self.faults = Some(faults);
+        self
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
     /// sources that the current configuration was built from. If `file` is `None`, only the secret files are
     /// watched. Does nothing if `file` is a pipe or anything else that is not a regular file.
-    pub fn with_config_reload(self, file: Option<&Path>, overrides: Overrides) -> Self {
+    pub fn with_config_reload(mut self, file: Option<&Path>, overrides: Overrides) -> Self {
         // A pipe can't be read twice.
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
             return self;
@@ -301,10 +297,8 @@ impl Gateway {
         let events = self.events.clone();
         let reloader =
             ConfigReloader::new(file.map(Path::to_owned), overrides, config, keys, events);
-        Self {
-            reloader: Some(reloader),
-            ..self
-        }
+        self.reloader = Some(reloader);
+        self
     }
 
     /// Returns the engine, which runs the hubs and their sessions.

@@ -81,15 +81,9 @@ impl Readiness {
     /// Waits until the gateway is ready. Never completes once the gateway is stopping, even if it was ready
     /// before.
     pub async fn wait_until_ready(&self) {
-        if self
-            .0
-            .subscribe()
-            .wait_for(|stage| *stage == Stage::Ready)
-            .await
-            .is_err()
-        {
-            std::future::pending().await
-        }
+        let mut stages = self.0.subscribe();
+        // This can't fail, because `self` has the sender.
+        let _ = stages.wait_for(|stage| *stage == Stage::Ready).await;
     }
 }
 

@@ -7,6 +7,7 @@ use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 
+use super::upgrade::Refusal;
 use crate::query::{Parameter, parameters};
 
 /// The query parameters that the Web PubSub client specification defines, and those of Oncewire.
@@ -45,24 +46,12 @@ pub(super) struct Query<'a> {
     order: Option<Cow<'a, str>>,
 }
 
-/// The error for a parameter with an invalid value. Holds the parameter's name.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct InvalidParameter(pub &'static str);
-
-/// The error for a known parameter whose value is not UTF-8.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotUtf8;
-
-/// The error for an invalid `webpubsub_mode`, `group` or `noEcho` parameter.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct InvalidMode;
-
 impl<'a> Query<'a> {
     /// Parses a percent-encoded query string, ignoring unknown parameters.
     ///
     /// # Errors
     /// Fails if the value of a known parameter other than `oncewire_rewind` is not UTF-8.
-    pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
+    pub(super) fn parse(query: &'a str) -> Result<Self, Refusal> {
         let mut parsed = Self::default();
         for Parameter {
             name,
@@ -74,7 +63,7 @@ impl<'a> Query<'a> {
                 parsed.rewind = Some(value);
             } else if let Some(field) = parsed.field_mut(&name) {
                 if !is_utf8 {
-                    return Err(NotUtf8);
+                    return Err(Refusal::BadQuery);
                 }
                 *field = if value.is_empty() { None } else { Some(value) };
             }
@@ -110,10 +99,10 @@ impl<'a> Query<'a> {
     /// Returns true for `oncewire_order=strict`, which keeps a client's publishes in order under
     /// backpressure. If one of them is refused because a subscription's backlog is full, the client's later
     /// publishes are refused too, so that they can't overtake its retry of the refused one.
-    pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
+    pub(super) fn is_order_strict(&self) -> Result<bool, Refusal> {
         match self.order.as_deref() {
             Some(text) if !text.eq_ignore_ascii_case("strict") => {
-                Err(InvalidParameter("oncewire_order"))
+                Err(Refusal::BadParameter("oncewire_order"))
             }
             order => Ok(order.is_some()),
         }
@@ -121,16 +110,16 @@ impl<'a> Query<'a> {
 
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received` and
     /// `oncewire_guard`.
-    pub(super) fn resume_options(&self) -> Result<ResumeOptions, InvalidParameter> {
+    pub(super) fn resume_options(&self) -> Result<ResumeOptions, Refusal> {
         let id = |text: Option<&str>, name| {
             text.map(str::parse)
                 .transpose()
-                .map_err(|_| InvalidParameter(name))
+                .map_err(|_| Refusal::BadParameter(name))
         };
         let is_guard_off = match self.guard.as_deref() {
             Some(text) if text.eq_ignore_ascii_case("off") => true,
             Some(text) if !text.eq_ignore_ascii_case("on") => {
-                return Err(InvalidParameter("oncewire_guard"));
+                return Err(Refusal::BadParameter("oncewire_guard"));
             }
             _ => false,
         };
@@ -145,21 +134,21 @@ impl<'a> Query<'a> {
     /// Returns the group that a raw client's frames are published to, or `None` if they go to the
     /// application's event handler. A raw client is one without a Web PubSub subprotocol. `group` and
     /// `noEcho` are validated only in `sendToGroup` mode.
-    pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, InvalidMode> {
+    pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, Refusal> {
         let equals = |text: &str, expected: &str| text.eq_ignore_ascii_case(expected);
         match self.mode.as_deref() {
             None => return Ok(None),
             Some(mode) if equals(mode, "sendEvent") => return Ok(None),
             Some(mode) if equals(mode, "sendToGroup") => {}
-            Some(_) => return Err(InvalidMode),
+            Some(_) => return Err(Refusal::BadMode),
         }
-        let group =
-            GroupName::new(self.group.as_deref().unwrap_or_default()).map_err(|_| InvalidMode)?;
+        let group = GroupName::new(self.group.as_deref().unwrap_or_default())
+            .map_err(|_| Refusal::BadMode)?;
         let no_echo = match self.no_echo.as_deref() {
             None => false,
             Some(text) if equals(text, "false") => false,
             Some(text) if equals(text, "true") => true,
-            Some(_) => return Err(InvalidMode),
+            Some(_) => return Err(Refusal::BadMode),
         };
         Ok(Some(RawTarget { group, no_echo }))
     }
@@ -210,7 +199,11 @@ mod tests {
             "noecho",
         ] {
             let query = format!("{name}=a%C3&{name}=b");
-            assert_eq!(Query::parse(&query).err(), Some(NotUtf8), "{query}");
+            assert_eq!(
+                Query::parse(&query).err(),
+                Some(Refusal::BadQuery),
+                "{query}"
+            );
         }
         assert!(Query::parse("group%FF=a").is_ok());
     }
@@ -254,7 +247,7 @@ mod tests {
             "webpubsub_mode=sendToGroup&group=g&noEcho=1",
             &long,
         ] {
-            assert_eq!(parsed(bad).raw_target(), Err(InvalidMode), "{bad}");
+            assert_eq!(parsed(bad).raw_target(), Err(Refusal::BadMode), "{bad}");
         }
     }
 }

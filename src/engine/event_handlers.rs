@@ -121,20 +121,20 @@ impl From<ConnectRequest> for ConnectResponse {
     }
 }
 
-/// The reason that a `connect` event did not accept a session.
+/// The reason that a `connect` event did not accept a session. The client gets the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// The handler refused the session with this HTTP status, which the client gets if it is 300 or above.
-    #[error("the event handler refused the connection with status {0}")]
+    #[error("the application refused the connection")]
     Refused(u16),
     /// The handler could not be reached, or its response was invalid.
-    #[error("the event handler gave no valid response")]
+    #[error("the application's connect handler failed or returned an invalid response")]
     Failed,
     /// The handler failed with this HTTP status, which the client gets if it is 300 or above.
-    #[error("the event handler failed with status {0}")]
+    #[error("the application's connect handler failed or returned an invalid response")]
     FailedWithStatus(u16),
     /// The limit on events in flight has been reached.
-    #[error("the event handler is busy")]
+    #[error("the application is busy")]
     Busy,
 }
 

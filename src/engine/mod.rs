@@ -53,7 +53,7 @@ pub use hubs::{
 };
 pub use oncewire_protocol::hub::{
     Action, CommandError, CommandOutcome, ConnectedEvent, EventError, HandlerResponse,
-    MEMBERSHIPS_PER_REQUEST_MAX, Member, NewSession, UserEvent,
+    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, UserEvent,
 };
 pub use principal::{Principal, client_network};
 pub use rules::{ObservedRules, RulesChange, RulesDifference};
@@ -177,13 +177,6 @@ impl Engine {
         boot: BootId,
         options: EngineOptions,
     ) -> Self {
-        let EngineOptions {
-            event_handlers,
-            counters,
-            checkpoint_config,
-            hub_retention,
-            start_time,
-        } = options;
         let bytes_max = usize::try_from(config.message_memory_bytes_max).unwrap_or(usize::MAX);
         let budget = Arc::new(MemoryBudget::with_session_overhead(
             bytes_max,
@@ -200,18 +193,18 @@ impl Engine {
             config,
             store,
             boot,
-            clock: BootClock::start(start_time),
+            clock: BootClock::start(options.start_time),
             budget,
-            checkpoint_config,
-            hub_retention,
+            checkpoint_config: options.checkpoint_config,
+            hub_retention: options.hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
             scanner: Arc::new(Scanner::new()),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),
-            event_handlers,
-            counters,
+            event_handlers: options.event_handlers,
+            counters: options.counters,
             eviction_throttle: LogThrottle::new("sessions evicted to free memory", ""),
             recent_ends: RecentSessionEnds::default(),
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),

@@ -17,27 +17,16 @@ const CHUNK_BYTES: u64 = 64 * 1024;
 /// Returns the response with its body decompressed. Fails on an unknown encoding, so that encoded bytes are
 /// never delivered as a message. Also fails if the body is corrupt, or expands beyond the size limit or the
 /// memory budget.
-pub(super) async fn decompress(response: HttpResponse) -> Result<HttpResponse, ExchangeError> {
+pub(super) async fn decompress(mut response: HttpResponse) -> Result<HttpResponse, ExchangeError> {
     if response.body.is_empty() || !is_gzipped(&response.headers)? {
         return Ok(response);
     }
-    let HttpResponse {
-        status,
-        headers,
-        body,
-        mut reservation,
-    } = response;
     // The output can reach 16 MiB, so keep this work off the threads that serve sockets.
     let task = tokio::task::spawn_blocking(move || {
-        gunzip(&body, &mut reservation).map(|body| (body, reservation))
+        response.body = gunzip(&response.body, &mut response.reservation)?;
+        Ok(response)
     });
-    let (body, reservation) = task.await.unwrap_or(Err(ExchangeError::BadEncoding))?;
-    Ok(HttpResponse {
-        status,
-        headers,
-        body,
-        reservation,
-    })
+    task.await.unwrap_or(Err(ExchangeError::BadEncoding))
 }
 
 /// Returns true if the body is gzipped, and false if it is not encoded. Fails for any other encoding.

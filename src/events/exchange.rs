@@ -1,6 +1,8 @@
 //! A single HTTP request to an event handler, with a size limit on the response. Retries and timeouts are up
 //! to the caller.
 
+use std::time::Duration;
+
 use axum::http::{HeaderMap, Request, StatusCode};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Limited};
@@ -9,14 +11,23 @@ use reqwest::Body;
 use super::memory::{BudgetExhausted, RESPONSE_BYTES_MAX, ResponseReservation};
 use super::request::BadHeader;
 use crate::http::{HttpClient, NetworkError};
+use crate::telemetry::EventFailure;
 
 /// The most bytes of a non-2xx body that are read and discarded, so that the connection can be reused.
 const DISCARDED_BYTES_MAX: usize = 16 * 1024;
 
-/// The reason that a request produced no usable response. Error messages never quote the request or the
-/// response.
+/// The reason that an event got no usable response. Error messages never quote the request or the response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
+    /// The handler has not given permission to send events (abuse protection).
+    #[error("the event handler does not allow requests from this gateway")]
+    NotAllowed,
+    /// No valid URL can be built for the event.
+    #[error("the event's URL is too long")]
+    BadUrl,
+    /// The timeout, which covers all attempts, expired.
+    #[error("no response in {} s", .0.as_secs())]
+    TimedOut(Duration),
     /// The handler can't be reached, or the connection was lost. A retry may succeed.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -35,6 +46,30 @@ pub(super) enum ExchangeError {
     /// The response body can't be decompressed.
     #[error("the response's body does not match its content encoding")]
     BadEncoding,
+}
+
+impl ExchangeError {
+    /// Returns the metric label for this failure.
+    pub(super) fn label(&self) -> EventFailure {
+        match self {
+            Self::NotAllowed => EventFailure::NotAllowed,
+            Self::OutOfMemory(_) => EventFailure::Busy,
+            Self::TimedOut(_) => EventFailure::TimedOut,
+            Self::Network(_) => EventFailure::Network,
+            Self::TooLarge | Self::UnknownEncoding | Self::BadEncoding => {
+                EventFailure::InvalidResponse
+            }
+            Self::BadUrl | Self::InvalidRequest(_) => EventFailure::InvalidRequest,
+        }
+    }
+
+    /// Returns true if a retry can't succeed.
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(
+            self.label(),
+            EventFailure::InvalidResponse | EventFailure::InvalidRequest
+        )
+    }
 }
 
 /// A handler's response. The body is empty unless the status is 2xx.

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
-use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -16,7 +15,7 @@ use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::memory::EventReservation;
 use super::metrics::CallMetrics;
-use super::request::{Event, SenderContext};
+use super::request::{Event, EventKind, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
@@ -41,7 +40,7 @@ pub(super) type EventPermit = (OwnedSemaphorePermit, EventReservation);
 
 /// The client for one configured event handler of a hub.
 pub(super) struct Handler {
-    settings: EventHandler,
+    pub settings: EventHandler,
     hub: HubName,
     url: EventUrl,
     /// The URL for all events, if it does not depend on the event name.
@@ -67,51 +66,6 @@ pub(super) struct Handler {
     presence_permits: Semaphore,
     /// Limits the warnings about failed events.
     failure_throttle: LogThrottle,
-}
-
-/// The reason that an event got no usable response.
-#[derive(Debug, thiserror::Error)]
-enum DeliveryError {
-    /// The handler has not given permission to send events (abuse protection).
-    #[error("the event handler does not allow requests from this gateway")]
-    NotAllowed,
-    /// No valid URL can be built for the event.
-    #[error("the event's URL is too long")]
-    BadUrl,
-    /// The timeout, which covers all attempts, expired.
-    #[error("no response in {} s", .0.as_secs())]
-    TimedOut(Duration),
-    /// The last attempt failed, or its response can't be decompressed.
-    #[error(transparent)]
-    Exchange(#[from] ExchangeError),
-}
-
-impl DeliveryError {
-    /// Returns the metric label for this failure.
-    fn label(&self) -> EventFailure {
-        match self {
-            Self::NotAllowed => EventFailure::NotAllowed,
-            Self::Exchange(ExchangeError::OutOfMemory(_)) => EventFailure::Busy,
-            Self::TimedOut(_) => EventFailure::TimedOut,
-            Self::Exchange(ExchangeError::Network(_)) => EventFailure::Network,
-            Self::Exchange(
-                ExchangeError::TooLarge
-                | ExchangeError::UnknownEncoding
-                | ExchangeError::BadEncoding,
-            ) => EventFailure::InvalidResponse,
-            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => {
-                EventFailure::InvalidRequest
-            }
-        }
-    }
-
-    /// Returns true if a retry can't succeed.
-    fn is_permanent(&self) -> bool {
-        matches!(
-            self.label(),
-            EventFailure::InvalidResponse | EventFailure::InvalidRequest
-        )
-    }
 }
 
 impl Handler {
@@ -177,63 +131,22 @@ impl Handler {
         })
     }
 
-    /// Returns true if the handler was created with these settings.
-    pub(super) fn has_settings(&self, settings: &EventHandler) -> bool {
-        self.settings == *settings
-    }
-
-    /// Returns true if the handler accepts user events with this name.
-    pub(super) fn accepts_user_event(&self, name: &str) -> bool {
-        self.settings
-            .user_event_pattern
-            .as_ref()
-            .is_some_and(|pattern| pattern.matches(name))
-    }
-
-    /// Returns true if the handler accepts this system event.
-    pub(super) fn accepts_system_event(&self, event: SystemEvent) -> bool {
-        self.settings.system_events.contains(&event)
-    }
-
-    /// Returns true if the handler accepts this presence event.
-    pub(super) fn accepts_presence_event(&self, event: &PresenceNotification) -> bool {
-        self.settings
-            .accepts_presence_event(event.kind, event.group.as_str())
-    }
-
-    /// Reserves a concurrency permit and memory for an event that a client waits for. `bytes` is its size,
-    /// and `event` its name. Reports a failure and returns `None` if either is unavailable.
-    pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
-        self.try_reserve_from(
-            &self.request_permits,
-            event,
-            bytes,
-            "twice http_connections_max events are in flight",
-        )
-    }
-
-    /// Reserves memory and a place among the pending `connected` notifications for one of size `bytes`.
-    /// Reports a failure and returns `None` if either is unavailable.
-    pub(super) fn try_reserve_connected(&self, bytes: usize) -> Option<EventPermit> {
-        let event = SystemEvent::Connected.name();
-        self.try_reserve_from(
-            &self.connected_queue_permits,
-            event,
-            bytes,
-            "too many connected events are pending",
-        )
-    }
-
-    /// Takes one of `permits`, and `bytes` of memory, for the event named `event`. Reports a failure and
-    /// returns `None` if either is unavailable. `busy_reason` is the text that is logged if no permit is
-    /// free.
-    fn try_reserve_from(
-        &self,
-        permits: &Arc<Semaphore>,
-        event: &str,
-        bytes: usize,
-        busy_reason: &str,
-    ) -> Option<EventPermit> {
+    /// Reserves a concurrency permit and `bytes` of memory for an event that a client waits for, or for a
+    /// `connected` notification. Reports a failure and returns `None` if either is unavailable.
+    ///
+    /// The other notifications reserve nothing, so that a flood of events can't block them by using up the
+    /// memory budget. Their memory is still bounded, because the hub limits how many are pending.
+    pub(super) fn try_reserve(&self, kind: EventKind<'_>, bytes: usize) -> Option<EventPermit> {
+        let (permits, busy_reason) = match kind {
+            EventKind::System(SystemEvent::Connected) => (
+                &self.connected_queue_permits,
+                "too many connected events are pending",
+            ),
+            _ => (
+                &self.request_permits,
+                "twice http_connections_max events are in flight",
+            ),
+        };
         let reason = match Arc::clone(permits).try_acquire_owned() {
             Ok(permit) => match self.context.memory.try_reserve_event(bytes) {
                 Some(reservation) => return Some((permit, reservation)),
@@ -242,7 +155,7 @@ impl Handler {
             Err(_) => busy_reason,
         };
         self.report_failure(
-            event,
+            kind.name(),
             EventFailure::Busy,
             &format_args!("{reason}: the event is not sent"),
         );
@@ -271,35 +184,18 @@ impl Handler {
             })
     }
 
-    /// Sends a `connected` notification with the configured retries, after waiting for a concurrency permit.
-    pub(super) async fn notify_connected(&self, event: &Event<'_>) {
-        self.notify(event, &self.connected_permits, &self.retry_delays)
-            .await;
-    }
-
-    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
-    /// Returns false if it must be retried.
-    ///
-    /// Unlike `connect`, `connected` and user events, this event takes nothing from the memory budget for
-    /// events, so a flood of other events can't block it by using up that budget. Its memory is still
-    /// bounded, because the hub limits the number of pending `disconnected` notifications.
-    pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
-        self.notify(event, &self.disconnected_permits, &[]).await
-    }
-
-    /// Like `notify_disconnected`, for a `joined` or `left` notification.
-    pub(super) async fn notify_presence(&self, event: &Event<'_>) -> bool {
-        self.notify(event, &self.presence_permits, &[]).await
-    }
-
-    /// Waits for one of `permits`, sends a notification, and reports it if it fails. Returns false if it
+    /// Waits for a concurrency permit, sends a notification, and reports it if it fails. Returns false if it
     /// failed and a later attempt may succeed. Returns true if it succeeded or failed permanently.
-    async fn notify(
-        &self,
-        event: &Event<'_>,
-        permits: &Semaphore,
-        retry_delays: &[Duration],
-    ) -> bool {
+    ///
+    /// `connected` gets the configured retries. The others get one attempt, because their hub retries them.
+    pub(super) async fn notify(&self, event: &Event<'_>) -> bool {
+        let (permits, retry_delays): (_, &[Duration]) = match event.kind {
+            EventKind::System(SystemEvent::Connected) => {
+                (&self.connected_permits, &self.retry_delays)
+            }
+            EventKind::System(SystemEvent::Disconnected) => (&self.disconnected_permits, &[]),
+            _ => (&self.presence_permits, &[]),
+        };
         // The semaphore is never closed.
         let _permit = permits.acquire().await;
         match self.deliver(event, retry_delays).await {
@@ -342,12 +238,12 @@ impl Handler {
         &self,
         event: &Event<'_>,
         retry_delays: &[Duration],
-    ) -> Result<HttpResponse, DeliveryError> {
+    ) -> Result<HttpResponse, ExchangeError> {
         let uri = self
             .fixed_uri
             .clone()
             .or_else(|| self.url.for_event(event.kind.name()).try_into().ok());
-        let uri = uri.ok_or(DeliveryError::BadUrl)?;
+        let uri = uri.ok_or(ExchangeError::BadUrl)?;
         let session = (event.hub.clone(), event.connection_id.clone());
         let metrics = CallMetrics::start(event);
         let jars = &self.context.jars;
@@ -363,16 +259,16 @@ impl Handler {
             if let Some(validator) = &self.validator
                 && !validator.is_allowed().await
             {
-                return Err(DeliveryError::NotAllowed);
+                return Err(ExchangeError::NotAllowed);
             }
-            Ok(decompress(send_with_retries(retry_delays, send).await?).await?)
+            decompress(send_with_retries(retry_delays, send).await?).await
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
-        let outcome = outcome.unwrap_or(Err(DeliveryError::TimedOut(self.timeout)));
+        let outcome = outcome.unwrap_or(Err(ExchangeError::TimedOut(self.timeout)));
         let status = outcome
             .as_ref()
             .map(|response| response.status)
-            .map_err(DeliveryError::label);
+            .map_err(ExchangeError::label);
         metrics.finish(&self.context.counters.metrics, status);
         let response = outcome?;
         if response.status.is_success() {

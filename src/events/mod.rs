@@ -40,7 +40,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::auth::AccessKeys;
-use crate::config::{Config, SystemEvent};
+use crate::config::{Config, EventHandler, SystemEvent};
 use crate::engine::{
     self, ConnectError, ConnectRequest, ConnectResponse, ConnectedEvent, EventError, EventHandlers,
     HandlerResponse, UserEvent,
@@ -178,13 +178,16 @@ impl Webhooks {
         Arc::clone(&self.0.routes.read())
     }
 
+    /// Returns the hub's first handler that accepts this system event.
+    fn system_handler(&self, hub: &HubName, event: SystemEvent) -> Option<Arc<Handler>> {
+        let accepts = |handler: &EventHandler| handler.system_events.contains(&event);
+        self.routes().find(hub, accepts)
+    }
+
     /// Counts and logs a user event that matches no handler, which is a configuration or client error.
     fn report_unhandled(&self, hub: &HubName, event: &str) {
-        self.0
-            .context
-            .counters
-            .events_failed
-            .inc(EventFailure::NoHandler);
+        let counters = &self.0.context.counters;
+        counters.events_failed.inc(EventFailure::NoHandler);
         let reason = if self.routes().has_handlers(hub) {
             "the event matches no user_event_pattern of the hub"
         } else {
@@ -204,14 +207,11 @@ impl EventHandlers for Webhooks {
     }
 
     fn has_connect_handler(&self, hub: &HubName) -> bool {
-        self.routes()
-            .system_event_handler(hub, SystemEvent::Connect)
-            .is_some()
+        self.system_handler(hub, SystemEvent::Connect).is_some()
     }
 
     fn has_disconnected_handler(&self, hub: &HubName) -> bool {
-        self.routes()
-            .system_event_handler(hub, SystemEvent::Disconnected)
+        self.system_handler(hub, SystemEvent::Disconnected)
             .is_some()
     }
 
@@ -219,14 +219,11 @@ impl EventHandlers for Webhooks {
         &self,
         request: ConnectRequest,
     ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
-        let Some(handler) = self
-            .routes()
-            .system_event_handler(&request.hub, SystemEvent::Connect)
-        else {
+        let Some(handler) = self.system_handler(&request.hub, SystemEvent::Connect) else {
             return ready(Ok(request.into())).boxed();
         };
-        let Some(permit) = handler.try_reserve(SystemEvent::Connect.name(), request.size_bytes())
-        else {
+        let kind = EventKind::System(SystemEvent::Connect);
+        let Some(permit) = handler.try_reserve(kind, request.size_bytes()) else {
             return ready(Err(ConnectError::Busy)).boxed();
         };
         async move {
@@ -237,13 +234,11 @@ impl EventHandlers for Webhooks {
     }
 
     fn connected(&self, hub: &HubName, connected: ConnectedEvent) {
-        let Some(handler) = self
-            .routes()
-            .system_event_handler(hub, SystemEvent::Connected)
-        else {
+        let Some(handler) = self.system_handler(hub, SystemEvent::Connected) else {
             return;
         };
-        let Some(permit) = handler.try_reserve_connected(connected.subject.size_bytes()) else {
+        let kind = EventKind::System(SystemEvent::Connected);
+        let Some(permit) = handler.try_reserve(kind, connected.subject.size_bytes()) else {
             return;
         };
         let hub = hub.clone();
@@ -251,9 +246,8 @@ impl EventHandlers for Webhooks {
             let _permit = permit;
             let ConnectedEvent { subject, id, time } = &connected;
             let body = (request::JSON, Bytes::from_static(b"{}"));
-            let kind = EventKind::System(SystemEvent::Connected);
             let event = Event::for_session(kind, &hub, subject, (*id, *time), body);
-            handler.notify_connected(&event).await;
+            handler.notify(&event).await;
         });
     }
 
@@ -262,12 +256,17 @@ impl EventHandlers for Webhooks {
         hub: &HubName,
         event: UserEvent,
     ) -> BoxFuture<'static, Result<HandlerResponse, EventError>> {
-        let Some(handler) = self.routes().user_event_handler(hub, event.event.as_str()) else {
-            self.report_unhandled(hub, event.event.as_str());
+        let name = event.event.as_str();
+        let accepts = |handler: &EventHandler| {
+            let pattern = handler.user_event_pattern.as_ref();
+            pattern.is_some_and(|pattern| pattern.matches(name))
+        };
+        let Some(handler) = self.routes().find(hub, accepts) else {
+            self.report_unhandled(hub, name);
             return ready(Err(EventError::NoHandler)).boxed();
         };
         let bytes = event.subject.size_bytes() + event.payload.bytes.len() + event.metadata.bytes();
-        let Some(permit) = handler.try_reserve(event.event.as_str(), bytes) else {
+        let Some(permit) = handler.try_reserve(EventKind::User(&event.event), bytes) else {
             return ready(Err(EventError::Busy)).boxed();
         };
         let hub = hub.clone();
@@ -282,9 +281,7 @@ impl EventHandlers for Webhooks {
         let webhooks = self.clone();
         let hub = hub.clone();
         async move {
-            let handler = webhooks
-                .routes()
-                .system_event_handler(&hub, SystemEvent::Disconnected);
+            let handler = webhooks.system_handler(&hub, SystemEvent::Disconnected);
             if let Some(handler) = handler
                 && !send_disconnected(&handler, &hub, &disconnected).await
             {
@@ -305,33 +302,20 @@ impl EventHandlers for Webhooks {
         hub: &HubName,
         event: PresenceNotification,
     ) -> BoxFuture<'static, bool> {
-        let Some(handler) = self.routes().presence_handler(hub, &event) else {
-            self.0
-                .context
-                .counters
-                .events_failed
-                .inc(EventFailure::NoHandler);
+        let group = event.group.as_str();
+        let accepts = |handler: &EventHandler| handler.accepts_presence_event(event.kind, group);
+        let Some(handler) = self.routes().find(hub, accepts) else {
+            let counters = &self.0.context.counters;
+            counters.events_failed.inc(EventFailure::NoHandler);
             return ready(true).boxed();
         };
         let hub = hub.clone();
         async move {
-            let body = (
-                request::JSON,
-                serde_json::json!({ "group": event.group.as_str() })
-                    .to_string()
-                    .into(),
-            );
+            let body = json_body("group", event.group.as_str());
             let kind = EventKind::Presence(event.kind);
             let id_and_time = (event.event_id(), event.time);
-            handler
-                .notify_presence(&Event::for_session(
-                    kind,
-                    &hub,
-                    &event.subject,
-                    id_and_time,
-                    body,
-                ))
-                .await
+            let event = Event::for_session(kind, &hub, &event.subject, id_and_time, body);
+            handler.notify(&event).await
         }
         .boxed()
     }
@@ -434,24 +418,15 @@ async fn send_user_event(
 
 /// Makes one attempt to send a `disconnected` notification. Returns false if it must be retried.
 async fn send_disconnected(handler: &Handler, hub: &HubName, disconnected: &Disconnected) -> bool {
-    let Disconnected {
-        subject,
-        time,
-        reason,
-        ..
-    } = disconnected;
-    let body = (
-        request::JSON,
-        Bytes::from(serde_json::json!({ "reason": reason }).to_string()),
-    );
+    let body = json_body("reason", &disconnected.reason);
     let kind = EventKind::System(SystemEvent::Disconnected);
-    handler
-        .notify_disconnected(&Event::for_session(
-            kind,
-            hub,
-            subject,
-            (disconnected.id(), *time),
-            body,
-        ))
-        .await
+    let id_and_time = (disconnected.id(), disconnected.time);
+    let event = Event::for_session(kind, hub, &disconnected.subject, id_and_time, body);
+    handler.notify(&event).await
+}
+
+/// Returns the content type and the bytes of a JSON object with one field.
+fn json_body(name: &str, value: &str) -> (&'static str, Bytes) {
+    let json = serde_json::json!({ name: value });
+    (request::JSON, json.to_string().into())
 }

@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::wire::HubName;
 
 use super::WebhookConfigError;
 use super::handler::Handler;
 use super::request::SenderContext;
-use crate::config::{Config, EventHandler, SystemEvent};
+use crate::config::{Config, EventHandler};
 use crate::http::ClientCache;
 
 /// The handlers of each hub, in configuration order. Immutable: a reload builds a new table.
@@ -32,8 +31,8 @@ impl Routes {
                 HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
             let mut handlers = Vec::new();
             for (index, settings) in hub_config.event_handlers.iter().enumerate() {
-                handlers.push(match previous.find_by_settings(&hub, settings) {
-                    Some(handler) => Arc::clone(handler),
+                handlers.push(match previous.find(&hub, |old| old == settings) {
+                    Some(handler) => handler,
                     None => {
                         let key = format!("hubs.{name:?}.event_handlers[{index}]");
                         Arc::new(Handler::new(settings, &hub, &key, context, &mut clients)?)
@@ -60,35 +59,15 @@ impl Routes {
             })
     }
 
-    /// Returns the first handler that accepts the user event `name`.
-    pub(super) fn user_event_handler(&self, hub: &HubName, name: &str) -> Option<Arc<Handler>> {
-        self.handlers_of(hub)
-            .iter()
-            .find(|handler| handler.accepts_user_event(name))
-            .cloned()
-    }
-
-    /// Returns the first handler that accepts this system event.
-    pub(super) fn system_event_handler(
+    /// Returns the hub's first handler whose settings satisfy `is_match`.
+    pub(super) fn find(
         &self,
         hub: &HubName,
-        event: SystemEvent,
+        is_match: impl Fn(&EventHandler) -> bool,
     ) -> Option<Arc<Handler>> {
         self.handlers_of(hub)
             .iter()
-            .find(|handler| handler.accepts_system_event(event))
-            .cloned()
-    }
-
-    /// Returns the first handler that accepts this presence event.
-    pub(super) fn presence_handler(
-        &self,
-        hub: &HubName,
-        event: &PresenceNotification,
-    ) -> Option<Arc<Handler>> {
-        self.handlers_of(hub)
-            .iter()
-            .find(|handler| handler.accepts_presence_event(event))
+            .find(|handler| is_match(&handler.settings))
             .cloned()
     }
 
@@ -99,11 +78,5 @@ impl Routes {
 
     fn handlers_of(&self, hub: &HubName) -> &[Arc<Handler>] {
         self.0.get(hub).map_or(&[], Vec::as_slice)
-    }
-
-    fn find_by_settings(&self, hub: &HubName, settings: &EventHandler) -> Option<&Arc<Handler>> {
-        self.handlers_of(hub)
-            .iter()
-            .find(|handler| handler.has_settings(settings))
     }
 }

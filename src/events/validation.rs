@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::exchange::{self, HttpResponse};
+use super::exchange::{self, ExchangeError, HttpResponse};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, SenderContext, VERSION};
 use super::retry::send_with_retries;
 use crate::http::HttpClient;
@@ -50,7 +50,7 @@ enum ValidationError {
     InvalidStatusCode(StatusCode),
     /// The request failed or timed out.
     #[error("AbuseProtectionResponseFailed: {0}")]
-    Failed(String),
+    Failed(#[from] ExchangeError),
 }
 
 /// The validation request for one handler.
@@ -112,7 +112,7 @@ impl ValidationRequest {
         Ok(response.status)
     }
 
-    async fn send(&self, method: Method) -> Result<HttpResponse, ValidationError> {
+    async fn send(&self, method: Method) -> Result<HttpResponse, ExchangeError> {
         let send = || {
             let mut request = Request::new(Bytes::new());
             *request.method_mut() = method.clone();
@@ -127,17 +127,9 @@ impl ValidationRequest {
                 self.context.memory.response_reservation(),
             )
         };
-        let timed_out = |_| {
-            ValidationError::Failed(format!("no response in {} s", VALIDATION_TIMEOUT.as_secs()))
-        };
-        let outcome = tokio::time::timeout(
-            VALIDATION_TIMEOUT,
-            send_with_retries(&self.retry_delays, send),
-        )
-        .await;
-        outcome
-            .map_err(timed_out)?
-            .map_err(|error| ValidationError::Failed(error.to_string()))
+        let attempts = send_with_retries(&self.retry_delays, send);
+        let outcome = tokio::time::timeout(VALIDATION_TIMEOUT, attempts).await;
+        outcome.unwrap_or(Err(ExchangeError::TimedOut(VALIDATION_TIMEOUT)))
     }
 }
 

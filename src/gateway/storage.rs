@@ -37,7 +37,8 @@ impl Storage {
     }
 
     /// Opens the configured store. The reconnection secret is derived from the secret in the configuration if
-    /// there is one, and otherwise comes from the store.
+    /// there is one, and otherwise comes from the store. In a debug build, appends fail according to
+    /// `ONCEWIRE_TEST_FAIL_APPENDS`, if that is set.
     pub(super) async fn open(config: &Arc<Config>, boot: BootId) -> Result<Self, GatewayError> {
         let (store, disk_store): (Arc<dyn Store>, _) = match config.store {
             ConfiguredStore::Memory => (Arc::new(MemoryStore::default()), None),
@@ -62,30 +63,17 @@ impl Storage {
             None => store.secret().await?,
         };
         let directory = disk_store.is_some().then(|| config.data_dir.clone());
-        Self {
+        #[cfg(debug_assertions)]
+        let store: Arc<dyn Store> = match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
+            Ok(plan) => Arc::new(crate::store::FaultyStore::new(store, plan.parse()?)),
+            Err(_) => store,
+        };
+        Ok(Self {
             store,
             reconnection_secret,
             directory,
             disk_store,
-        }
-        .with_faults()
-    }
-
-    #[cfg(not(debug_assertions))]
-    fn with_faults(self) -> Result<Self, GatewayError> {
-        Ok(self)
-    }
-
-    /// Wraps the store so that appends fail according to `ONCEWIRE_TEST_FAIL_APPENDS`, if that is set.
-    #[cfg(debug_assertions)]
-    fn with_faults(self) -> Result<Self, GatewayError> {
-        match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
-            Ok(plan) => {
-                let store = Arc::new(crate::store::FaultyStore::new(self.store, plan.parse()?));
-                Ok(Self { store, ..self })
-            }
-            Err(_) => Ok(self),
-        }
+        })
     }
 }
 

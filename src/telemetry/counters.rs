@@ -6,6 +6,8 @@
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use oncewire_protocol::cluster::Suspicion;
+use oncewire_protocol::log::FailureCertainty;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -51,7 +53,10 @@ impl<L: LabelValue> CounterVec<L> {
 
     /// Adds `count` to the counter for `value`.
     pub fn add(&self, value: L, count: u64) {
-        self.counts[value.index()].fetch_add(count, Ordering::Relaxed);
+        // All hubs share the counters, so writes to them contend.
+        if count > 0 {
+            self.counts[value.index()].fetch_add(count, Ordering::Relaxed);
+        }
     }
 
     /// Returns each label value with its count, including counts of 0.
@@ -84,6 +89,13 @@ macro_rules! label_values {
             $($(#[$variant_doc])* $variant,)*
         }
 
+        impl_label_value!($name $(by $label)? { $($variant = $as_str,)* });
+    )*};
+}
+
+/// Implements [`LabelValue`] for an enum without fields. List the variants in the order of their definition.
+macro_rules! impl_label_value {
+    ($name:ident $(by $label:literal)? { $($variant:ident = $as_str:literal,)* }) => {
         impl LabelValue for $name {
             $(const LABEL: &'static str = $label;)?
             const ALL: &'static [Self] = &[$(Self::$variant,)*];
@@ -98,7 +110,7 @@ macro_rules! label_values {
                 self as usize
             }
         }
-    )*};
+    };
 }
 
 label_values! {
@@ -111,9 +123,7 @@ label_values! {
         /// An id was forgotten early, because the hub had reached the limit `message_id_messages_max`.
         EvictedEarly = "evicted_early",
     }
-}
 
-label_values! {
     /// The way in which an invocation was answered.
     InvocationResult by "result" {
         /// The event handler was called, and its response was returned to the client.
@@ -123,9 +133,7 @@ label_values! {
         /// An error was returned.
         Failed = "failed",
     }
-}
 
-label_values! {
     /// The way in which a stream ended.
     StreamResult by "result" {
         /// The publisher ended the stream without an error.
@@ -139,9 +147,7 @@ label_values! {
         /// One of the stream's requests was refused or could not be stored.
         Failed = "failed",
     }
-}
 
-label_values! {
     /// The result in the ack of a client's request.
     AckResult by "result" {
         /// The request was executed.
@@ -290,37 +296,59 @@ label_values! {
         ReconnectLoop = "reconnect_loop",
     }
 
-    /// The reason why the HTTP server closed a connection or rejected a request, regardless of any access
-    /// token.
-    ConnectionRejection {
-        /// The connection was waiting for its client, and was evicted to admit a new connection, because the
-        /// limit on HTTP connections was reached.
-        IdleAtConnectionLimit = "idle_at_connection_limit",
-        /// The connection was waiting for its client, and was evicted because file descriptors ran low.
-        IdleAtDescriptorLimit = "idle_at_descriptor_limit",
-        /// The client's address has reached its connection limit.
+    /// The reason a listener closed a connection that is not a WebSocket, or rejected a request before routing
+    /// it.
+    #[derive(thiserror::Error)]
+    Rejection {
+        /// The connection was waiting for its client, and its listener's pool of HTTP connections needed the
+        /// slot for another connection.
+        #[error("the connection was idle and was evicted at the connection limit")]
+        EvictedAtPoolLimit = "idle_at_connection_limit",
+        /// The connection was waiting for its client, and file descriptors were running out.
+        #[error("the connection was idle and was evicted at the open file limit")]
+        EvictedForDescriptors = "idle_at_descriptor_limit",
+        /// The client's address has reached `connections_per_address_max`.
+        #[error("too many connections from this address")]
         AddressLimit = "connections_per_address_max",
-        /// File descriptors are low, and the request does not resume a session.
+        /// Few file descriptors are left, and the request does not resume a session.
+        #[error(
+            "the gateway is near its open file limit and accepts only clients that resume a session"
+        )]
         DescriptorLimit = "descriptor_limit",
-        /// The limit on HTTP connections is reached.
-        HttpLimit = "http_connections_max",
-        /// The client did not complete its request head or TLS handshake in time.
+        /// `http_connections_max` is reached, and all those connections are serving requests.
+        #[error("too many HTTP connections")]
+        HttpConnectionLimit = "http_connections_max",
+        /// The client did not send a complete request head in time.
+        #[error("timed out waiting for the request head")]
         HeaderTimeout = "header_timeout",
-        /// A keep-alive connection timed out waiting for the next request.
+        /// A keep-alive connection received no further request.
+        #[error("timed out waiting for the next request")]
         IdleTimeout = "idle_timeout",
-        /// The client did not read the response in time.
-        ResponseUnread = "response_unread",
-        /// The request has no `Host` header, or several.
+        /// The client did not read the response.
+        #[error("timed out writing the response")]
+        WriteTimeout = "response_unread",
+        /// The request does not have exactly one valid `Host` header.
+        #[error("the request must have exactly one valid Host header")]
         BadHost = "bad_host",
-        /// The request body has an unsupported transfer encoding.
+        /// The request has a transfer encoding other than just `chunked`.
+        #[error("the only supported transfer encoding is chunked")]
         BadTransferEncoding = "bad_transfer_encoding",
-        /// The gateway uses the public development key, and the request's origin or host is not local.
-        NonLocalOrigin = "non_local_origin",
+        /// The request may come from a web page of another site: its `Origin` is not allowed, or its `Host` is
+        /// neither loopback nor in `public_urls`. This is checked only while the gateway uses the publicly
+        /// known access key of `oncewire dev`, with which any page could sign tokens.
+        #[error(
+            "the development key allows only local pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
+        )]
+        ForeignOrigin = "non_local_origin",
         /// The TLS handshake failed.
+        #[error("the TLS handshake failed")]
         TlsFailed = "tls_failed",
-        /// The client sent invalid HTTP or an oversized request head.
+        /// The client does not speak HTTP, or its request head is too long.
+        #[error("the request is not valid HTTP")]
         InvalidHttp = "invalid_http",
-        /// A trusted proxy sent no valid PROXY protocol header.
+        /// A trusted proxy did not start the connection with a valid PROXY protocol header, which names the
+        /// client's address. The configuration requires one.
+        #[error("the PROXY protocol header is missing or invalid")]
         NoProxyHeader = "no_proxy_header",
     }
 
@@ -426,25 +454,18 @@ label_values! {
         /// The event could not be encoded as an HTTP request.
         InvalidRequest = "invalid_request",
     }
-
-    /// The kind of failure of an append to a log.
-    AppendFailure {
-        /// Nothing was stored.
-        Definite = "definite",
-        /// The records may have been stored, and the append is retried.
-        Indefinite = "indefinite",
-    }
-
-    /// The reason why this gateway declared another one gone.
-    NodeSuspicion {
-        /// The other gateway's heartbeats stopped, and it was not connected to NATS.
-        Absent = "disconnected",
-        /// The other gateway's heartbeats stopped, although it may still have been connected to NATS.
-        Silent = "heartbeat_timeout",
-        /// The other gateway did not release a session that had moved to this one.
-        Stuck = "release_timeout",
-    }
 }
+
+impl_label_value!(FailureCertainty {
+    Definite = "definite",
+    Indefinite = "indefinite",
+});
+
+impl_label_value!(Suspicion {
+    Absent = "disconnected",
+    Silent = "heartbeat_timeout",
+    Stuck = "release_timeout",
+});
 
 /// Defines [`Counters`] with the given fields.
 macro_rules! counters {
@@ -498,7 +519,7 @@ counters! {
     /// Attempts to resume a session that were delayed.
     recoveries_delayed: RecoveryDelay,
     /// Connections and requests rejected before authentication.
-    connections_rejected: ConnectionRejection,
+    connections_rejected: Rejection,
     /// HTTP requests aborted with status 503.
     http_requests_aborted: RequestAbort,
     /// Access tokens of clients and REST callers that were refused.
@@ -510,9 +531,9 @@ counters! {
     /// Events that no handler processed successfully. Retries are not counted.
     events_failed: EventFailure,
     /// Failed attempts to append to a log.
-    appends_failed: AppendFailure,
+    appends_failed: FailureCertainty,
     /// Other gateways that this one declared gone, counted once per hub.
-    nodes_declared_gone: NodeSuspicion,
+    nodes_declared_gone: Suspicion,
 }
 
 #[cfg(test)]

@@ -17,7 +17,8 @@ use oncewire::store::{EmbeddedStore, Store};
 use oncewire_protocol::log::{BootId, ChunkCheckpoint, SessionIdentity};
 use oncewire_protocol::session::Request;
 use oncewire_protocol::wire::{
-    ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, Subprotocol, Upstream,
+    ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, ReconnectionToken,
+    Subprotocol, Upstream,
 };
 use serde::Serialize;
 
@@ -302,7 +303,13 @@ async fn resume_all(hub: &HubHandle, load: Load) -> Result<Vec<AttachedSocket>> 
 
 async fn resume(hub: HubHandle, name: String, unacknowledged: usize) -> Result<AttachedSocket> {
     let socket = hub
-        .resume(ConnectionId::new(&name), Subprotocol::JsonReliable)
+        .resume_with(
+            ConnectionId::new(&name),
+            Subprotocol::JsonReliable,
+            ReconnectionToken(String::new()),
+            false,
+            Default::default(),
+        )
         .await?;
     let ids: Vec<u64> = socket
         .attachment()

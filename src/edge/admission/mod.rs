@@ -39,9 +39,9 @@ use tokio::sync::Notify;
 use crate::config::{AddressRange, Config};
 use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
+pub(super) use crate::telemetry::Rejection;
 pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
 pub(super) use registry::{SocketRegistry, SocketSlot};
-pub(super) use rejections::Rejection;
 use rejections::RejectionReporter;
 
 /// The number of descriptors set aside for the process itself: standard streams, listeners, the runtime, the

@@ -40,8 +40,8 @@ use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
+use super::Rejection;
 use super::ranked_groups::RankedGroups;
-use super::rejections::Rejection;
 
 /// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,63 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::telemetry::{ConnectionRejection, Counters, LogThrottle};
-
-/// The reason a listener closed a connection that is not a WebSocket, or rejected a request before routing
-/// it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
-    /// The connection was waiting for its client, and its listener's pool of HTTP connections needed the slot
-    /// for another connection.
-    #[error("the connection was idle and was evicted at the connection limit")]
-    EvictedAtPoolLimit,
-    /// The connection was waiting for its client, and file descriptors were running out.
-    #[error("the connection was idle and was evicted at the open file limit")]
-    EvictedForDescriptors,
-    /// The client's address has reached `connections_per_address_max`.
-    #[error("too many connections from this address")]
-    AddressLimit,
-    /// Few file descriptors are left, and the request does not resume a session.
-    #[error(
-        "the gateway is near its open file limit and accepts only clients that resume a session"
-    )]
-    DescriptorLimit,
-    /// `http_connections_max` is reached, and all those connections are serving requests.
-    #[error("too many HTTP connections")]
-    HttpConnectionLimit,
-    /// The client did not send a complete request head in time.
-    #[error("timed out waiting for the request head")]
-    HeaderTimeout,
-    /// A keep-alive connection received no further request.
-    #[error("timed out waiting for the next request")]
-    IdleTimeout,
-    /// The client did not read the response.
-    #[error("timed out writing the response")]
-    WriteTimeout,
-    /// The request does not have exactly one valid `Host` header.
-    #[error("the request must have exactly one valid Host header")]
-    BadHost,
-    /// The request has a transfer encoding other than just `chunked`.
-    #[error("the only supported transfer encoding is chunked")]
-    BadTransferEncoding,
-    /// The request may come from a web page of another site: its `Origin` is not allowed, or its `Host` is
-    /// neither loopback nor in `public_urls`. This is checked only while the gateway uses the publicly known
-    /// access key of `oncewire dev`, with which any page could sign tokens.
-    #[error(
-        "the development key allows only local pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
-    )]
-    ForeignOrigin,
-    /// The TLS handshake failed.
-    #[error("the TLS handshake failed")]
-    TlsFailed,
-    /// The client does not speak HTTP, or its request head is too long.
-    #[error("the request is not valid HTTP")]
-    InvalidHttp,
-    /// A trusted proxy did not start the connection with a valid PROXY protocol header, which names the
-    /// client's address. The configuration requires one.
-    #[error("the PROXY protocol header is missing or invalid")]
-    NoProxyHeader,
-}
+use crate::telemetry::{Counters, LogThrottle, Rejection};
 
 /// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a limit on
 /// connections or file descriptors, or by a missing PROXY header, also log a warning. Each kind of warning
@@ -94,7 +38,7 @@ impl RejectionReporter {
     /// Logs and counts one rejection.
     pub(super) fn report(&self, reason: Rejection, peer: SocketAddr) {
         tracing::debug!(%peer, %reason, "connection rejected");
-        self.counters.connections_rejected.inc(metric_label(reason));
+        self.counters.connections_rejected.inc(reason);
         let (throttle, warning) = match reason {
             Rejection::EvictedAtPoolLimit => (
                 &self.pool_limit_throttle,
@@ -123,24 +67,5 @@ impl RejectionReporter {
         if throttle.should_log(Instant::now()) {
             tracing::warn!(%peer, "{warning}");
         }
-    }
-}
-
-fn metric_label(reason: Rejection) -> ConnectionRejection {
-    match reason {
-        Rejection::EvictedAtPoolLimit => ConnectionRejection::IdleAtConnectionLimit,
-        Rejection::EvictedForDescriptors => ConnectionRejection::IdleAtDescriptorLimit,
-        Rejection::AddressLimit => ConnectionRejection::AddressLimit,
-        Rejection::DescriptorLimit => ConnectionRejection::DescriptorLimit,
-        Rejection::HttpConnectionLimit => ConnectionRejection::HttpLimit,
-        Rejection::HeaderTimeout => ConnectionRejection::HeaderTimeout,
-        Rejection::IdleTimeout => ConnectionRejection::IdleTimeout,
-        Rejection::WriteTimeout => ConnectionRejection::ResponseUnread,
-        Rejection::BadHost => ConnectionRejection::BadHost,
-        Rejection::BadTransferEncoding => ConnectionRejection::BadTransferEncoding,
-        Rejection::ForeignOrigin => ConnectionRejection::NonLocalOrigin,
-        Rejection::TlsFailed => ConnectionRejection::TlsFailed,
-        Rejection::InvalidHttp => ConnectionRejection::InvalidHttp,
-        Rejection::NoProxyHeader => ConnectionRejection::NoProxyHeader,
     }
 }

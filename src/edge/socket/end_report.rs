@@ -20,7 +20,7 @@ pub(super) fn report(
         code,
         text,
     } = classify(end, gateway_close_cause.as_ref());
-    info.counters.sockets_ended.inc(end);
+    info.engine.counters().sockets_ended.inc(end);
     let SocketInfo {
         hub,
         connection_id,

@@ -47,23 +47,13 @@ impl AsyncWrite for TcpWriteHalf {
     }
 }
 
-/// The TLS state that both halves share. The mutex is held only during non-blocking I/O calls, and each
-/// half's task is woken for its own direction.
-type SharedStream = Arc<Mutex<Stream>>;
+/// Either half of a TLS connection: both share the TLS state. The mutex is held only during non-blocking I/O
+/// calls, and each half's task is woken for its own direction. TLS buffers output, so the writer must flush
+/// after its last write.
+#[derive(Clone)]
+pub(super) struct TlsHalf(pub Arc<Mutex<Stream>>);
 
-/// The read half of a TLS connection.
-pub(super) struct TlsReadHalf(SharedStream);
-
-/// The write half of a TLS connection. TLS buffers output, so the caller must flush after its last write.
-pub(super) struct TlsWriteHalf(SharedStream);
-
-/// Splits a TLS connection into its two halves.
-pub(super) fn split_tls(stream: Stream) -> (TlsReadHalf, TlsWriteHalf) {
-    let shared = Arc::new(Mutex::new(stream));
-    (TlsReadHalf(Arc::clone(&shared)), TlsWriteHalf(shared))
-}
-
-impl AsyncRead for TlsReadHalf {
+impl AsyncRead for TlsHalf {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -81,7 +71,7 @@ impl AsyncRead for TlsReadHalf {
     }
 }
 
-impl AsyncWrite for TlsWriteHalf {
+impl AsyncWrite for TlsHalf {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -26,6 +26,7 @@ use std::time::Duration;
 use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter, frames};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{Close, ConnectionId, Encoding, HubName};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -34,10 +35,9 @@ use tokio_util::task::TaskTracker;
 use super::admission::{PoolHandle, SocketSlot};
 use super::tls;
 use crate::engine;
-use crate::telemetry::Counters;
 use faults::FaultSocket;
 pub use faults::{Fault, FaultInjector, SocketFilter};
-use halves::{TcpWriteHalf, split_tls};
+use halves::{TcpWriteHalf, TlsHalf};
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
 use writer::Writer;
@@ -54,8 +54,6 @@ pub(super) struct Settings {
     pub raw_target: Option<RawTarget>,
     /// The interval between pings, in seconds.
     pub ping_seconds: u64,
-    /// The initial size of the read buffer, in bytes.
-    pub read_buffer_bytes: usize,
     /// The maximum size of a client message, in bytes.
     pub message_bytes_max: usize,
     /// The fault injector, if the hub's sockets accept simulated network faults.
@@ -68,12 +66,10 @@ pub(super) struct SocketInfo {
     pub connection_id: ConnectionId,
     /// The client's address, if known.
     pub peer: Option<SocketAddr>,
-    /// The counters that record how the socket ends.
-    pub counters: Arc<Counters>,
     /// The memory accounting for messages that have only partly arrived.
     pub partial_messages: Arc<PartialMessages>,
-    /// The engine, whose store may limit the size of messages. `None` in unit tests.
-    pub engine: Option<engine::Engine>,
+    /// The engine, which has the metric counters, and whose store may limit the size of messages.
+    pub engine: engine::Engine,
 }
 
 /// An upgraded connection.
@@ -107,8 +103,8 @@ impl SocketSetup<'_> {
                 self.start_on_halves(read_half, TcpWriteHalf(write_half));
             }
             Stream::Tls(stream) => {
-                let (read_half, write_half) = split_tls(*stream);
-                self.start_on_halves(read_half, write_half);
+                let half = TlsHalf(Arc::new(Mutex::new(*stream)));
+                self.start_on_halves(half.clone(), half);
             }
         }
     }
@@ -127,19 +123,18 @@ impl SocketSetup<'_> {
         let attachment = self.socket.attachment();
         let socket = FaultSocket {
             connection_id: self.info.connection_id.clone(),
+            attach_id: attachment.session.attach_id,
             user_id: self.socket.user_id().cloned(),
             outbox: Arc::clone(&attachment.outbox),
             link: link.clone(),
             encoding: self.settings.encoding,
             message_bytes_max: self.settings.message_bytes_max,
         };
-        let attach_id = attachment.session.attach_id;
         let (read_half, write_half) = socket.wrap_halves(
             Box::new(read_half),
             Box::new(write_half),
             self.read_ahead,
-            &faults,
-            attach_id,
+            faults,
         );
         self.spawn_tasks(read_half, write_half, link);
     }
@@ -287,7 +282,6 @@ mod tests {
             encoding: Encoding::Json,
             raw_target: None,
             ping_seconds: 20,
-            read_buffer_bytes: 1024,
             message_bytes_max: 1024,
             faults: None,
         };
@@ -305,9 +299,8 @@ mod tests {
             hub,
             connection_id,
             peer: None,
-            counters: Arc::default(),
             partial_messages,
-            engine: None,
+            engine,
         });
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
         let reader_bytes = size_of_val(&reader.run());

@@ -65,9 +65,12 @@ impl PartialMessages {
 
 #[cfg(test)]
 mod tests {
+    use oncewire_protocol::log::BootId;
     use oncewire_protocol::wire::{ConnectionId, HubName};
 
     use super::*;
+    use crate::engine::Engine;
+    use crate::store::MemoryStore;
 
     fn new_charge(partial_messages: &Arc<PartialMessages>, link: &Link) -> PartialCharge {
         let hub = HubName::new("chat").unwrap();
@@ -76,9 +79,8 @@ mod tests {
             hub,
             connection_id,
             peer: None,
-            counters: Arc::default(),
             partial_messages: Arc::clone(partial_messages),
-            engine: None,
+            engine: Engine::new(Arc::default(), Arc::new(MemoryStore::default()), BootId(1)),
         };
         partial_messages.new_charge(&info, None, link)
     }

@@ -32,6 +32,9 @@ use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
 use super::{CLOSE_TIMEOUT, Settings, SocketInfo, unless_aborted};
 use crate::engine;
 
+/// The initial size of a socket's read buffer. It grows for larger messages.
+const READ_BUFFER_BYTES: usize = 512;
+
 /// The maximum number of messages to take from a socket before yielding to other tasks.
 const MESSAGES_PER_YIELD_MAX: usize = 64;
 /// Messages of up to this many bytes are not checked against the store's limit on message size, so that
@@ -69,7 +72,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         settings: Settings,
     ) -> Self {
         let limits = FrameLimits {
-            buffer_bytes: settings.read_buffer_bytes,
+            buffer_bytes: READ_BUFFER_BYTES,
             message_bytes_max: settings.message_bytes_max,
         };
         Self {
@@ -139,10 +142,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Returns true if a message of `bytes` bytes is too large for the store, whose own limit can be below
     /// the configured one.
     fn exceeds_store_limit(&self, bytes: usize) -> bool {
-        self.info
-            .engine
-            .as_ref()
-            .is_some_and(|engine| bytes > engine.message_bytes_max(&self.info.hub))
+        bytes > self.info.engine.message_bytes_max(&self.info.hub)
     }
 
     /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial

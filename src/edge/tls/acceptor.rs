@@ -13,7 +13,7 @@ use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage, Resolve
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ServerConfig, ServerConnection};
 
-use super::certificate::CertificateError;
+use super::certificate::read_file;
 use super::client_auth::{self, AnyIssuerVerifier, ClientCertificate};
 use super::{Stream, TlsError};
 use crate::reload::{Reloadable, Watcher};
@@ -133,13 +133,7 @@ impl Reloadable for ClientCaFile {
     type Error = TlsError;
 
     fn read(&self) -> Result<Vec<u8>, TlsError> {
-        let unreadable = |source| CertificateError::Unreadable {
-            path: self.file.clone(),
-            source,
-        };
-        std::fs::read(&self.file)
-            .map_err(unreadable)
-            .map_err(TlsError::ClientCa)
+        read_file(&self.file).map_err(TlsError::ClientCa)
     }
 
     fn file_bytes(pem: &Vec<u8>) -> Vec<&[u8]> {

@@ -49,20 +49,22 @@ pub(super) struct PemFiles {
     pub key: Vec<u8>,
 }
 
+/// Reads a PEM file.
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, CertificateError> {
+    std::fs::read(path).map_err(|source| CertificateError::Unreadable {
+        path: path.to_owned(),
+        source,
+    })
+}
+
 /// Reads the certificate file and the key file.
 pub(super) fn read_files(
     certificate_path: &Path,
     key_path: &Path,
 ) -> Result<PemFiles, CertificateError> {
-    let read = |path: &Path| {
-        std::fs::read(path).map_err(|source| CertificateError::Unreadable {
-            path: path.to_owned(),
-            source,
-        })
-    };
     Ok(PemFiles {
-        certificate: read(certificate_path)?,
-        key: read(key_path)?,
+        certificate: read_file(certificate_path)?,
+        key: read_file(key_path)?,
     })
 }
 

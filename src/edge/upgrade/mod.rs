@@ -42,12 +42,9 @@ use crate::config::Config;
 use crate::engine::{self, AttachedSocket};
 pub(super) use new_session::DISCONNECT_EVENTS_MAX;
 use new_session::PendingSession;
-pub(super) use refusal::RefusalReporter;
-use refusal::{Refusal, RequestInfo};
+use refusal::RequestInfo;
+pub(super) use refusal::{Refusal, RefusalReporter};
 use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
-
-/// The initial size of a socket's read buffer. It grows for larger messages.
-const READ_BUFFER_BYTES: usize = 512;
 
 /// Returns the routes of the client endpoint: `/client/hubs/{hub}` and `/client/?hub={hub}`.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {
@@ -318,7 +315,6 @@ impl Handshake {
             encoding: selection.subprotocol.encoding(),
             raw_target,
             ping_seconds: config.hub(hub.as_str()).websocket_ping_seconds,
-            read_buffer_bytes: READ_BUFFER_BYTES,
             message_bytes_max: config.message_bytes_max,
             faults: shared
                 .edge
@@ -326,22 +322,16 @@ impl Handshake {
                 .clone()
                 .filter(|faults| faults.applies_to(&hub)),
         };
-        let counters = Arc::clone(shared.edge.engine.counters());
-        let partial_messages = Arc::clone(&shared.partial_messages);
-        let engine = Some(shared.edge.engine.clone());
         let info = Box::new(socket::SocketInfo {
             hub,
             connection_id,
             peer,
-            counters,
-            partial_messages,
-            engine,
+            partial_messages: Arc::clone(&shared.partial_messages),
+            engine: shared.edge.engine.clone(),
         });
-        let tasks = &shared.tasks;
-        let read_ahead = &read_ahead[..];
         socket::SocketSetup {
-            tasks,
-            read_ahead,
+            tasks: &shared.tasks,
+            read_ahead: &read_ahead,
             socket,
             slot,
             info,

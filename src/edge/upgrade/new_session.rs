@@ -31,7 +31,7 @@ use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocol
 use crate::auth::TokenError;
 use crate::edge::Shared;
 use crate::edge::admission::SocketSlot;
-use crate::engine::{self, ConnectResponse, NewSession, Principal, client_network};
+use crate::engine::{self, ConnectError, ConnectResponse, NewSession, Principal, client_network};
 
 /// The maximum number of concurrent `disconnected` events for sessions that a handler accepted but that never
 /// opened. Further events are dropped.
@@ -152,10 +152,12 @@ impl PendingSession {
             tokio::select! {
                 response = call => self.apply_handler_response(response?, &offer),
                 () = shutdown_token.cancelled() => Err(Refusal::Unavailable),
-                () = abandoned => Err(Refusal::HandlerFailed),
+                () = abandoned => Err(Refusal::Handler(ConnectError::Failed)),
             }
         });
-        handler_task.await.unwrap_or(Err(Refusal::HandlerFailed))
+        handler_task
+            .await
+            .unwrap_or(Err(Refusal::Handler(ConnectError::Failed)))
     }
 
     /// Applies a `connect` handler's acceptance, and arms the `DisconnectGuard`. Fails if the handler chose a
@@ -210,7 +212,7 @@ impl PendingSession {
             self.shared
                 .refusals
                 .report_unoffered_subprotocol(&self.params.hub);
-            return Err(Refusal::HandlerFailed);
+            return Err(Refusal::Handler(ConnectError::Failed));
         }
         self.acceptance = Some(Acceptance {
             state,
@@ -259,7 +261,7 @@ impl PendingSession {
             .as_ref()
             .is_some_and(|acceptance| acceptance.has_handler_groups);
         let too_many_groups = if has_handler_groups {
-            Refusal::HandlerFailed
+            Refusal::Handler(ConnectError::Failed)
         } else {
             Refusal::TooManyGroups
         };

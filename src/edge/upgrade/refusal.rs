@@ -33,7 +33,7 @@ const HUB_CHARS_MAX: usize = 128;
 /// The message is the response body. It echoes nothing from the request, except the requested URL when a
 /// token was issued for a different one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(in crate::edge) enum Refusal {
     #[error("expected a WebSocket upgrade request, version 13")]
     NotAnUpgrade,
     #[error("{}", .0.explanation())]
@@ -60,17 +60,8 @@ pub(super) enum Refusal {
     BadMode,
     #[error("oncewire_rewind: {0}")]
     Rewind(#[from] RewindError),
-    /// The `connect` handler refused the client with this HTTP status.
-    #[error("the application refused the connection")]
-    RefusedByHandler(u16),
-    #[error("the application's connect handler failed or returned an invalid response")]
-    HandlerFailed,
-    /// The `connect` handler failed with this HTTP status.
-    #[error("the application's connect handler failed or returned an invalid response")]
-    HandlerFailedWith(u16),
-    /// The `connect` handler was not called, because the limit on events in flight is reached.
-    #[error("the application is busy")]
-    HandlerBusy,
+    #[error(transparent)]
+    Handler(#[from] ConnectError),
     #[error("the gateway has reached its connection limit")]
     SocketLimit,
     #[error("the gateway has reached its session or memory limit")]
@@ -102,17 +93,17 @@ impl Refusal {
             Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
             // A handler's 1xx or 2xx status is not passed on: the client would wait, or assume success.
-            Self::RefusedByHandler(status @ 300..) | Self::HandlerFailedWith(status @ 300..) => {
-                StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-            }
-            Self::RefusedByHandler(_) | Self::HandlerFailed | Self::HandlerFailedWith(_) => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
+            Self::Handler(
+                ConnectError::Refused(status @ 300..)
+                | ConnectError::FailedWithStatus(status @ 300..),
+            ) => StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+            Self::Handler(ConnectError::Busy) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Handler(_) => StatusCode::INTERNAL_SERVER_ERROR,
             Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::OtherSet(_) => StatusCode::MISDIRECTED_REQUEST,
-            Self::HandlerBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
@@ -149,17 +140,6 @@ impl From<HubUnavailable> for Refusal {
             _ => error
                 .other_set()
                 .map_or(Self::Unavailable, |set| Self::OtherSet(set.to_owned())),
-        }
-    }
-}
-
-impl From<ConnectError> for Refusal {
-    fn from(error: ConnectError) -> Self {
-        match error {
-            ConnectError::Refused(status) => Self::RefusedByHandler(status),
-            ConnectError::Failed => Self::HandlerFailed,
-            ConnectError::FailedWithStatus(status) => Self::HandlerFailedWith(status),
-            ConnectError::Busy => Self::HandlerBusy,
         }
     }
 }
@@ -349,9 +329,9 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         | Refusal::BadMode => UpgradeRefusal::BadRequest,
         Refusal::Rewind(RewindError::Compacted(_)) => UpgradeRefusal::Compacted,
         Refusal::Rewind(_) => UpgradeRefusal::BadRequest,
-        Refusal::RefusedByHandler(_) => UpgradeRefusal::Application,
-        Refusal::HandlerFailed | Refusal::HandlerFailedWith(_) => UpgradeRefusal::HandlerFailed,
-        Refusal::HandlerBusy => UpgradeRefusal::HandlerBusy,
+        Refusal::Handler(ConnectError::Refused(_)) => UpgradeRefusal::Application,
+        Refusal::Handler(ConnectError::Busy) => UpgradeRefusal::HandlerBusy,
+        Refusal::Handler(_) => UpgradeRefusal::HandlerFailed,
         Refusal::SocketLimit => UpgradeRefusal::ConnectionsMax,
         Refusal::AtCapacity => UpgradeRefusal::AtCapacity,
         Refusal::TooManyHubs => UpgradeRefusal::HubsMax,

@@ -20,7 +20,7 @@ use super::refusal::Refusal;
 use crate::auth::{ClientAudience, TokenError, bearer_token, expiry_of};
 use crate::config::Config;
 use crate::edge::origin::may_upgrade;
-use crate::edge::query::{InvalidMode, InvalidParameter, NotUtf8, Query};
+use crate::edge::query::Query;
 use crate::identity::Authenticator;
 
 /// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).
@@ -94,12 +94,6 @@ pub(super) struct ResumeParams {
     pub options: ResumeOptions,
 }
 
-impl From<InvalidParameter> for Refusal {
-    fn from(InvalidParameter(name): InvalidParameter) -> Self {
-        Self::BadParameter(name)
-    }
-}
-
 /// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
 /// the hub in the query.
 pub(super) async fn validate(
@@ -115,8 +109,7 @@ pub(super) async fn validate(
     if !may_upgrade(&request.headers, config, true) {
         return Err(Refusal::ForeignOrigin);
     }
-    let query = Query::parse(request.uri.query().unwrap_or_default())
-        .map_err(|NotUtf8| Refusal::BadQuery)?;
+    let query = Query::parse(request.uri.query().unwrap_or_default())?;
     let hub = path_hub
         .or(query.hub.as_deref())
         .filter(|hub| !hub.trim().is_empty())
@@ -274,7 +267,7 @@ async fn authenticate(
         .map(|group| GroupName::new(group))
         .collect();
     let groups = groups.map_err(|_| Refusal::BadGroup)?;
-    let raw_target = query.raw_target().map_err(|InvalidMode| Refusal::BadMode)?;
+    let raw_target = query.raw_target()?;
     let user_id = claims.user_id.as_deref().map(UserId::new);
     Ok(NewSessionParams {
         hub,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::cluster::{HubFailureDetector, Suspicion};
+use oncewire_protocol::cluster::HubFailureDetector;
 use oncewire_protocol::hub::{CommandError, HolderCounts, Hub, Input};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
@@ -14,7 +14,7 @@ use oncewire_protocol::wire::HubName;
 use super::MembershipState;
 use crate::engine::{Engine, HubClusterCounts, HubHandle};
 use crate::store::{LogHealth, ProbeResult};
-use crate::telemetry::{LabelValue as _, NodeSuspicion};
+use crate::telemetry::LabelValue as _;
 
 /// The longest that a hub's start waits for absent gateways to be declared gone. The declaration usually
 /// takes four seconds.
@@ -63,9 +63,8 @@ impl Engine {
                     .iter()
                     .find(|peer| peer.boot == boot)
                     .map(|peer| peer.name.as_str());
-                let reason = suspicion_label(suspicion);
-                self.0.counters.nodes_declared_gone.inc(reason);
-                tracing::warn!(hub = %name, node = peer, reason = reason.as_str(), "another gateway is declared gone");
+                self.0.counters.nodes_declared_gone.inc(suspicion);
+                tracing::warn!(hub = %name, node = peer, reason = suspicion.as_str(), "another gateway is declared gone");
                 hub.send(Input::DeclareGone(boot)).await;
             }
             let silent_peers = live_nodes
@@ -157,13 +156,5 @@ impl Peers {
             awaited_release: hub.oldest_awaited_release(),
             ownership: hub.holder_counts(),
         }
-    }
-}
-
-fn suspicion_label(suspicion: Suspicion) -> NodeSuspicion {
-    match suspicion {
-        Suspicion::Absent => NodeSuspicion::Absent,
-        Suspicion::Silent => NodeSuspicion::Silent,
-        Suspicion::Stuck => NodeSuspicion::Stuck,
     }
 }

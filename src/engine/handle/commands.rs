@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member};
+use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome};
 use oncewire_protocol::log::{
     Audience, Body, CommandRecord, IdempotencyKey, MessageRecord, Offset, Permission,
-    ProducerEpoch, SubscriptionError, SubscriptionRecord,
+    ProducerEpoch, SessionIdentity, SubscriptionError, SubscriptionRecord,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
@@ -225,7 +225,7 @@ impl HubHandle {
         group: GroupName,
         after: Option<ConnectionId>,
         count_max: usize,
-    ) -> Result<Vec<Member>, CommandError> {
+    ) -> Result<Vec<SessionIdentity>, CommandError> {
         self.catch_up().await?;
         self.query(move |hub| hub.list_members(&group, after.as_ref(), count_max))
             .await

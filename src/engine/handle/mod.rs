@@ -127,33 +127,16 @@ impl HubHandle {
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have
     /// verified the reconnection token.
     ///
-    /// # Errors
-    /// [`OpenError::Refused`] if the session can never be resumed. After other errors the client may retry
-    /// (R10).
-    pub async fn resume(
-        &self,
-        connection_id: ConnectionId,
-        subprotocol: Subprotocol,
-    ) -> Result<AttachedSocket, OpenError> {
-        let token = ReconnectionToken(String::new());
-        self.resume_with(
-            connection_id,
-            subprotocol,
-            token,
-            false,
-            ResumeOptions::default(),
-        )
-        .await
-    }
-
-    /// Like [`HubHandle::resume`], with more details of the client's request:
-    ///
     /// * `token` is the reconnection token that the client presented. It is used only to repeat the
     ///   `connected` message, which happens if the session publishes a stream that is still open, or whose
     ///   end the client may have missed.
     /// * `has_waited` is true if an earlier attempt failed with [`OpenError::TooEarly`], and the caller has
     ///   since waited for the delay given in that error.
     /// * `options` is what the client's URL and headers say about the client.
+    ///
+    /// # Errors
+    /// [`OpenError::Refused`] if the session can never be resumed. After other errors the client may retry
+    /// (R10).
     pub async fn resume_with(
         &self,
         connection_id: ConnectionId,

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{CommandId, Hub, Stats, StreamStats};
+use oncewire_protocol::hub::{CommandId, Hub, Stats};
 use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 
 use crate::engine::stats::LiveCounts;
 use crate::store::RecordPage;
-use crate::telemetry::{
-    AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent, StreamResult,
-};
+use crate::telemetry::{AckResult, Counters, InvocationResult, MessageIdEvent, StreamResult};
 use crate::traces::{MessageTracer, SpanIds};
 
 /// Records the metrics and traces of one hub.
@@ -24,7 +24,7 @@ pub(super) struct HubMetrics {
     /// The number of records in the appends that are in flight.
     queued_records: usize,
     /// The amount that this hub has added to the metric `presence_events_pending`, which all hubs share.
-    pending_presence_events: usize,
+    presence_events: usize,
     /// This hub's share of the gauge of open streams.
     open_streams: usize,
 }
@@ -48,7 +48,7 @@ impl HubMetrics {
             counts,
             traces,
             queued_records: 0,
-            pending_presence_events: 0,
+            presence_events: 0,
             open_streams: 0,
         }
     }
@@ -87,10 +87,7 @@ impl HubMetrics {
         outcome: Result<(), FailureCertainty>,
     ) {
         if let Err(certainty) = outcome {
-            self.counters.appends_failed.inc(match certainty {
-                FailureCertainty::Definite => AppendFailure::Definite,
-                FailureCertainty::Indefinite => AppendFailure::Indefinite,
-            });
+            self.counters.appends_failed.inc(certainty);
             if let Some(traces) = &self.traces {
                 traces.on_append_failed(&append.sampled_keys, certainty);
             }
@@ -115,8 +112,7 @@ impl HubMetrics {
 
     /// Updates the gauges and counts that describe the hub's state.
     pub(super) fn observe(&mut self, hub: &Hub) {
-        self.set_pending_presence_events(hub.pending_presence_events());
-        self.set_open_streams(hub.open_stream_count());
+        self.set_shares(hub.pending_presence_events(), hub.open_stream_count());
         let counts = &self.counts;
         counts
             .retained_bytes
@@ -126,24 +122,15 @@ impl HubMetrics {
             .store(hub.subscription_count() > 0, Ordering::Relaxed);
     }
 
-    fn set_pending_presence_events(&mut self, count: usize) {
-        let old_count = std::mem::replace(&mut self.pending_presence_events, count);
-        if count != old_count {
-            self.counters
-                .metrics
-                .presence_events_pending
-                .inc_by(count as i64 - old_count as i64);
-        }
-    }
-
-    fn set_open_streams(&mut self, count: usize) {
-        let old_count = std::mem::replace(&mut self.open_streams, count);
-        if count != old_count {
-            self.counters
-                .metrics
-                .streams_open
-                .inc_by(count as i64 - old_count as i64);
-        }
+    /// Sets this hub's shares of the gauges of pending presence events and of open streams.
+    fn set_shares(&mut self, events: usize, streams: usize) {
+        let metrics = &self.counters.metrics;
+        set_share(
+            &metrics.presence_events_pending,
+            &mut self.presence_events,
+            events,
+        );
+        set_share(&metrics.streams_open, &mut self.open_streams, streams);
     }
 
     /// Adds the statistics that the hub collected during a turn to the metrics.
@@ -151,118 +138,85 @@ impl HubMetrics {
         if stats == Stats::default() {
             return;
         }
-        let Stats {
-            incoming,
-            outgoing,
-            redelivered,
-            ack_floors,
-            throttled,
-            ended_for_rate,
-            ended_for_rollback,
-            acks_succeeded,
-            acks_failed,
-            retries_guarded,
-            message_id_duplicates,
-            message_id_conflicts,
-            message_ids_evicted_early,
-            publishes_fenced,
-            presence_messages,
-            presence_suspensions,
-            presence_events_dropped,
-            transactions,
-            invocations_executed,
-            invocations_replayed,
-            invocations_failed,
-            rewinds,
-            rewound_messages,
-            rewinds_incomplete,
-            rewinds_compacted,
-            history_evicted,
-            streams,
-        } = stats;
-        let Counters {
-            metrics,
-            acks,
-            message_ids,
-            invocations,
-            ..
-        } = &*self.counters;
         self.counts
-            .add_messages(incoming.messages, outgoing.messages);
-        metrics.messages_in.inc_by(incoming.messages);
-        metrics.bytes_in.inc_by(incoming.bytes);
-        metrics.messages_out.inc_by(outgoing.messages);
-        metrics.bytes_out.inc_by(outgoing.bytes);
-        if redelivered + ack_floors + throttled + ended_for_rate + ended_for_rollback > 0 {
-            metrics.redelivered.inc_by(redelivered);
-            metrics.ack_floor_updates.inc_by(ack_floors);
-            metrics.throttled.inc_by(throttled);
-            metrics.rate_limited.inc_by(ended_for_rate);
-            metrics.rolled_back.inc_by(ended_for_rollback);
+            .add_messages(stats.incoming.messages, stats.outgoing.messages);
+        if stats.retries_guarded > 0 {
+            let total = &self.counts.totals.retries_guarded;
+            total.fetch_add(stats.retries_guarded, Ordering::Relaxed);
         }
-        acks.add(AckResult::Success, acks_succeeded);
-        for (error, count) in acks_failed {
+
+        let metrics = &self.counters.metrics;
+        add(&metrics.messages_in, stats.incoming.messages);
+        add(&metrics.bytes_in, stats.incoming.bytes);
+        add(&metrics.messages_out, stats.outgoing.messages);
+        add(&metrics.bytes_out, stats.outgoing.bytes);
+        add(&metrics.redelivered, stats.redelivered);
+        add(&metrics.ack_floor_updates, stats.ack_floors);
+        add(&metrics.throttled, stats.throttled);
+        add(&metrics.rate_limited, stats.ended_for_rate);
+        add(&metrics.rolled_back, stats.ended_for_rollback);
+        add(&metrics.presence_messages, stats.presence_messages);
+        add(&metrics.presence_suspensions, stats.presence_suspensions);
+        add(
+            &metrics.presence_events_dropped,
+            stats.presence_events_dropped,
+        );
+        add(&metrics.rewinds, stats.rewinds);
+        add(&metrics.rewound_messages, stats.rewound_messages);
+        add(&metrics.rewinds_incomplete, stats.rewinds_incomplete);
+        add(&metrics.rewinds_compacted, stats.rewinds_compacted);
+        add(&metrics.history_evicted, stats.history_evicted);
+        add(&metrics.publishes_fenced, stats.publishes_fenced);
+        add(&metrics.transactions, stats.transactions);
+        add(&metrics.streams_started, stats.streams.started);
+        add(&metrics.stream_parts, stats.streams.parts);
+
+        let acks = &self.counters.acks;
+        acks.add(AckResult::Success, stats.acks_succeeded);
+        for (error, count) in stats.acks_failed {
             acks.add(ack_result(error), count);
         }
-        if presence_messages + presence_events_dropped > 0 {
-            metrics.presence_messages.inc_by(presence_messages);
-            metrics.presence_suspensions.inc_by(presence_suspensions);
-            metrics
-                .presence_events_dropped
-                .inc_by(presence_events_dropped);
-        }
-        if rewinds + rewinds_compacted + history_evicted > 0 {
-            metrics.rewinds.inc_by(rewinds);
-            metrics.rewound_messages.inc_by(rewound_messages);
-            metrics.rewinds_incomplete.inc_by(rewinds_incomplete);
-            metrics.rewinds_compacted.inc_by(rewinds_compacted);
-            metrics.history_evicted.inc_by(history_evicted);
-        }
-        if streams != StreamStats::default() {
-            self.add_stream_stats(streams);
-        }
-        let message_id_events =
-            message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
-        let answered = invocations_executed + invocations_replayed + invocations_failed;
-        // All hubs share the counters, so writes to them contend. Skip the rarely used ones if there is
-        // nothing to add.
-        if retries_guarded + message_id_events + publishes_fenced + transactions + answered == 0 {
-            return;
-        }
-        self.counts
-            .totals
-            .retries_guarded
-            .fetch_add(retries_guarded, Ordering::Relaxed);
-        message_ids.add(MessageIdEvent::Duplicate, message_id_duplicates);
-        message_ids.add(MessageIdEvent::PayloadMismatch, message_id_conflicts);
-        message_ids.add(MessageIdEvent::EvictedEarly, message_ids_evicted_early);
-        metrics.publishes_fenced.inc_by(publishes_fenced);
-        metrics.transactions.inc_by(transactions);
-        invocations.add(InvocationResult::Executed, invocations_executed);
-        invocations.add(InvocationResult::Replayed, invocations_replayed);
-        invocations.add(InvocationResult::Failed, invocations_failed);
-    }
 
-    fn add_stream_stats(&self, stats: StreamStats) {
-        let Counters {
-            metrics,
-            streams_ended,
-            ..
-        } = &*self.counters;
-        metrics.streams_started.inc_by(stats.started);
-        metrics.stream_parts.inc_by(stats.parts);
-        streams_ended.add(StreamResult::Completed, stats.completed);
-        streams_ended.add(StreamResult::Aborted, stats.aborted);
-        streams_ended.add(StreamResult::TimedOut, stats.timed_out);
-        streams_ended.add(StreamResult::Cancelled, stats.cancelled);
-        streams_ended.add(StreamResult::Failed, stats.failed);
+        let ids = &self.counters.message_ids;
+        ids.add(MessageIdEvent::Duplicate, stats.message_id_duplicates);
+        ids.add(MessageIdEvent::PayloadMismatch, stats.message_id_conflicts);
+        ids.add(
+            MessageIdEvent::EvictedEarly,
+            stats.message_ids_evicted_early,
+        );
+
+        let invocations = &self.counters.invocations;
+        invocations.add(InvocationResult::Executed, stats.invocations_executed);
+        invocations.add(InvocationResult::Replayed, stats.invocations_replayed);
+        invocations.add(InvocationResult::Failed, stats.invocations_failed);
+
+        let streams_ended = &self.counters.streams_ended;
+        streams_ended.add(StreamResult::Completed, stats.streams.completed);
+        streams_ended.add(StreamResult::Aborted, stats.streams.aborted);
+        streams_ended.add(StreamResult::TimedOut, stats.streams.timed_out);
+        streams_ended.add(StreamResult::Cancelled, stats.streams.cancelled);
+        streams_ended.add(StreamResult::Failed, stats.streams.failed);
     }
 }
 
 impl Drop for HubMetrics {
     fn drop(&mut self) {
-        self.set_pending_presence_events(0);
-        self.set_open_streams(0);
+        self.set_shares(0, 0);
+    }
+}
+
+/// Adds `count` to `counter`. All hubs share the counters, so writes contend, and a zero is not written.
+fn add(counter: &Counter, count: u64) {
+    if count > 0 {
+        counter.inc_by(count);
+    }
+}
+
+/// Changes one hub's `share` of a gauge that all hubs add to.
+fn set_share(gauge: &Gauge, share: &mut usize, count: usize) {
+    if count != *share {
+        gauge.inc_by(count as i64 - *share as i64);
+        *share = count;
     }
 }
 

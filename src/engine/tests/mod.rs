@@ -309,6 +309,19 @@ async fn receive(socket: &AttachedSocket, count: usize) -> Vec<ServerMessage> {
     received
 }
 
+impl HubHandle {
+    /// Resumes a session without a token or options.
+    async fn resume(
+        &self,
+        connection_id: ConnectionId,
+        subprotocol: Subprotocol,
+    ) -> Result<AttachedSocket, OpenError> {
+        let token = oncewire_protocol::wire::ReconnectionToken(String::new());
+        self.resume_with(connection_id, subprotocol, token, false, Default::default())
+            .await
+    }
+}
+
 #[tokio::test]
 async fn messages_arrive_before_the_publishers_own_ack() {
     let fixture = TestEngine::new();

@@ -11,7 +11,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::session::AttachId;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -50,14 +49,7 @@ pub struct FaultInjector {
     /// Counts the accepted WebSocket upgrades whose sockets are not registered yet.
     upgrades: TaskTracker,
     /// The newest socket of each session.
-    sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
-}
-
-struct RegisteredSocket {
-    /// The id of the socket's attachment, which is higher for a session's later sockets.
-    attach_id: AttachId,
-    /// The socket's fault state, which its reads and writes check.
-    target: Arc<FaultTarget>,
+    sockets: Mutex<HashMap<ConnectionId, Arc<FaultTarget>>>,
 }
 
 impl FaultInjector {
@@ -103,11 +95,7 @@ impl FaultInjector {
 
     /// Returns the fault state of every registered socket.
     fn targets(&self) -> Vec<Arc<FaultTarget>> {
-        self.sockets
-            .lock()
-            .values()
-            .map(|socket| Arc::clone(&socket.target))
-            .collect()
+        self.sockets.lock().values().cloned().collect()
     }
 
     /// Returns a guard that makes `has_opening_sockets` return true. Take it before the response to a
@@ -119,11 +107,7 @@ impl FaultInjector {
     /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway,
     /// or its hub does not accept faults.
     pub fn inject(&self, connection_id: &str, fault: Fault) -> bool {
-        let target = self
-            .sockets
-            .lock()
-            .get(connection_id)
-            .map(|registered| Arc::clone(&registered.target));
+        let target = self.sockets.lock().get(connection_id).cloned();
         target.is_some_and(|target| target.inject(fault))
     }
 
@@ -137,51 +121,23 @@ impl FaultInjector {
         self.hubs.is_none_or(|hubs| hubs.contains(&hub.as_str()))
     }
 
-    /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a
-    /// higher `attach_id`) replaces it.
-    fn register(
-        self: &Arc<Self>,
-        connection_id: &ConnectionId,
-        attach_id: AttachId,
-        target: Arc<FaultTarget>,
-    ) -> Registration {
+    /// Registers a socket until `unregister` is called, or a newer socket of the session replaces it.
+    fn register(&self, target: &Arc<FaultTarget>) {
+        let socket = &target.socket;
         let mut sockets = self.sockets.lock();
         // A session's older socket may register after its newer one, and must not replace it.
-        if sockets
-            .get(connection_id)
-            .is_none_or(|registered| registered.attach_id < attach_id)
-        {
-            sockets.insert(
-                connection_id.clone(),
-                RegisteredSocket { attach_id, target },
-            );
-        }
-        drop(sockets);
-        Registration {
-            injector: Arc::clone(self),
-            connection_id: connection_id.clone(),
-            attach_id,
+        let registered = sockets.get(&socket.connection_id);
+        if registered.is_none_or(|other| other.socket.attach_id < socket.attach_id) {
+            sockets.insert(socket.connection_id.clone(), Arc::clone(target));
         }
     }
-}
 
-/// A guard that unregisters its socket when dropped.
-struct Registration {
-    injector: Arc<FaultInjector>,
-    connection_id: ConnectionId,
-    /// Tells this guard's socket apart from the session's other sockets.
-    attach_id: AttachId,
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        let mut sockets = self.injector.sockets.lock();
-        // A newer socket of the session may have replaced this entry.
-        if sockets
-            .get(&self.connection_id)
-            .is_some_and(|registered| registered.attach_id == self.attach_id)
-        {
-            sockets.remove(&self.connection_id);
+    /// Removes a socket, unless a newer socket of the session has replaced it.
+    fn unregister(&self, socket: &FaultSocket) {
+        let mut sockets = self.sockets.lock();
+        let registered = sockets.get(&socket.connection_id);
+        if registered.is_some_and(|other| other.socket.attach_id == socket.attach_id) {
+            sockets.remove(&socket.connection_id);
         }
     }
 }

@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::lost_ack::{AckScanner, RequestScanner, UnackedRequests};
-use super::{Fault, FaultInjector, Registration, SocketFilter};
+use super::{Fault, FaultInjector, SocketFilter};
 
 type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
 type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
@@ -36,6 +36,8 @@ type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
 pub struct FaultSocket {
     /// The session's id, by which the fault injector selects the socket.
     pub connection_id: ConnectionId,
+    /// Higher for each later socket of a session, so the injector can tell which one is the newest.
+    pub attach_id: AttachId,
     /// The session's user, if it has one. The fault injector can also select sockets by user.
     pub user_id: Option<UserId>,
     /// The session's outbox, used to log the number of unacknowledged messages.
@@ -51,15 +53,13 @@ pub struct FaultSocket {
 
 impl FaultSocket {
     /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
-    /// that were already read after the upgrade request. `attach_id` is higher for each later socket of a
-    /// session, so the injector can tell which one is the newest.
+    /// that were already read after the upgrade request.
     pub fn wrap_halves(
         self,
         read_half: ReadHalf,
         write_half: WriteHalf,
         read_ahead: &[u8],
-        faults: &Arc<FaultInjector>,
-        attach_id: AttachId,
+        faults: Arc<FaultInjector>,
     ) -> (FaultReadHalf, FaultWriteHalf) {
         let request_scanner =
             RequestScanner::new(read_ahead, self.encoding, self.message_bytes_max);
@@ -68,8 +68,7 @@ impl FaultSocket {
             socket: self,
             state: Mutex::default(),
         });
-        let registration =
-            Some(faults.register(&target.socket.connection_id, attach_id, Arc::clone(&target)));
+        faults.register(&target);
         (
             FaultReadHalf {
                 io: read_half,
@@ -82,7 +81,7 @@ impl FaultSocket {
                 target,
                 ack_scanner,
                 stall_timer: None,
-                registration,
+                faults,
             },
         )
     }
@@ -90,7 +89,7 @@ impl FaultSocket {
 
 /// A socket that faults can be injected into. Both halves and the fault injector share it.
 pub(super) struct FaultTarget {
-    socket: FaultSocket,
+    pub socket: FaultSocket,
     /// Locked during each non-blocking read or write, so that no byte passes once a cut or stall is injected.
     state: Mutex<State>,
 }
@@ -311,8 +310,8 @@ pub struct FaultWriteHalf {
     target: Arc<FaultTarget>,
     ack_scanner: AckScanner,
     stall_timer: StallTimer,
-    /// Keeps the socket registered with the fault injector. `None` only while this half is being dropped.
-    registration: Option<Registration>,
+    /// The injector that the socket is registered with.
+    faults: Arc<FaultInjector>,
 }
 
 impl AsyncWrite for FaultWriteHalf {
@@ -341,10 +340,9 @@ impl AsyncWrite for FaultWriteHalf {
             }
         };
         let result = Pin::new(io).poll_write(context, &bytes[..writable_bytes]);
-        let count = if let Poll::Ready(Ok(count)) = result {
-            count
-        } else {
-            0
+        let count = match result {
+            Poll::Ready(Ok(count)) => count,
+            _ => 0,
         };
         state.has_written |= count > 0;
         ack_scanner.advance(&bytes[..count], state.unacked.as_mut());
@@ -375,7 +373,7 @@ impl AsyncWrite for FaultWriteHalf {
 impl Drop for FaultWriteHalf {
     fn drop(&mut self) {
         // Unregister first, so that no further fault is accepted.
-        self.registration = None;
+        self.faults.unregister(&self.target.socket);
         self.target.on_socket_end();
     }
 }
@@ -427,6 +425,7 @@ mod tests {
             let link = Link::new();
             let socket = FaultSocket {
                 connection_id: ConnectionId::new("c"),
+                attach_id,
                 user_id: None,
                 outbox,
                 link: link.clone(),
@@ -439,8 +438,7 @@ mod tests {
                 Box::new(read_half),
                 Box::new(write_half),
                 &[],
-                &faults,
-                attach_id,
+                Arc::clone(&faults),
             );
             Self {
                 faults,

@@ -559,7 +559,7 @@ async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_ope
     let (connecting, refusal) = accept_then_fail_to_open(&shared, &mut events).await;
     assert_eq!(
         refusal,
-        Some(Refusal::HandlerFailed),
+        Some(Refusal::Handler(ConnectError::Failed)),
         "the groups were the handler's, not the token's"
     );
     assert_eq!(
@@ -627,7 +627,10 @@ async fn a_refused_client_creates_no_hub() {
         reply.send(Err(ConnectError::Refused(403))).unwrap();
     };
     let ((), result) = tokio::join!(refusing, pending_session.call_connect_handler(&request));
-    assert_eq!(result.err(), Some(Refusal::RefusedByHandler(403)));
+    assert_eq!(
+        result.err(),
+        Some(Refusal::Handler(ConnectError::Refused(403)))
+    );
     accept_then_fail_to_open(&shared, &mut events).await;
     assert!(engine.hub_counts().is_empty());
 }

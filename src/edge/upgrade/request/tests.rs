@@ -4,6 +4,7 @@ use futures_util::FutureExt;
 use super::*;
 use crate::auth::{AccessKeys, ClientGrant, TokenError};
 use crate::config::{HubOverrides, Secret};
+use crate::engine::ConnectError;
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 const NOW: u64 = 1_900_000_000;
@@ -460,16 +461,16 @@ fn client_errors_and_temporary_failures_have_different_statuses() {
         (Refusal::BadGroup, 400),
         (Refusal::TooManyGroups, 400),
         (Refusal::BadMode, 400),
-        (Refusal::RefusedByHandler(401), 401),
-        (Refusal::RefusedByHandler(403), 403),
-        (Refusal::RefusedByHandler(429), 429),
-        (Refusal::RefusedByHandler(503), 503),
-        (Refusal::RefusedByHandler(101), 500),
-        (Refusal::RefusedByHandler(204), 500),
-        (Refusal::RefusedByHandler(1000), 500),
-        (Refusal::HandlerFailed, 500),
-        (Refusal::HandlerFailedWith(502), 502),
-        (Refusal::HandlerBusy, 503),
+        (Refusal::Handler(ConnectError::Refused(401)), 401),
+        (Refusal::Handler(ConnectError::Refused(403)), 403),
+        (Refusal::Handler(ConnectError::Refused(429)), 429),
+        (Refusal::Handler(ConnectError::Refused(503)), 503),
+        (Refusal::Handler(ConnectError::Refused(101)), 500),
+        (Refusal::Handler(ConnectError::Refused(204)), 500),
+        (Refusal::Handler(ConnectError::Refused(1000)), 500),
+        (Refusal::Handler(ConnectError::Failed), 500),
+        (Refusal::Handler(ConnectError::FailedWithStatus(502)), 502),
+        (Refusal::Handler(ConnectError::Busy), 503),
         (Refusal::SocketLimit, 503),
         (Refusal::Unavailable, 503),
     ];
