@@ -72,12 +72,6 @@ impl ContinuationTokens {
     }
 }
 
-impl std::fmt::Debug for ContinuationTokens {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ContinuationTokens(..)")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

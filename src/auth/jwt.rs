@@ -26,15 +26,11 @@ pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<Strin
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
 }
 
-/// Verifies the signature with `algorithm` and decodes the claims. The caller must check the validity period
+/// Verifies an HS256 signature and decodes the claims. The caller must check the validity period
 /// and the audience.
-pub(super) fn decode<T: DeserializeOwned>(
-    token: &str,
-    key: &DecodingKey,
-    algorithm: Algorithm,
-) -> Result<TokenData<T>> {
+pub(super) fn decode<T: DeserializeOwned>(token: &str, key: &DecodingKey) -> Result<TokenData<T>> {
     install_ring_provider();
-    let mut validation = Validation::new(algorithm);
+    let mut validation = Validation::new(Algorithm::HS256);
     validation.required_spec_claims.clear();
     validation.validate_exp = false;
     validation.validate_nbf = false;

@@ -27,11 +27,10 @@ pub struct AccessKeys(Arc<RwLock<Arc<KeySet>>>);
 
 /// An immutable snapshot of the keys.
 pub(super) struct KeySet {
-    /// The primary key, in the form that signs tokens. `primary` is the same key in the form that verifies
-    /// them.
-    signing_key: EncodingKey,
-    primary: DecodingKey,
-    secondary: Option<DecodingKey>,
+    /// The primary key, in the form that signs tokens.
+    pub(super) signing_key: EncodingKey,
+    /// The primary key and then the secondary one, if any, in the form that verifies tokens.
+    pub(super) verifying_keys: Vec<DecodingKey>,
     /// One HMAC per key, for signing events.
     event_macs: Vec<Hmac<Sha256>>,
 }
@@ -73,10 +72,11 @@ impl AccessKeys {
         let keys = std::iter::once(primary).chain(secondary);
         let set = KeySet {
             // Never fails: HMAC accepts keys of any length.
-            event_macs: keys.filter_map(|key| new_mac(key).ok()).collect(),
+            event_macs: keys.clone().filter_map(|key| new_mac(key).ok()).collect(),
             signing_key: EncodingKey::from_secret(primary.as_bytes()),
-            primary: DecodingKey::from_secret(primary.as_bytes()),
-            secondary: secondary.map(|key| DecodingKey::from_secret(key.as_bytes())),
+            verifying_keys: keys
+                .map(|key| DecodingKey::from_secret(key.as_bytes()))
+                .collect(),
         };
         Ok(Self(Arc::new(RwLock::new(Arc::new(set)))))
     }
@@ -127,20 +127,10 @@ impl AccessKeys {
     }
 }
 
-impl KeySet {
-    pub(super) fn signing_key(&self) -> &EncodingKey {
-        &self.signing_key
-    }
-
-    pub(super) fn verifying_keys(&self) -> impl Iterator<Item = &DecodingKey> {
-        std::iter::once(&self.primary).chain(&self.secondary)
-    }
-}
-
 impl fmt::Debug for AccessKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AccessKeys")
-            .field("rotating", &self.current().secondary.is_some())
+            .field("rotating", &(self.current().verifying_keys.len() > 1))
             .finish_non_exhaustive()
     }
 }

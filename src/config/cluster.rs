@@ -74,7 +74,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ClusterOverrides, Overrides};
+    use crate::config::{NatsArgs, NodeArgs, Overrides};
 
     const NATS: &str =
         "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
@@ -118,8 +118,11 @@ mod tests {
     #[test]
     fn flags_override_only_their_own_keys() {
         let urls = vec!["tls://n2:4222".to_owned()];
-        let cluster = ClusterOverrides {
-            nats_urls: urls.clone(),
+        let cluster = NodeArgs {
+            nats: NatsArgs {
+                nats_urls: urls.clone(),
+                ..Default::default()
+            },
             drain_seconds: Some(0),
             ..Default::default()
         };

@@ -37,7 +37,10 @@ pub use keys::{
 };
 pub use limits::{Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
-pub use load::{ClusterOverrides, Defaults, Overrides, removal_advice, variable_advice};
+pub use load::{
+    DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
+    removal_advice, variable_advice,
+};
 pub use secrets::{
     BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var,
     read_secret_file,

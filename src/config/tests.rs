@@ -186,26 +186,30 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         "#;
     let overrides = Overrides {
         listen: Some("127.0.0.1:2".parse().unwrap()),
-        defaults: Defaults::default(),
         admin_listen: Some("127.0.0.1:5".parse().unwrap()),
         admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
         tls_cert: None,
         tls_key: Some("/flag/key.pem".into()),
-        tls_self_signed: None,
-        message_id_metadata: None,
+        tls_self_signed: false,
         tls_listen: Some("127.0.0.1:3".parse().unwrap()),
         access_key: Some(Secret::new("the flag's key")),
         secondary_access_key: None,
         public_urls: vec!["https://flag.example".parse().unwrap()],
         allowed_origins: vec!["https://page.flag.example".parse().unwrap()],
-        store: Some(Store::Memory),
-        data_dir: Some("/flag".into()),
-        durability: Some(Durability::Os),
-        demo: Some(true),
+        storage: StorageArgs {
+            store: Some(Store::Memory),
+            data_dir: Some("/flag".into()),
+            durability: Some(Durability::Os),
+            defaults: DefaultArgs::default(),
+        },
+        demo: true,
         history_and_presence_hubs: Vec::new(),
-        start_with_damaged_hubs: Some(true),
-        retry_guard_seconds: Some(10),
-        cluster: ClusterOverrides::default(),
+        start_with_damaged_hubs: true,
+        rules: RuleArgs {
+            retry_guard: true,
+            message_id_metadata: None,
+        },
+        cluster: NodeArgs::default(),
         log: None,
     };
     let config = Config::from_toml(file, overrides).unwrap();
@@ -434,7 +438,7 @@ fn with_tls_plain_http_is_served_only_if_listen_is_set() {
     // A different default address, as a container image has, doesn't enable plain HTTP either.
     let in_image = |text| {
         let mut overrides = Overrides::default();
-        overrides.defaults.listen = Some("0.0.0.0:7081".parse().unwrap());
+        overrides.storage.defaults.default_listen = Some("0.0.0.0:7081".parse().unwrap());
         Config::from_toml(text, overrides).unwrap().http_address()
     };
     assert_eq!(in_image(PAIR), None);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::extract::{Extension, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use url::Url;
 
@@ -108,8 +109,8 @@ struct StatusResponse {
     boot: String,
     /// The process id.
     process: u32,
-    store: &'static str,
-    durability: &'static str,
+    store: Store,
+    durability: Durability,
     /// True if `POST /demo/restart` is available, because a supervisor would restart the process.
     can_restart: bool,
     version: &'static str,
@@ -140,16 +141,8 @@ pub(super) async fn status(
     json_response(StatusResponse {
         boot: format!("{:032x}", demo.boot.0),
         process: std::process::id(),
-        store: match demo.config.store {
-            Store::Disk => "disk",
-            Store::Nats => "nats",
-            Store::Memory => "memory",
-        },
-        durability: match demo.config.hub(HUB).durability {
-            Durability::Sync => "sync",
-            Durability::Os => "os",
-            Durability::Memory => "memory",
-        },
+        store: demo.config.store,
+        durability: demo.config.hub(HUB).durability,
         can_restart: demo.is_supervised,
         version: env!("CARGO_PKG_VERSION"),
         node: demo.config.node().map(|node| node.as_str().to_owned()),
@@ -184,19 +177,13 @@ pub(super) async fn cut(
 /// `POST /demo/faults/stall`: suspends reads and writes on the socket for the given time.
 pub(super) async fn stall(
     State(demo): State<Arc<Demo>>,
-    JsonBody(StallRequest {
-        connection_id,
-        milliseconds,
-    }): JsonBody<StallRequest>,
+    JsonBody(request): JsonBody<StallRequest>,
 ) -> Result<StatusCode, DemoError> {
-    if !(1..=STALL_MILLISECONDS_MAX).contains(&milliseconds) {
+    if !(1..=STALL_MILLISECONDS_MAX).contains(&request.milliseconds) {
         return Err(DemoError::BadStall);
     }
-    inject_fault(
-        &demo,
-        &connection_id,
-        Fault::Stall(Duration::from_millis(milliseconds)),
-    )
+    let duration = Duration::from_millis(request.milliseconds);
+    inject_fault(&demo, &request.connection_id, Fault::Stall(duration))
 }
 
 /// `POST /demo/faults/lose-next-ack`: lets the gateway execute the socket's next request that has an ack id,
@@ -249,15 +236,10 @@ pub(super) async fn restart(
         // Flush buffered log lines before the process dies. The call blocks this thread, which is harmless
         // because the process is killed next.
         telemetry::flush();
-        kill_this_process();
+        // SIGKILL, so that no shutdown code runs.
+        if let Err(error) = kill_process(getpid(), Signal::KILL) {
+            tracing::error!(%error, "can't kill this process");
+        }
     });
     Ok(StatusCode::ACCEPTED)
-}
-
-/// Sends SIGKILL to this process, so that no shutdown code runs.
-fn kill_this_process() {
-    use rustix::process::{Signal, getpid, kill_process};
-    if let Err(error) = kill_process(getpid(), Signal::KILL) {
-        tracing::error!(%error, "can't kill this process");
-    }
 }

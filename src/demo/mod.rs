@@ -22,7 +22,6 @@ use oncewire_protocol::log::BootId;
 use crate::auth::AccessKeys;
 use crate::config::{Config, DEMO_GUARD_HUBS, DEMO_HUB};
 use crate::edge::FaultInjector;
-use site::Site;
 
 /// The hub for the page's chat and its fault injection experiments.
 pub const HUB: &str = DEMO_HUB;
@@ -55,7 +54,7 @@ pub struct Demo {
 
 /// Returns a router that serves the page at `/` and its endpoints under `/demo/`.
 pub fn router(demo: Demo) -> Router {
-    let site = Site::new(&demo.config.public_urls);
+    let config = Arc::clone(&demo.config);
     // In a cluster, a fault can be injected into a socket only by the gateway that the socket is connected
     // to. The page retries until the load balancer picks that gateway. Some balancers pick once per HTTP
     // connection, so close the connection after each response.
@@ -76,7 +75,7 @@ pub fn router(demo: Demo) -> Router {
     // to requests for unknown paths.
     page::router()
         .merge(api_routes)
-        .route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
+        .route_layer(middleware::from_fn_with_state(config, site::check))
 }
 
 /// Returns a JSON response that browsers must not cache.

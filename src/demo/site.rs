@@ -17,13 +17,7 @@ use url::{Host, Url};
 
 use super::error::DemoError;
 use crate::auth;
-use crate::config::Scheme;
-
-/// The URLs under which the demo is served: loopback addresses, and the public URLs, which the
-/// `public_urls` setting lists as those at which clients reach the gateway.
-pub(super) struct Site {
-    public_urls: Vec<Url>,
-}
+use crate::config::{Config, Scheme};
 
 /// The base URL that the browser used to reach the page: scheme, host and optional path prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +27,7 @@ pub(super) struct BaseUrl(pub Url);
 /// also refuses a request whose `Origin` is missing or names another site. Adds the `BaseUrl` extension to
 /// the requests that pass.
 pub(super) async fn check(
-    State(site): State<Arc<Site>>,
+    State(config): State<Arc<Config>>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -44,7 +38,12 @@ pub(super) async fn check(
         .get::<Scheme>()
         .copied()
         .unwrap_or(Scheme::Http);
-    match site.base_url(scheme, request.method(), request.headers()) {
+    match base_url(
+        &config.public_urls,
+        scheme,
+        request.method(),
+        request.headers(),
+    ) {
         Ok(base_url) => {
             request.extensions_mut().insert(base_url);
             next.run(request).await
@@ -53,61 +52,55 @@ pub(super) async fn check(
     }
 }
 
-impl Site {
-    pub(super) fn new(public_urls: &[Url]) -> Self {
-        Self {
-            public_urls: public_urls.to_vec(),
-        }
+/// Checks the `Host` and `Origin` headers, and returns the base URL that they name.
+fn base_url(
+    public_urls: &[Url],
+    scheme: Scheme,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<BaseUrl, DemoError> {
+    let host = single_header(headers, &header::HOST).ok_or(DemoError::ForeignHost)?;
+    let mut candidates = matching_base_urls(public_urls, scheme, host).peekable();
+    if candidates.peek().is_none() {
+        return Err(DemoError::ForeignHost);
     }
+    let is_read_only = method == Method::GET || method == Method::HEAD;
+    let origin = single_header(headers, &header::ORIGIN);
+    let is_origin_allowed = |base: &Url| {
+        is_read_only || origin.is_some_and(|origin| base.origin().ascii_serialization() == origin)
+    };
+    candidates
+        .find(is_origin_allowed)
+        .map(BaseUrl)
+        .ok_or(DemoError::ForeignOrigin)
+}
 
-    /// Checks the `Host` and `Origin` headers, and returns the base URL that they name.
-    fn base_url(
-        &self,
-        scheme: Scheme,
-        method: &Method,
-        headers: &HeaderMap,
-    ) -> Result<BaseUrl, DemoError> {
-        let host = single_header(headers, &header::HOST).ok_or(DemoError::ForeignHost)?;
-        let mut candidates = self.matching_base_urls(scheme, host).peekable();
-        if candidates.peek().is_none() {
-            return Err(DemoError::ForeignHost);
-        }
-        let is_read_only = method == Method::GET || method == Method::HEAD;
-        let origin = single_header(headers, &header::ORIGIN);
-        let is_origin_allowed = |base: &Url| {
-            is_read_only
-                || origin.is_some_and(|origin| base.origin().ascii_serialization() == origin)
-        };
-        candidates
-            .find(is_origin_allowed)
-            .map(BaseUrl)
-            .ok_or(DemoError::ForeignOrigin)
-    }
-
-    /// Returns the base URLs that match `host`, the value of the `Host` header:
-    ///
-    /// * Each public URL with that host and port. Its scheme may differ from `scheme`, the listener's,
-    ///   because a proxy may have terminated TLS.
-    /// * `scheme://host`, if `host` is `localhost` or a loopback address.
-    fn matching_base_urls(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
-        // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
-        // drops some invalid characters.
-        let authority = host.parse::<Authority>().ok();
-        let url_with_scheme =
-            |scheme: &str| auth::url_from_authority(scheme, authority.as_ref()?.as_str());
-        let matches_host = |url: &&Url| {
-            url_with_scheme(url.scheme())
-                .is_some_and(|requested_url| requested_url.origin() == url.origin())
-        };
-        let public = self
-            .public_urls
-            .iter()
-            .filter(matches_host)
-            .cloned()
-            .collect::<Vec<_>>();
-        let loopback = url_with_scheme(&scheme.to_string()).filter(is_localhost_or_loopback_ip);
-        public.into_iter().chain(loopback)
-    }
+/// Returns the base URLs that match `host`, the value of the `Host` header:
+///
+/// * Each public URL with that host and port. Its scheme may differ from `scheme`, the listener's,
+///   because a proxy may have terminated TLS.
+/// * `scheme://host`, if `host` is `localhost` or a loopback address.
+fn matching_base_urls(
+    public_urls: &[Url],
+    scheme: Scheme,
+    host: &str,
+) -> impl Iterator<Item = Url> {
+    // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
+    // drops some invalid characters.
+    let authority = host.parse::<Authority>().ok();
+    let url_with_scheme =
+        |scheme: &str| auth::url_from_authority(scheme, authority.as_ref()?.as_str());
+    let matches_host = |url: &&Url| {
+        url_with_scheme(url.scheme())
+            .is_some_and(|requested_url| requested_url.origin() == url.origin())
+    };
+    let public = public_urls
+        .iter()
+        .filter(matches_host)
+        .cloned()
+        .collect::<Vec<_>>();
+    let loopback = url_with_scheme(&scheme.to_string()).filter(is_localhost_or_loopback_ip);
+    public.into_iter().chain(loopback)
 }
 
 /// Returns true for `localhost` and loopback addresses, but not for subdomains of `localhost`.
@@ -144,9 +137,7 @@ mod tests {
         for (name, value) in request_headers {
             headers.append(name, HeaderValue::from_str(value).unwrap());
         }
-        Site::new(&public)
-            .base_url(scheme, &method, &headers)
-            .map(|BaseUrl(url)| url.to_string())
+        super::base_url(&public, scheme, &method, &headers).map(|BaseUrl(url)| url.to_string())
     }
 
     fn get(public: &[&str], scheme: Scheme, host: &str) -> Result<String, DemoError> {

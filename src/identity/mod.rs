@@ -65,17 +65,6 @@ struct Issuer {
     keys: KeyCache,
 }
 
-impl From<AccessKeys> for Authenticator {
-    /// Accepts only tokens that are signed with these keys.
-    fn from(local_keys: AccessKeys) -> Self {
-        Self {
-            local_keys,
-            local_auth: true,
-            issuers: Arc::default(),
-        }
-    }
-}
-
 impl Authenticator {
     /// Creates an authenticator for `access_keys` and the configured issuers. The issuers' tokens are
     /// accepted only once [`Authenticator::fetch_keys`] is running.
@@ -257,5 +246,21 @@ impl Authenticator {
         let Issuer { settings, keys, .. } = issuer.ok_or(TokenError::UnknownIssuer)?;
         let key = keys.find(|keys| token.find_key(keys)).await?;
         Ok((settings, token.verify(&key, now_unix_seconds)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl From<AccessKeys> for Authenticator {
+        /// Accepts only tokens that are signed with these keys.
+        fn from(local_keys: AccessKeys) -> Self {
+            Self {
+                local_keys,
+                local_auth: true,
+                issuers: Arc::default(),
+            }
+        }
     }
 }

@@ -5,9 +5,10 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::Position;
 use oncewire_protocol::wire::RewindOutcome;
+use serde_json::json;
 
 use super::error::RestError;
-use super::producers::{self, NewEpoch};
+use super::producers;
 use super::{
     COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER,
     Request, RestApi, dedup,
@@ -48,12 +49,7 @@ pub(super) async fn execute(
     action: Action,
     body: &[u8],
 ) -> Result<Result<ActionOutcome, CommandError>, RestError> {
-    let Request {
-        call,
-        head,
-        repeatability,
-        ..
-    } = request;
+    let Request { call, head, .. } = request;
     let producer = if call.kind.sends_or_settles() {
         producers::presented_epoch(&head.headers)?
     } else {
@@ -61,7 +57,8 @@ pub(super) async fn execute(
     };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
     // The outcome of a repeatable request is stored in its hub, so such a request creates a missing hub.
-    let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
+    let needs_hub =
+        || request.repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
     let target = api.find_hub(request, needs_hub).await?;
     let outcome = match target.execute_as(producer, action, key).await {
         Ok(outcome) => outcome,
@@ -131,36 +128,27 @@ pub(super) fn build_response(
     request: &Request,
     outcome: Result<ActionOutcome, CommandError>,
 ) -> Result<Response, RestError> {
-    let ActionOutcome {
-        is_duplicate,
-        new_epoch,
-        position,
-        rewind,
-        ..
-    } = outcome.map_err(|error| response_error(request, error))?;
-    let mut response = match new_epoch {
-        Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
+    let outcome = outcome.map_err(|error| response_error(request, error))?;
+    let mut response = match outcome.new_epoch {
+        Some(position) => {
+            let epoch = format!("{}@{position}", request.call.producer()?);
+            Json(json!({ "producer": epoch })).into_response()
+        }
         None => request.call.operation.success_status.into_response(),
     };
     let headers = response.headers_mut();
-    if is_duplicate {
+    if outcome.is_duplicate {
         headers.insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
     }
-    if let Some(position) =
-        position.and_then(|position| HeaderValue::try_from(position.to_string()).ok())
+    if let Some(position) = outcome.position
+        && let Ok(position) = HeaderValue::try_from(position.to_string())
     {
         headers.insert(POSITION_HEADER, position);
     }
-    if let Some(RewindOutcome {
-        rewound,
-        is_complete,
-    }) = rewind
-    {
-        headers.insert(REWOUND_HEADER, rewound.into());
-        headers.insert(
-            COMPLETE_HEADER,
-            HeaderValue::from_static(if is_complete { "true" } else { "false" }),
-        );
+    if let Some(rewind) = outcome.rewind {
+        let is_complete = if rewind.is_complete { "true" } else { "false" };
+        headers.insert(REWOUND_HEADER, rewind.rewound.into());
+        headers.insert(COMPLETE_HEADER, HeaderValue::from_static(is_complete));
     }
     Ok(response)
 }

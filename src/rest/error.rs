@@ -30,21 +30,26 @@ const FILTER_TARGET: &str = "filter";
 /// The maximum number of characters of a filter that an error quotes.
 const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 
-/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. An error about a `filter`
-/// expression has a problem details body (RFC 9457) instead. The error code is repeated in the
+/// An error response. It is serialized as an `ErrorDetail`, as Azure's API specifies it. An error about a
+/// `filter` expression has a problem details body (RFC 9457) instead. The error code is repeated in the
 /// `x-ms-error-code` header, because a response to `HEAD` has no body.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct RestError {
+    #[serde(skip)]
     pub(super) status: StatusCode,
+    /// The error code, such as `Error.BadRequest`.
     code: &'static str,
-    /// The part of the request that the error is about, such as a parameter or a header.
-    target: &'static str,
     pub(super) message: Cow<'static, str>,
-    /// An additional response header. Boxed to keep the error small.
+    /// The parameter, header or resource that the error is about.
+    target: &'static str,
+    /// Always serialized as an empty list.
+    details: [(); 0],
+    /// An additional response header. It is boxed to keep the error small.
+    #[serde(skip)]
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// The log position right before the oldest message that is kept. Set only if a history read or a rewind
-    /// fails with the code `Error.History.Compacted`.
-    first: Option<Position>,
+    /// For a position that is no longer kept: the position right before the oldest message that is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first: Option<String>,
 }
 
 /// The parts of an error that are safe to log. The message is omitted because it may contain application
@@ -53,18 +58,6 @@ pub(super) struct RestError {
 pub(super) struct ErrorSummary {
     pub(super) code: &'static str,
     pub(super) target: &'static str,
-}
-
-#[derive(Serialize)]
-struct ErrorDetail<'a> {
-    code: &'a str,
-    message: &'a str,
-    target: &'a str,
-    /// Always serialized as an empty list.
-    details: [(); 0],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    /// `RestError::first`, as text.
-    first: Option<String>,
 }
 
 impl RestError {
@@ -79,16 +72,16 @@ impl RestError {
             code,
             target,
             message: message.into(),
+            details: [],
             header: None,
             first: None,
         }
     }
 
-    fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
-        Self {
-            header: Some(Box::new((name, value))),
-            ..self
-        }
+    /// Adds a response header, unless `value` is not valid in a header.
+    fn with_header(mut self, name: HeaderName, value: impl TryInto<HeaderValue>) -> Self {
+        self.header = value.try_into().ok().map(|value| Box::new((name, value)));
+        self
     }
 
     pub(super) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
@@ -147,13 +140,7 @@ impl RestError {
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
         let status = StatusCode::METHOD_NOT_ALLOWED;
         let message = "The method is not allowed here.";
-        let header = HeaderValue::from_str(allowed)
-            .ok()
-            .map(|allowed| Box::new((ALLOW, allowed)));
-        Self {
-            header,
-            ..Self::new(status, "Error.MethodNotAllowed", "Request", message)
-        }
+        Self::new(status, "Error.MethodNotAllowed", "Request", message).with_header(ALLOW, allowed)
     }
 
     /// Creates the response to a refused token, with the same reason that a WebSocket client would get.
@@ -231,19 +218,9 @@ impl RestError {
     /// Creates the 421 response for a hub that belongs to another set of gateways.
     fn other_set(set: &str) -> Self {
         let message = format!("The hub belongs to the gateway set {set}.");
-        let name = HeaderName::from_static(GATEWAY_SET_HEADER);
-        let header = HeaderValue::from_str(set)
-            .ok()
-            .map(|set| Box::new((name, set)));
-        Self {
-            header,
-            ..Self::new(
-                StatusCode::MISDIRECTED_REQUEST,
-                "Error.Hub.OtherSet",
-                "Hub",
-                message,
-            )
-        }
+        let status = StatusCode::MISDIRECTED_REQUEST;
+        Self::new(status, "Error.Hub.OtherSet", "Hub", message)
+            .with_header(HeaderName::from_static(GATEWAY_SET_HEADER), set)
     }
 
     /// Creates the 503 response for a body, filter or page of results that the memory budget has no room for.
@@ -288,12 +265,10 @@ impl RestError {
 
     /// Adds the `name` of the missing resource to the message of a [`Self::not_found`] error, as Azure does.
     /// Does nothing if `name` is `None`.
-    pub(super) fn with_name(self, name: Option<&str>) -> Self {
+    pub(super) fn with_name(mut self, name: Option<&str>) -> Self {
         let Some(name) = name else { return self };
-        Self {
-            message: format!("{} `{name}` is not found.", self.target).into(),
-            ..self
-        }
+        self.message = format!("{} `{name}` is not found.", self.target).into();
+        self
     }
 
     /// Creates a response with `Repeatability-Result: rejected`, for a repeatable request that is refused
@@ -316,7 +291,7 @@ impl RestError {
         let message =
             "The messages after this position are no longer all kept, or it is from another log.";
         Self {
-            first: Some(first),
+            first: Some(first.to_string()),
             ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message)
         }
     }
@@ -389,7 +364,7 @@ impl From<HubUnavailable> for RestError {
         tracing::debug!(%error, "a hub is not available");
         match error {
             HubUnavailable::TooMany(_) => {
-                Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())
+                Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS)
             }
             _ => error
                 .other_set()
@@ -532,31 +507,15 @@ impl From<CommandError> for RestError {
 
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        let Self {
-            status,
-            code,
-            target,
-            message,
-            header,
-            first,
-        } = self;
+        let Self { code, target, .. } = self;
         let mut response = if target == FILTER_TARGET {
-            validation_problem(status, code, target, &message)
+            validation_problem(&self)
         } else {
-            let first = first.map(|position| position.to_string());
-            (
-                status,
-                Json(ErrorDetail {
-                    code,
-                    message: &message,
-                    target,
-                    details: [],
-                    first,
-                }),
-            )
-                .into_response()
+            (self.status, Json(&self)).into_response()
         };
-        response.headers_mut().extend(header.map(|header| *header));
+        response
+            .headers_mut()
+            .extend(self.header.map(|header| *header));
         response
             .headers_mut()
             .insert("x-ms-error-code", HeaderValue::from_static(code));
@@ -570,21 +529,21 @@ impl IntoResponse for RestError {
 /// Builds the problem details (RFC 9457) with which Azure refuses a filter. Applications depend on the
 /// content type, `application/problem+json`. The JavaScript SDK does not parse a body of that type, and so
 /// passes on the whole body as the error's `message`.
-fn validation_problem(status: StatusCode, code: &str, target: &str, message: &str) -> Response {
+fn validation_problem(error: &RestError) -> Response {
     let problem = json!({
-        "code": code,
-        "message": message,
-        "target": target,
-        "errors": { target: [message] },
+        "code": error.code,
+        "message": error.message,
+        "target": error.target,
+        "errors": { error.target: [error.message] },
         "type": null,
         "title": "One or more validation errors occurred.",
-        "status": status.as_u16(),
+        "status": error.status.as_u16(),
         "detail": null,
         "instance": null,
         "extensions": {},
     });
     (
-        status,
+        error.status,
         [(CONTENT_TYPE, "application/problem+json; charset=utf-8")],
         Json(problem),
     )

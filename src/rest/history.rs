@@ -11,7 +11,7 @@ use time::{Duration, OffsetDateTime};
 use url::Url;
 
 use super::error::RestError;
-use super::paging::{next_link, page_response};
+use super::paging::{invalid_token, next_link, page_response};
 use super::query::Query;
 use super::{Request, RestApi};
 use crate::auth::ContinuationTokens;
@@ -55,14 +55,8 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     let mut start = parse_start(query)?;
     if let Some(token) = query.get("continuationToken")? {
         let cursor = tokens.verify(token, call.hub.as_str(), group.as_str());
-        let invalid =
-            || RestError::bad_request("continuationToken", "The continuation token is not valid.");
-        start = PageStart::Continue(
-            cursor
-                .as_deref()
-                .and_then(Cursor::parse)
-                .ok_or_else(invalid)?,
-        );
+        let cursor = cursor.as_deref().and_then(Cursor::parse);
+        start = PageStart::Continue(cursor.ok_or_else(invalid_token)?);
     }
     let messages_max = page_size
         .unwrap_or(PAGE_MESSAGES_MAX)

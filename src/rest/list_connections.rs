@@ -1,14 +1,14 @@
 //! Paginated listing of the connections in a group.
 
 use axum::response::Response;
+use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::wire::ConnectionId;
 use serde::Serialize;
 use url::Url;
 
 use super::error::RestError;
-use super::paging::{next_link, page_response};
+use super::paging::{invalid_token, next_link, page_response};
 use super::{Request, RestApi};
-use crate::engine::Member;
 
 /// The maximum and default number of connections in a page.
 const PAGE_ROWS_MAX: u32 = 200;
@@ -42,16 +42,11 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     let top = query.number("top", 1..=i32::MAX as u32)?;
     let group = call.group()?;
     let tokens = &api.continuation_tokens;
-    let after = query.get("continuationToken")?.map(|token| {
+    let mut after = None;
+    if let Some(token) = query.get("continuationToken")? {
         let last_id = tokens.verify(token, call.hub.as_str(), group.as_str());
-        last_id.ok_or(RestError::bad_request(
-            "continuationToken",
-            "The continuation token is not valid.",
-        ))
-    });
-    let after = after
-        .transpose()?
-        .map(|last_id| ConnectionId::new(&last_id));
+        after = Some(ConnectionId::new(&last_id.ok_or_else(invalid_token)?));
+    }
     let page_size = rows_max
         .unwrap_or(PAGE_ROWS_MAX)
         .min(top.unwrap_or(u32::MAX));
@@ -78,7 +73,7 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         }
         _ => None,
     };
-    let to_row = |member: Member| Row {
+    let to_row = |member: SessionIdentity| Row {
         connection_id: member.connection_id.to_string(),
         user_id: member.user_id.map(|user_id| user_id.to_string()),
     };
@@ -91,7 +86,7 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
 
 /// Returns how many members, counted from the first, have ids that together fit in `PAGE_ID_BYTES_MAX`. The
 /// result is at least 1, even if `members` is empty.
-fn rows_that_fit(members: &[Member]) -> usize {
+fn rows_that_fit(members: &[SessionIdentity]) -> usize {
     let mut bytes = 0;
     for (index, member) in members.iter().enumerate() {
         let user_bytes = member

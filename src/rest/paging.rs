@@ -69,6 +69,10 @@ pub(super) fn page_response(
     }
 }
 
+pub(super) fn invalid_token() -> RestError {
+    RestError::bad_request("continuationToken", "The continuation token is not valid.")
+}
+
 /// Builds the URL of the next page from this request's path and API version, and these query parameters:
 ///
 /// * `rows_max` becomes `maxpagesize`. It is the page size that this request asked for, if any.

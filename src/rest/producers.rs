@@ -6,27 +6,11 @@
 //! `x-oncewire-producer` whenever it publishes.
 
 use axum::http::HeaderMap;
-use oncewire_protocol::log::{Position, ProducerEpoch, ProducerName};
-use serde::Serialize;
+use oncewire_protocol::log::ProducerEpoch;
 
 use super::error::RestError;
 
 const PRODUCER_HEADER: &str = "x-oncewire-producer";
-
-/// The response to `:fence`.
-#[derive(Serialize)]
-pub(super) struct NewEpoch {
-    /// The new epoch, as `NAME@POSITION`.
-    producer: String,
-}
-
-impl NewEpoch {
-    pub(super) fn new(name: &ProducerName, position: Position) -> Self {
-        Self {
-            producer: format!("{name}@{position}"),
-        }
-    }
-}
 
 /// Returns the producer epoch in a request's `PRODUCER_HEADER`, or `None` if there is no such header.
 ///

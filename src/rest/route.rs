@@ -154,17 +154,8 @@ const PREFIX_SEGMENTS: usize = 3;
 pub(super) struct RouteMatch<'a> {
     pub(super) operation: &'static Operation,
     hub: &'a str,
-    path_parameters: Vec<PathParameter<'a>>,
-}
-
-/// A path parameter: a segment that matched a placeholder.
-#[derive(Debug)]
-struct PathParameter<'a> {
-    /// The placeholder's name, such as `group`.
-    placeholder: &'static str,
-    /// The segment's index, counted from 0 after the hub name.
-    index: usize,
-    segment: &'a str,
+    /// The path's segments after the hub, still percent-encoded.
+    segments: Vec<&'a str>,
 }
 
 /// An operation with its validated path parameters. A parameter is `None` if the operation's pattern has no
@@ -203,14 +194,14 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
     }
     let mut allowed = Vec::new();
     for operation in OPERATIONS {
-        let Some(path_parameters) = match_pattern(operation.pattern, operation_path) else {
+        if !matches_pattern(operation.pattern, operation_path) {
             continue;
-        };
+        }
         if operation.method == *method {
             return Ok(RouteMatch {
                 operation,
                 hub,
-                path_parameters,
+                segments: operation_path.to_vec(),
             });
         }
         allowed.push(operation.method.as_str());
@@ -227,26 +218,18 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
     Err(RestError::method_not_allowed(&allowed.join(", ")))
 }
 
-/// Matches `path` against `pattern` and returns the path parameters, or `None` if it does not match.
-fn match_pattern<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<PathParameter<'a>>> {
-    let mut path_parameters = Vec::new();
+/// Returns true if the segments in `path` match `pattern`, in which a placeholder matches any segment.
+fn matches_pattern(pattern: &str, path: &[&str]) -> bool {
     let mut path = path.iter();
-    for (index, expected) in pattern.split('/').enumerate() {
-        let segment = path.next()?;
-        match expected
-            .strip_prefix('{')
-            .and_then(|name| name.strip_suffix('}'))
-        {
-            Some(placeholder) => path_parameters.push(PathParameter {
-                placeholder,
-                index,
-                segment,
-            }),
-            None if matches_literal(segment, expected) => {}
-            None => return None,
+    for expected in pattern.split('/') {
+        let Some(segment) = path.next() else {
+            return false;
+        };
+        if !expected.starts_with('{') && !matches_literal(segment, expected) {
+            return false;
         }
     }
-    path.next().is_none().then_some(path_parameters)
+    path.next().is_none()
 }
 
 /// Returns true if `segment` equals `literal`, ignoring case and percent-encoding.
@@ -275,12 +258,8 @@ fn decode_segment(segment: &str) -> Result<Cow<'_, str>, RestError> {
 impl RouteMatch<'_> {
     /// Decodes and validates the hub name and the path parameters.
     pub(super) fn into_call(self) -> Result<Call, RestError> {
-        let Self {
-            operation,
-            hub,
-            path_parameters,
-        } = self;
-        let hub_as_given = decode_segment(hub)?.into_owned();
+        let operation = self.operation;
+        let hub_as_given = decode_segment(self.hub)?.into_owned();
         let hub = HubName::new(&hub_as_given);
         let mut call = Call {
             operation,
@@ -295,13 +274,12 @@ impl RouteMatch<'_> {
             subscription: None,
             name_segments: Vec::new(),
         };
-        for PathParameter {
-            placeholder,
-            index,
-            segment,
-        } in path_parameters
-        {
-            let text = decode_segment(segment)?;
+        for (index, expected) in operation.pattern.split('/').enumerate() {
+            if !expected.starts_with('{') {
+                continue;
+            }
+            let placeholder = expected.trim_matches(['{', '}']);
+            let text = decode_segment(self.segments[index])?;
             let is_blank = text.trim().is_empty();
             if placeholder != "permission" {
                 call.name_segments.push(PREFIX_SEGMENTS + index);

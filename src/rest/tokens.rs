@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde_json::json;
 
 use super::error::RestError;
 use super::{Request, RestApi, route};
@@ -11,11 +11,6 @@ use crate::engine;
 
 /// Default token lifetime, in minutes.
 const DEFAULT_LIFETIME_MINUTES: u32 = 60;
-
-#[derive(Serialize)]
-struct TokenResponse {
-    token: String,
-}
 
 /// Handles `:generateToken`: signs a client token for the hub.
 pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, RestError> {
@@ -82,5 +77,5 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         }
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
-    Ok(Json(TokenResponse { token }).into_response())
+    Ok(Json(json!({ "token": token })).into_response())
 }

@@ -93,7 +93,9 @@ impl Log for MemoryLog {
         state.records.extend(records);
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         ready(Ok(())).boxed()
     }
 

@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::value::RawValue;
+
+use crate::auth::jwt;
 
 /// Returns the name and values of every claim in an already verified token.
 ///
 /// A claim that is an array yields one value per element, and any other claim yields a single value. Values
 /// other than strings are returned as JSON text. The result is empty if the token is malformed.
 pub fn all_claims(verified_token: &str) -> Vec<(String, Vec<String>)> {
-    let payload = verified_token.split('.').nth(1).unwrap_or_default();
-    let payload = URL_SAFE_NO_PAD.decode(payload).unwrap_or_default();
-    let claims: BTreeMap<String, &RawValue> = serde_json::from_slice(&payload).unwrap_or_default();
+    let claims: BTreeMap<String, Box<RawValue>> =
+        jwt::unverified_claims(verified_token).unwrap_or_default();
     claims
         .into_iter()
-        .map(|(name, value)| (name, claim_values(value)))
+        .map(|(name, value)| (name, claim_values(&value)))
         .collect()
 }
 
@@ -34,6 +33,9 @@ fn claim_text(value: &RawValue) -> String {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
     use super::*;
 
     fn token(payload: &str) -> String {

@@ -9,7 +9,6 @@
 
 mod all_claims;
 
-use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -205,7 +204,7 @@ impl AccessKeys {
             role: grant.roles,
             group: grant.groups,
         };
-        jwt::encode(&claims, self.current().signing_key()).map_err(|_| SignError::Failed)
+        jwt::encode(&claims, &self.current().signing_key).map_err(|_| SignError::Failed)
     }
 
     /// Creates a client token and returns the URL to connect with:
@@ -246,7 +245,7 @@ impl AccessKeys {
             role: &[],
             group: &[],
         };
-        jwt::encode(&claims, self.current().signing_key()).map_err(|_| SignError::Failed)
+        jwt::encode(&claims, &self.current().signing_key).map_err(|_| SignError::Failed)
     }
 
     /// Verifies an application's token for one request to the REST API, and returns the name of the key that
@@ -293,12 +292,10 @@ impl AccessKeys {
     /// Returns the claims, still unchecked, and the name of the key that signed them.
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut token_error = TokenError::BadSignature;
-        for (key, name) in self
-            .current()
-            .verifying_keys()
-            .zip([KeyName::Primary, KeyName::Secondary])
-        {
-            match jwt::decode::<ReceivedClaims>(token, key, Algorithm::HS256) {
+        let keys = self.current();
+        let names = [KeyName::Primary, KeyName::Secondary];
+        for (key, name) in keys.verifying_keys.iter().zip(names) {
+            match jwt::decode::<ReceivedClaims>(token, key) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);
                 }

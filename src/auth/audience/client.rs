@@ -2,7 +2,7 @@
 
 use url::Url;
 
-use super::url_parts::{client_endpoint, segments, url_from_authority};
+use super::url_parts::{client_endpoint, segments};
 use super::{ExpectedAudience, base_urls};
 
 /// The request details that a client token's `aud` claim is checked against.
@@ -37,33 +37,21 @@ impl ClientAudience<'_> {
         let Some(path) = lowercase_segments(&audience) else {
             return false;
         };
-        let matches_public_url = self.public_urls.iter().any(|base| {
-            same_origin(&audience, base) && self.is_client_path(&path, &prefix_segments(base))
-        });
-        matches_public_url
-            || self.public_urls.is_empty() && self.accepts_host_header(&audience, &path)
+        let bases = base_urls(self.public_urls, audience.scheme(), self.host);
+        bases.iter().any(|base| {
+            let prefix = lowercase_segments(base).unwrap_or_default();
+            audience.origin() == base.origin() && self.is_client_path(&path, &prefix)
+        })
     }
 
     /// Returns the accepted client endpoints, for error messages. An endpoint taken from the `Host` header is
     /// shown with `http`, although `https` is accepted too.
     pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
-        let bases = base_urls(self.public_urls, self.host);
+        let bases = base_urls(self.public_urls, "http", self.host);
         let endpoints = bases
             .iter()
             .filter_map(|base| client_endpoint(base, self.hub));
         ExpectedAudience::one_of(endpoints.map(String::from))
-    }
-
-    /// Returns true if `audience` is the client endpoint on the host in the `Host` header. `path` holds the
-    /// audience's path segments, in lower case.
-    fn accepts_host_header(&self, audience: &Url, path: &[String]) -> bool {
-        let Some(host_url) = self
-            .host
-            .and_then(|host| url_from_authority(audience.scheme(), host))
-        else {
-            return false;
-        };
-        same_origin(audience, &host_url) && self.is_client_path(path, &[])
     }
 
     /// Returns true if `path` is `prefix` followed by `client/hubs/{hub}`. `path` and `prefix` must be in
@@ -90,13 +78,6 @@ fn parse_as_http(audience: &str) -> Option<Url> {
     (url.username().is_empty() && url.password().is_none()).then_some(url)
 }
 
-fn same_origin(a: &Url, b: &Url) -> bool {
-    a.scheme() == b.scheme()
-        && a.host_str().is_some()
-        && a.host_str() == b.host_str()
-        && a.port_or_known_default() == b.port_or_known_default()
-}
-
 /// Returns the percent-decoded segments of the URL's path, in lower case. Returns `None` if the path does not
 /// start with `/`, or a segment is not valid UTF-8.
 fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
@@ -107,11 +88,6 @@ fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
             .map(|segment| segment.to_lowercase())
             .collect(),
     )
-}
-
-/// Returns the segments of a public URL's path prefix, in lower case.
-fn prefix_segments(base: &Url) -> Vec<String> {
-    lowercase_segments(base).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ mod client;
 mod rest;
 mod url_parts;
 
+use std::borrow::Cow;
 use std::fmt;
 
 use url::Url;
@@ -57,14 +58,12 @@ impl fmt::Display for ExpectedAudience {
 
 /// Returns the gateway's base URLs: the configured `public_urls`, or if there are none, an `http` URL for the
 /// `Host` header.
-fn base_urls(public_urls: &[Url], host: Option<&str>) -> Vec<Url> {
-    match public_urls {
-        [] => host
-            .and_then(|host| url_from_authority("http", host))
-            .into_iter()
-            .collect(),
-        _ => public_urls.to_vec(),
+fn base_urls<'a>(public_urls: &'a [Url], scheme: &str, host: Option<&str>) -> Cow<'a, [Url]> {
+    if !public_urls.is_empty() {
+        return public_urls.into();
     }
+    let url = host.and_then(|host| url_from_authority(scheme, host));
+    url.into_iter().collect()
 }
 
 #[cfg(test)]

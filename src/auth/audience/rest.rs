@@ -60,17 +60,10 @@ impl RestAudience<'_> {
         };
         let same_host =
             |base: &Url| base.host_str() == origin.host_str() && base.port() == origin.port();
-        if !self.public_urls.is_empty() {
-            return self
-                .public_urls
-                .iter()
-                .any(|base| same_host(base) && is_under_base(base));
-        }
-        let matches_host_header = self
-            .host
-            .and_then(|host| url_from_authority(scheme, host))
-            .is_some_and(|url| same_host(&url));
-        matches_host_header && paths_match(&audience_path, &request_path, self.name_indexes)
+        let bases = base_urls(self.public_urls, scheme, self.host);
+        bases
+            .iter()
+            .any(|base| same_host(base) && is_under_base(base))
     }
 
     /// Returns the accepted URLs for this request, for error messages. A token's audience may use another
@@ -78,11 +71,8 @@ impl RestAudience<'_> {
     pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
         let request_url =
             |base: &Url| format!("{}{}", base.as_str().trim_end_matches('/'), self.path);
-        ExpectedAudience::one_of(
-            base_urls(self.public_urls, self.host)
-                .iter()
-                .map(request_url),
-        )
+        let bases = base_urls(self.public_urls, "http", self.host);
+        ExpectedAudience::one_of(bases.iter().map(request_url))
     }
 }
 

@@ -296,7 +296,7 @@ mod tests {
         let load = |mib: u64| {
             let text = format!("message_memory_bytes_max = {}\nhubs.a.{ROOMS}", mib * MIB);
             let overrides = Overrides {
-                demo: Some(true),
+                demo: true,
                 ..Overrides::default()
             };
             Config::from_toml(&text, overrides).map_err(|error| error.to_string())

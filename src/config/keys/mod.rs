@@ -369,7 +369,7 @@ config_tables! {
         start_with_damaged_hubs: bool = false;
 
         /// The address for plain HTTP if `listen` is unset and TLS is off. Container images change it through
-        /// [`Defaults`](super::Defaults). Not a key of the TOML file.
+        /// [`DefaultArgs`](super::DefaultArgs). Not a key of the TOML file.
         #[serde(skip)]
         default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
 

@@ -10,11 +10,12 @@ mod removed_key;
 mod unknown_key;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use super::{Config, ConfigError, HubOverrides, Store};
-pub use overrides::{ClusterOverrides, Defaults, Overrides};
+pub use overrides::{
+    DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
+};
 use parse::parse;
 pub use removed_key::removal_advice;
 pub use unknown_key::variable_advice;
@@ -66,47 +67,25 @@ impl Config {
         // A gateway must check that the NATS servers sync to disk, or it could lose messages that it has
         // acknowledged. A command-line tool acknowledges none, so it needs no such check.
         config.allow_unchecked_sync = true;
-        config
-            .flatten()?
-            .check_secrets(|key| key.starts_with("nats_"))?;
+        let flat = config.flatten()?;
+        flat.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
-        config
-            .flatten()?
-            .check_credentials(|key| key.starts_with("nats_"))?;
+        flat.check_credentials(|key| key.starts_with("nats_"))?;
         Ok(config)
     }
 
-    /// Returns the data directory of the gateway that `file` configures, or `None` if that gateway does not
-    /// use the disk store. `defaults` has the values for keys that the file does not set.
+    /// Loads the configuration for a command-line tool that only looks up an address or a directory in it.
+    /// `defaults` has the values for keys that the file does not set. No value is checked.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
-    pub fn load_data_dir(
-        file: &Path,
-        defaults: Defaults,
-    ) -> Result<Option<std::path::PathBuf>, ConfigError> {
-        let overrides = Overrides {
-            defaults,
-            ..Overrides::default()
-        };
-        let config = load_unchecked(Some(file), overrides)?;
-        Ok((config.store == super::Store::Disk).then_some(config.data_dir))
-    }
-
-    /// Returns the address of the admin listener, if there is one. `defaults` has the values for keys that
-    /// the file does not set. No secret needs to be readable.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or parsed.
-    pub fn load_admin_address(
+    pub fn load_for_lookup(
         file: Option<&Path>,
-        defaults: Defaults,
-    ) -> Result<Option<SocketAddr>, ConfigError> {
-        let overrides = Overrides {
-            defaults,
-            ..Overrides::default()
-        };
-        Ok(load_unchecked(file, overrides)?.admin_listen)
+        defaults: &DefaultArgs,
+    ) -> Result<Self, ConfigError> {
+        let mut overrides = Overrides::default();
+        overrides.storage.defaults = defaults.clone();
+        load_unchecked(file, overrides)
     }
 
     /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be

@@ -1,127 +1,108 @@
-//! The settings that flags and environment variables can override.
+//! The flags and environment variables that override settings. The comments on their fields are the help texts.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use clap::Args;
+use clap::builder::BoolishValueParser;
 use url::Url;
 
-use crate::config::{AllowedOrigin, Config, Durability, Secret, Store};
+use crate::config::{
+    AllowedOrigin, Config, Durability, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
+    parse_listen_address, parse_public_url,
+};
 
 /// Settings from the command line and the environment. They take precedence over the configuration file. A
-/// field that is `None` or empty overrides nothing.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// field that is `None`, false or empty overrides nothing. The commands fill in the skipped fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct Overrides {
-    /// See [`Config::listen`].
+    /// Address and port for plain HTTP; port 0 picks a free port [default: 127.0.0.1:7080, none with TLS]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
-    /// The values for keys that neither these overrides nor the file set.
-    pub defaults: Defaults,
-    /// See [`Config::admin_listen`].
-    pub admin_listen: Option<SocketAddr>,
-    /// See [`Config::admin_key`].
-    pub admin_key: Option<Secret>,
-    /// See [`Config::tls_cert`].
+
+    /// Certificate chain for HTTPS, in PEM. It is reloaded when the file changes
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
-    /// See [`Config::tls_key`].
+
+    /// Private key for --tls-cert, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
-    /// See [`Config::tls_self_signed`].
-    pub tls_self_signed: Option<bool>,
-    /// See [`Config::tls_listen`].
-    pub tls_listen: Option<SocketAddr>,
-    /// See [`Config::access_key`].
-    pub access_key: Option<Secret>,
-    /// See [`Config::secondary_access_key`].
-    pub secondary_access_key: Option<Secret>,
-    /// See [`Config::public_urls`]. A non-empty list replaces the list in the file.
-    pub public_urls: Vec<Url>,
-    /// See [`Config::allowed_origins`]. A non-empty list replaces the list in the file.
-    pub allowed_origins: Vec<AllowedOrigin>,
-    /// See [`Config::log`].
-    pub log: Option<String>,
-    /// See [`Config::store`].
-    pub store: Option<Store>,
-    /// See [`Config::data_dir`].
-    pub data_dir: Option<PathBuf>,
-    /// See [`Config::durability`].
-    pub durability: Option<Durability>,
-    /// See [`Config::demo`].
-    pub demo: Option<bool>,
-    /// See [`Config::history_and_presence_hubs`].
-    pub history_and_presence_hubs: Vec<String>,
-    /// See [`Config::start_with_damaged_hubs`].
-    pub start_with_damaged_hubs: Option<bool>,
-    /// See [`Config::retry_guard_seconds`].
-    pub retry_guard_seconds: Option<u32>,
-    /// See [`Config::message_id_metadata`].
-    pub message_id_metadata: Option<String>,
-    /// The cluster settings.
-    pub cluster: ClusterOverrides,
-}
 
-/// Replacements for some built-in defaults. A container image uses them, for example to listen on all
-/// interfaces. Unlike overrides, they apply only to keys that the configuration file does not set. A field
-/// that is `None` keeps the built-in default.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Defaults {
-    /// See [`Config::default_listen`].
-    pub listen: Option<SocketAddr>,
-    /// See [`Config::tls_listen`].
+    /// Serve HTTPS with a self-signed certificate, stored in the data directory. Clients must trust it
+    #[arg(long, env = "ONCEWIRE_TLS_SELF_SIGNED", value_parser = BoolishValueParser::new())]
+    pub tls_self_signed: bool,
+
+    /// Address and port for HTTPS; port 0 picks a free port [default: 127.0.0.1:8443]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = parse_listen_address)]
     pub tls_listen: Option<SocketAddr>,
-    /// See [`Config::admin_listen`].
+
+    /// Address and port of a separate listener for health checks, metrics and the admin page; port 0 picks a
+    /// free port [default: none]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
     pub admin_listen: Option<SocketAddr>,
-    /// See [`Config::data_dir`].
-    pub data_dir: Option<PathBuf>,
-}
 
-impl Defaults {
-    /// Applies these defaults to `config`, except for the keys that the configuration file sets. `text` is
-    /// the contents of that file.
-    fn apply(self, config: &mut Config, text: &str) {
-        let file: toml::Table = text.parse().unwrap_or_default();
-        replace(&mut config.default_listen, self.listen);
-        if !file.contains_key("tls_listen") {
-            replace(&mut config.tls_listen, self.tls_listen);
-        }
-        if !file.contains_key("admin_listen") {
-            replace(&mut config.admin_listen, self.admin_listen);
-        }
-        if !file.contains_key("data_dir") {
-            replace(&mut config.data_dir, self.data_dir);
-        }
-    }
-}
+    /// Key that enables the admin page at --admin-listen, at least 32 bytes. Prefer the variable, because
+    /// other users can see the command line
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
+    pub admin_key: Option<Secret>,
 
-/// Cluster settings from the command line and the environment. A non-empty list replaces the list in the
-/// file.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClusterOverrides {
-    /// See [`Config::node_name`].
-    pub node_name: Option<String>,
-    /// See [`Config::nats_urls`].
-    pub nats_urls: Vec<String>,
-    /// See [`Config::nats_credentials`].
-    pub nats_credentials: Option<PathBuf>,
-    /// See [`Config::nats_user`].
-    pub nats_user: Option<String>,
-    /// See [`Config::nats_password`].
-    pub nats_password: Option<Secret>,
-    /// See [`Config::nats_tls_ca`].
-    pub nats_tls_ca: Option<PathBuf>,
-    /// See [`Config::nats_tls_cert`].
-    pub nats_tls_cert: Option<PathBuf>,
-    /// See [`Config::nats_tls_key`].
-    pub nats_tls_key: Option<PathBuf>,
-    /// See [`Config::nats_replicas`].
-    pub nats_replicas: Option<u8>,
-    /// See [`Config::nats_prefix`].
-    pub nats_prefix: Option<String>,
-    /// See [`Config::nats_monitor_urls`].
-    pub nats_monitor_urls: Vec<String>,
-    /// See [`Config::allow_unchecked_sync`].
-    pub allow_unchecked_sync: Option<bool>,
-    /// See [`Config::reconnection_secret`].
-    pub reconnection_secret: Option<Secret>,
-    /// See [`Config::drain_seconds`].
-    pub drain_seconds: Option<u64>,
+    /// Access key of at least 32 bytes, or {file:PATH}. Prefer the variable, because other users can see the
+    /// command line
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
+    pub access_key: Option<Secret>,
+
+    /// Second access key that is also accepted, for key rotation
+    #[arg(long = "secondary-key", value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = parse_secret)]
+    pub secondary_access_key: Option<Secret>,
+
+    /// The store.
+    #[command(flatten)]
+    pub storage: StorageArgs,
+
+    /// The rules of all hubs.
+    #[command(flatten)]
+    pub rules: RuleArgs,
+
+    /// URL at which clients reach this gateway. Repeat the flag or use commas for several
+    #[arg(
+        long = "public-url",
+        value_name = "URL",
+        env = "ONCEWIRE_PUBLIC_URL",
+        value_delimiter = ',',
+        value_parser = parse_public_url
+    )]
+    pub public_urls: Vec<Url>,
+
+    /// Origin from which browsers may connect, or * for any. Repeat the flag or use commas for several
+    /// [default: any origin with a token, only the gateway's own without]
+    #[arg(
+        long = "allowed-origin",
+        value_name = "ORIGIN",
+        env = "ONCEWIRE_ALLOWED_ORIGIN",
+        value_delimiter = ','
+    )]
+    pub allowed_origins: Vec<AllowedOrigin>,
+
+    /// Also serve the demo page at /. Anyone who can reach it gets access tokens for the demo's hubs
+    #[arg(long, env = "ONCEWIRE_DEMO", value_parser = BoolishValueParser::new())]
+    pub demo: bool,
+
+    /// See [`Config::log`].
+    #[arg(skip)]
+    pub log: Option<String>,
+
+    /// See [`Config::history_and_presence_hubs`].
+    #[arg(skip)]
+    pub history_and_presence_hubs: Vec<String>,
+
+    /// See [`Config::start_with_damaged_hubs`].
+    #[arg(skip)]
+    pub start_with_damaged_hubs: bool,
+
+    /// The cluster settings.
+    #[arg(skip)]
+    pub cluster: NodeArgs,
 }
 
 impl Overrides {
@@ -132,7 +113,7 @@ impl Overrides {
             &mut self.access_key,
             &mut self.secondary_access_key,
             &mut self.admin_key,
-            &mut self.cluster.nats_password,
+            &mut self.cluster.nats.nats_password,
             &mut self.cluster.reconnection_secret,
         ];
         for secret in secrets.into_iter().flatten() {
@@ -144,60 +125,228 @@ impl Overrides {
     /// Replaces the values in `config` with the overrides that are set. `text` is the contents of the file
     /// that `config` was parsed from.
     pub(super) fn apply(self, config: &mut Config, text: &str) {
-        self.defaults.apply(config, text);
+        self.storage.defaults.apply(config, text);
         replace(&mut config.listen, self.listen);
         replace(&mut config.admin_listen, self.admin_listen);
         replace(&mut config.admin_key, self.admin_key);
         replace(&mut config.tls_cert, self.tls_cert);
         replace(&mut config.tls_key, self.tls_key);
-        replace(&mut config.tls_self_signed, self.tls_self_signed);
         replace(&mut config.tls_listen, self.tls_listen);
         replace(&mut config.access_key, self.access_key);
         replace(&mut config.secondary_access_key, self.secondary_access_key);
         replace_list(&mut config.public_urls, self.public_urls);
         replace_list(&mut config.allowed_origins, self.allowed_origins);
         replace(&mut config.log, self.log);
-        replace(&mut config.store, self.store);
-        replace(&mut config.data_dir, self.data_dir);
-        replace(&mut config.durability, self.durability);
-        replace(&mut config.demo, self.demo);
-        replace_list(
-            &mut config.history_and_presence_hubs,
-            self.history_and_presence_hubs,
-        );
-        replace(
-            &mut config.start_with_damaged_hubs,
-            self.start_with_damaged_hubs,
-        );
-        replace(&mut config.retry_guard_seconds, self.retry_guard_seconds);
-        replace(
-            &mut config.message_id_metadata,
-            self.message_id_metadata.map(Some),
-        );
-        replace(&mut config.node_name, self.cluster.node_name);
-        replace_list(&mut config.nats_urls, self.cluster.nats_urls);
-        replace(&mut config.nats_credentials, self.cluster.nats_credentials);
-        replace(&mut config.nats_user, self.cluster.nats_user);
-        replace(&mut config.nats_password, self.cluster.nats_password);
-        replace(&mut config.nats_tls_ca, self.cluster.nats_tls_ca);
-        replace(&mut config.nats_tls_cert, self.cluster.nats_tls_cert);
-        replace(&mut config.nats_tls_key, self.cluster.nats_tls_key);
-        replace(&mut config.nats_replicas, self.cluster.nats_replicas);
-        replace(&mut config.nats_prefix, self.cluster.nats_prefix);
-        replace_list(
-            &mut config.nats_monitor_urls,
-            self.cluster.nats_monitor_urls,
-        );
-        replace(
-            &mut config.allow_unchecked_sync,
-            self.cluster.allow_unchecked_sync,
-        );
-        replace(
-            &mut config.reconnection_secret,
-            self.cluster.reconnection_secret,
-        );
-        replace(&mut config.drain_seconds, self.cluster.drain_seconds);
+        config.tls_self_signed |= self.tls_self_signed;
+        config.demo |= self.demo;
+        config.start_with_damaged_hubs |= self.start_with_damaged_hubs;
+        config.history_and_presence_hubs = self.history_and_presence_hubs;
+        replace(&mut config.store, self.storage.store);
+        replace(&mut config.data_dir, self.storage.data_dir);
+        replace(&mut config.durability, self.storage.durability);
+        self.rules.apply(config);
+        self.cluster.apply(config);
     }
+}
+
+/// The flags that select and configure the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct StorageArgs {
+    /// Storage for sessions and messages [default: disk]
+    #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
+    pub store: Option<Store>,
+
+    /// Directory of the disk store, created if needed [default: ./data]
+    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+
+    /// How durable a message must be before it is acknowledged, with the disk store [default: sync]
+    #[arg(long, value_enum, value_name = "LEVEL", env = "ONCEWIRE_DURABILITY")]
+    pub durability: Option<Durability>,
+
+    /// The values for keys that neither a flag nor the file sets.
+    #[command(flatten)]
+    pub defaults: DefaultArgs,
+}
+
+/// The environment variables with which a container image changes the defaults of some settings. Every
+/// command that reads those settings includes these hidden flags.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct DefaultArgs {
+    /// Address and port for plain HTTP if nothing else sets one and TLS is off
+    #[arg(long, env = "ONCEWIRE_DEFAULT_LISTEN", value_parser = parse_listen_address, hide = true)]
+    pub default_listen: Option<SocketAddr>,
+
+    /// Address and port for HTTPS if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_TLS_LISTEN", value_parser = parse_listen_address, hide = true)]
+    pub default_tls_listen: Option<SocketAddr>,
+
+    /// Address and port of the admin listener if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_ADMIN_LISTEN", value_parser = parse_listen_address, hide = true)]
+    pub default_admin_listen: Option<SocketAddr>,
+
+    /// Directory of the disk store if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_DATA_DIR", hide = true)]
+    pub default_data_dir: Option<PathBuf>,
+}
+
+impl DefaultArgs {
+    /// Applies these defaults to `config`, except for the keys that the configuration file sets. `text` is
+    /// the contents of that file.
+    fn apply(self, config: &mut Config, text: &str) {
+        let file: toml::Table = text.parse().unwrap_or_default();
+        replace(&mut config.default_listen, self.default_listen);
+        if !file.contains_key("tls_listen") {
+            replace(&mut config.tls_listen, self.default_tls_listen);
+        }
+        if !file.contains_key("admin_listen") {
+            replace(&mut config.admin_listen, self.default_admin_listen);
+        }
+        if !file.contains_key("data_dir") {
+            replace(&mut config.data_dir, self.default_data_dir);
+        }
+    }
+}
+
+/// The flags that set the rules of all hubs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct RuleArgs {
+    /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is
+    /// sent on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
+    #[arg(
+        id = "retry_guard_seconds",
+        long = "retry-guard",
+        env = "ONCEWIRE_RETRY_GUARD"
+    )]
+    #[arg(value_parser = BoolishValueParser::new())]
+    pub retry_guard: bool,
+    /// Publish a message only once for each value of this metadata key, such as message-id
+    #[arg(long, env = "ONCEWIRE_MESSAGE_ID_METADATA", value_name = "KEY")]
+    pub message_id_metadata: Option<String>,
+}
+
+impl RuleArgs {
+    fn apply(self, config: &mut Config) {
+        if self.retry_guard {
+            config.retry_guard_seconds = RETRY_GUARD_FLAG_SECONDS;
+        }
+        replace(&mut config.message_id_metadata, self.message_id_metadata);
+    }
+}
+
+/// The flags of a gateway that is part of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Cluster (with --store nats)")]
+pub struct NodeArgs {
+    /// Name of this gateway. It must be unique, and stay the same across restarts [default: the host name]
+    #[arg(long, value_name = "NAME", env = "ONCEWIRE_NODE_NAME")]
+    pub node_name: Option<String>,
+
+    /// The connection to NATS.
+    #[command(flatten)]
+    pub nats: NatsArgs,
+
+    /// Start without --nats-monitor-url. A NATS server that does not sync to disk then goes unnoticed
+    #[arg(long, env = "ONCEWIRE_ALLOW_UNCHECKED_SYNC", value_parser = BoolishValueParser::new())]
+    pub allow_unchecked_sync: bool,
+
+    /// Secret for reconnection tokens. It must be the same on all gateways [default: generated and kept in
+    /// the store]
+    #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = parse_secret)]
+    pub reconnection_secret: Option<Secret>,
+
+    /// Period over which clients are disconnected at shutdown [default: 20 in a cluster, else 0]
+    #[arg(long, value_name = "SECONDS", env = "ONCEWIRE_DRAIN_SECONDS")]
+    pub drain_seconds: Option<u64>,
+}
+
+impl NodeArgs {
+    fn apply(self, config: &mut Config) {
+        replace(&mut config.node_name, self.node_name);
+        replace(&mut config.reconnection_secret, self.reconnection_secret);
+        replace(&mut config.drain_seconds, self.drain_seconds);
+        config.allow_unchecked_sync |= self.allow_unchecked_sync;
+        self.nats.apply(config);
+    }
+}
+
+/// The flags for the NATS connection and streams.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct NatsArgs {
+    /// URL of a NATS server, such as nats://n1:4222. Repeat the flag or use commas for several
+    #[arg(
+        long = "nats-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_URL",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub nats_urls: Vec<String>,
+
+    /// Credentials file for NATS
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_CREDENTIALS")]
+    pub nats_credentials: Option<PathBuf>,
+
+    /// User name for NATS
+    #[arg(long, value_name = "USER", env = "ONCEWIRE_NATS_USER")]
+    pub nats_user: Option<String>,
+
+    /// Password for --nats-user. Prefer the variable, because other users can see the command line
+    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = parse_secret)]
+    pub nats_password: Option<Secret>,
+
+    /// CA certificate for the NATS servers, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
+    pub nats_tls_ca: Option<PathBuf>,
+
+    /// Client certificate chain for NATS, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CERT")]
+    pub nats_tls_cert: Option<PathBuf>,
+
+    /// Private key for --nats-tls-cert, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_KEY")]
+    pub nats_tls_key: Option<PathBuf>,
+
+    /// Number of NATS servers that store each stream [default: 3]
+    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
+    pub nats_replicas: Option<u8>,
+
+    /// Prefix of the cluster's NATS subjects and streams [default: ow]
+    #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
+    pub nats_prefix: Option<String>,
+
+    /// Monitoring URL of a NATS server, such as http://n1:8222, used to check that it syncs to disk; can be
+    /// repeated
+    #[arg(
+        long = "nats-monitor-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_MONITOR_URL",
+        value_delimiter = ','
+    )]
+    pub nats_monitor_urls: Vec<String>,
+}
+
+impl NatsArgs {
+    fn apply(self, config: &mut Config) {
+        replace_list(&mut config.nats_urls, self.nats_urls);
+        replace(&mut config.nats_credentials, self.nats_credentials);
+        replace(&mut config.nats_user, self.nats_user);
+        replace(&mut config.nats_password, self.nats_password);
+        replace(&mut config.nats_tls_ca, self.nats_tls_ca);
+        replace(&mut config.nats_tls_cert, self.nats_tls_cert);
+        replace(&mut config.nats_tls_key, self.nats_tls_key);
+        replace(&mut config.nats_replicas, self.nats_replicas);
+        replace(&mut config.nats_prefix, self.nats_prefix);
+        replace_list(&mut config.nats_monitor_urls, self.nats_monitor_urls);
+    }
+}
+
+/// Parses a secret, or a reference to one such as `{file:PATH}`.
+///
+/// This never fails. If a reference cannot be resolved, the returned `Secret` holds the error, and
+/// `Secret::problem` returns it.
+pub fn parse_secret(text: &str) -> Result<Secret, Infallible> {
+    Ok(Secret::resolve(text))
 }
 
 /// Overwrites `setting` if `new_value` is `Some`.

@@ -10,12 +10,13 @@ use axum::http::{Method, Request, Response};
 use bytes::Bytes;
 use clap::Args;
 use oncewire::admin::api::responses::ErrorBody;
-use oncewire::config::{Config, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, parse_public_url};
+use oncewire::config::{
+    Config, DEVELOPMENT_ADMIN_PORT, DefaultArgs, Overrides, Secret, parse_public_url, parse_secret,
+};
 use oncewire::http::{HttpClient, Limits};
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use crate::args::{DefaultArgs, parse_secret};
 use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
@@ -63,12 +64,12 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
-        let overrides = Overrides {
+        let mut overrides = Overrides {
             admin_key: self.admin_key.clone(),
             admin_listen: self.admin_listen,
-            defaults: self.defaults.defaults(),
             ..Overrides::default()
         };
+        overrides.storage.defaults = self.defaults.clone();
         Config::load_for_admin(self.config.as_deref(), overrides).map_err(usage_failure)
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use oncewire::admin::{HEALTH_PATH, LIVE_PATH};
-use oncewire::config::{Config, parse_listen_address};
+use oncewire::config::{Config, DefaultArgs, parse_listen_address};
 use oncewire::http::{HttpClient, Limits};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::args::DefaultArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
@@ -55,8 +54,9 @@ pub fn run(args: &HealthArgs) -> Result<(), Failure> {
     };
     let address = match args.address {
         Some(address) => address,
-        None => Config::load_admin_address(args.config.as_deref(), args.defaults.defaults())
+        None => Config::load_for_lookup(args.config.as_deref(), &args.defaults)
             .map_err(usage_failure)?
+            .admin_listen
             .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),
     };
     block_on(probe(address, path)).with_context(|| format!("not {state}"))?;

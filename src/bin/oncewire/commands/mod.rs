@@ -217,36 +217,26 @@ fn has_flag_or_variable(command: &clap::Command, name: &str) -> bool {
         .any(|subcommand| has_flag_or_variable(subcommand, name))
 }
 
-/// Hides the value of an argument's environment variable from `--help` if the value appears to contain
-/// credentials.
-fn hide_credentials(argument: Arg) -> Arg {
-    let value = argument.get_env().and_then(std::env::var_os);
-    if value.is_some_and(|value| has_credentials(&value.to_string_lossy())) {
-        argument.hide_env_values(true)
-    } else {
-        argument
-    }
-}
-
 /// Applies [`ignore_empty_env`] and [`hide_credentials`] to every argument of every subcommand.
 fn sanitize_env_args(command: clap::Command) -> clap::Command {
     command
-        .mut_args(|argument| hide_credentials(ignore_empty_env(argument)))
+        .mut_args(sanitize_env_arg)
         .mut_subcommands(sanitize_env_args)
 }
 
-/// Treats an empty environment variable as unset. Docker Compose files pass undefined variables as empty
-/// ones.
-fn ignore_empty_env(argument: Arg) -> Arg {
-    let is_empty = argument
-        .get_env()
-        .and_then(std::env::var_os)
-        .is_some_and(|value| value.is_empty());
-    if is_empty {
-        argument.env(None)
-    } else {
-        argument
+/// Treats an empty environment variable as unset, because Docker Compose files pass undefined variables as
+/// empty ones. Hides a variable's value from `--help` if it appears to contain credentials.
+fn sanitize_env_arg(argument: Arg) -> Arg {
+    let Some(value) = argument.get_env().and_then(std::env::var_os) else {
+        return argument;
+    };
+    if value.is_empty() {
+        return argument.env(None);
     }
+    if has_credentials(&value.to_string_lossy()) {
+        return argument.hide_env_values(true);
+    }
+    argument
 }
 
 fn print_completions(shell: clap_complete::Shell) -> Result<(), Failure> {

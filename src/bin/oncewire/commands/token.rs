@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use oncewire::auth::{ClientGrant, DEVELOPMENT_KEY};
-use oncewire::config::{Config, Overrides, Scheme, Secret, parse_public_url};
+use oncewire::config::{Config, Overrides, Scheme, Secret, parse_public_url, parse_secret};
 use oncewire::engine;
 use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::session::Permissions;
@@ -13,7 +13,6 @@ use oncewire_protocol::wire::{GroupName, HubName};
 use url::Url;
 
 use crate::access::{parse_access_keys, require_access_key};
-use crate::args::parse_secret;
 use crate::failure::{Failure, print, usage_failure};
 
 /// The last section of `token --help`.

@@ -64,32 +64,23 @@ impl From<jetstream::Error> for ApiError {
     }
 }
 
-impl From<CreateStreamError> for ApiError {
-    fn from(error: CreateStreamError) -> Self {
-        match error.kind() {
-            CreateStreamErrorKind::JetStream(response) => response.into(),
-            _ => Self::without_response(&error),
+/// Converts an error of the NATS client whose kind may hold the server's response.
+macro_rules! from_client_error {
+    ($error:ident, $kind:ident) => {
+        impl From<$error> for ApiError {
+            fn from(error: $error) -> Self {
+                match error.kind() {
+                    $kind::JetStream(response) => response.into(),
+                    _ => Self::without_response(&error),
+                }
+            }
         }
-    }
+    };
 }
 
-impl From<GetStreamError> for ApiError {
-    fn from(error: GetStreamError) -> Self {
-        match error.kind() {
-            GetStreamErrorKind::JetStream(response) => response.into(),
-            _ => Self::without_response(&error),
-        }
-    }
-}
-
-impl From<PurgeError> for ApiError {
-    fn from(error: PurgeError) -> Self {
-        match error.kind() {
-            PurgeErrorKind::JetStream(response) => response.into(),
-            _ => Self::without_response(&error),
-        }
-    }
-}
+from_client_error!(CreateStreamError, CreateStreamErrorKind);
+from_client_error!(GetStreamError, GetStreamErrorKind);
+from_client_error!(PurgeError, PurgeErrorKind);
 
 impl From<RawMessageError> for ApiError {
     fn from(error: RawMessageError) -> Self {

@@ -6,12 +6,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use oncewire::auth::{AccessKeys, DEVELOPMENT_KEY};
-use oncewire::config::{Secret, is_loopback, parse_listen_address, parse_public_url};
+use oncewire::config::{Secret, is_loopback, parse_listen_address, parse_public_url, parse_secret};
 use oncewire_protocol::wire::HubName;
 use url::Url;
 
 use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, url_for_all_groups};
-use crate::args::parse_secret;
 use crate::failure::{Failure, usage_failure};
 
 const FORMAT_ADVICE: &str = "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
@@ -46,19 +45,11 @@ pub struct ConnectionArgs {
     pub retry_seconds: u32,
 }
 
-/// A gateway's address and the credentials for it.
-pub enum Target {
-    /// A complete client URL supplied by the user.
-    ClientUrl(Url),
-    /// An access key, with which a fresh token is signed for each connection attempt. `is_dev` is true if it
-    /// is the publicly known key of `oncewire dev`.
-    AccessKey {
-        endpoint: Url,
-        keys: Box<AccessKeys>,
-        hub: String,
-        user: Option<String>,
-        is_dev: bool,
-    },
+/// A gateway, and the hub and the user to connect as.
+pub struct Target {
+    gateway: Gateway,
+    hub: Option<HubName>,
+    user: Option<String>,
 }
 
 impl Target {
@@ -67,30 +58,17 @@ impl Target {
     /// # Errors
     /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
-        match parse_gateway(args.connect.as_ref(), args.dev_address)? {
-            Gateway::ClientUrl(_) if args.hub.is_some() || args.user.is_some() => Err(
-                invalid_target_error("--hub and --user are not allowed with a client URL"),
-            ),
-            Gateway::ClientUrl(url) => Ok(Self::ClientUrl(url)),
-            Gateway::AccessKey {
-                endpoint,
-                keys,
-                is_dev,
-            } => {
-                let hub = args
-                    .hub
-                    .as_ref()
-                    .map_or(DEVELOPMENT_HUB, |hub| hub.as_str())
-                    .to_owned();
-                Ok(Self::AccessKey {
-                    endpoint,
-                    keys,
-                    hub,
-                    user: args.user.clone(),
-                    is_dev,
-                })
-            }
+        let gateway = parse_gateway(args.connect.as_ref(), args.dev_address)?;
+        if matches!(gateway, Gateway::ClientUrl(_)) && (args.hub.is_some() || args.user.is_some()) {
+            return Err(invalid_target_error(
+                "--hub and --user are not allowed with a client URL",
+            ));
         }
+        Ok(Self {
+            gateway,
+            hub: args.hub.clone(),
+            user: args.user.clone(),
+        })
     }
 
     /// Returns the client URL, including its token. With an access key, each call signs a new token.
@@ -98,27 +76,27 @@ impl Target {
     /// # Errors
     /// Fails if a token cannot be created for this user or endpoint.
     pub fn url(&self) -> Result<Url, Failure> {
-        match self {
-            Self::ClientUrl(url) => Ok(url.clone()),
-            Self::AccessKey {
-                endpoint,
-                keys,
-                hub,
-                user,
-                ..
-            } => url_for_all_groups(keys, endpoint, hub, user.as_deref()),
+        match &self.gateway {
+            Gateway::ClientUrl(url) => Ok(url.clone()),
+            Gateway::AccessKey { endpoint, keys, .. } => {
+                let hub = self.hub.as_ref().map_or(DEVELOPMENT_HUB, HubName::as_str);
+                url_for_all_groups(keys, endpoint, hub, self.user.as_deref())
+            }
         }
     }
 
     /// Returns true if the target uses the development key, and so is presumably `oncewire dev`.
     pub fn is_dev(&self) -> bool {
-        matches!(self, Self::AccessKey { is_dev: true, .. })
+        matches!(self.gateway, Gateway::AccessKey { is_dev: true, .. })
     }
 }
 
-/// The value of `--connect`: a [`Target`] without its hub and user.
+/// The value of `--connect`: a gateway's address and the credentials for it.
 pub enum Gateway {
+    /// A complete client URL supplied by the user.
     ClientUrl(Url),
+    /// An access key, with which a fresh token is signed for each connection attempt. `is_dev` is true if it
+    /// is the publicly known key of `oncewire dev`.
     AccessKey {
         endpoint: Url,
         keys: Box<AccessKeys>,

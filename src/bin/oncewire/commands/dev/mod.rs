@@ -9,8 +9,8 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{
-    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store,
-    parse_listen_address,
+    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, RuleArgs, Secret,
+    StorageArgs, Store, parse_listen_address,
 };
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
@@ -18,7 +18,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::process::Command;
 
 use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
-use crate::args::{LoggingArgs, RuleArgs, StorageArgs};
+use crate::args::LoggingArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
 use crate::process::supervised::{self, SupervisorSocket};
@@ -132,7 +132,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
     };
     let overrides = Overrides {
         listen: Some(args.listen),
-        tls_self_signed: args.tls_self_signed.then_some(true),
+        tls_self_signed: args.tls_self_signed,
         tls_listen: Some(args.tls_listen),
         access_key: Some(Secret::new(DEVELOPMENT_KEY)),
         log: args.logging.filter.clone(),
@@ -140,13 +140,13 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
             .admin_listen
             .or(Some((args.listen.ip(), admin_port).into())),
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
-        demo: Some(true),
+        demo: true,
         history_and_presence_hubs: args.history.iter().map(HubName::to_string).collect(),
-        retry_guard_seconds: args.rules.retry_guard_seconds(),
-        message_id_metadata: args.rules.message_id_metadata.clone(),
-        ..args.storage.overrides()
+        rules: args.rules.clone(),
+        storage: args.storage.clone(),
+        ..Overrides::default()
     };
-    if overrides.store == Some(Store::Nats) {
+    if args.storage.store == Some(Store::Nats) {
         return Err(usage_failure(
             "dev runs a single gateway; for a cluster, use serve --store nats",
         ));

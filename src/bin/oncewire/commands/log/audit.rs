@@ -10,10 +10,10 @@ use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
+use super::disk::reading_bar;
 use super::fold::fold_hub;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
-use crate::progress;
 
 /// Audits the hub `hub_filter`, or all hubs, in a data directory.
 pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<(), Failure> {
@@ -21,11 +21,7 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
     // audit failed.
     let store = OfflineStore::open(directory).map_err(usage_failure)?;
     let hubs = store.hubs(hub_filter).map_err(usage_failure)?;
-    let bytes = hubs
-        .iter()
-        .map(|hub| store.file_bytes(hub))
-        .sum::<Result<u64, _>>()?;
-    let progress = progress::new_bar("reading", bytes);
+    let progress = reading_bar(&store, &hubs)?;
     let mut results = Vec::new();
     for hub in &hubs {
         let report = store.scan(hub, |item| {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
 use axum::http::Method;
-use indicatif::{HumanBytes, HumanCount};
+use indicatif::{HumanBytes, HumanCount, ProgressBar};
 use oncewire::admin::api::responses::HubBackup;
 use oncewire::admin::control;
 use oncewire::store::{
@@ -163,11 +163,7 @@ fn scan_hubs(
     if hubs.is_empty() {
         return print("there are no hubs");
     }
-    let bytes = hubs
-        .iter()
-        .map(|hub| store.file_bytes(hub))
-        .sum::<Result<u64, _>>()?;
-    let progress = progress::new_bar("reading", bytes);
+    let progress = reading_bar(&store, &hubs)?;
     let mut damage_count = 0;
     for hub in &hubs {
         let mut kinds = KindCounts::default();
@@ -260,4 +256,13 @@ fn record_count(report: &HubReport) -> u64 {
         .iter()
         .map(|segment| segment.end.0 - segment.first.0)
         .sum()
+}
+
+/// Returns a progress bar over the bytes in the files of `hubs`.
+pub(super) fn reading_bar(store: &OfflineStore, hubs: &[HubName]) -> Result<ProgressBar, Failure> {
+    let mut bytes = 0;
+    for hub in hubs {
+        bytes += store.file_bytes(hub)?;
+    }
+    Ok(progress::new_bar("reading", bytes))
 }

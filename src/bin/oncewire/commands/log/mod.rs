@@ -10,11 +10,11 @@ mod record_kinds;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use oncewire::config::{ClusterConfigError, Config, ConfigError};
+use oncewire::config::{ClusterConfigError, Config, ConfigError, DefaultArgs, Store};
 use oncewire::telemetry::{self, LogFormat};
 use oncewire_protocol::wire::HubName;
 
-use crate::args::{ClusterArgs, DefaultArgs};
+use crate::args::ClusterArgs;
 use crate::failure::{Failure, usage_failure};
 use crate::process::block_on;
 
@@ -159,13 +159,14 @@ fn data_directory(
     file: Option<&Path>,
     defaults: &DefaultArgs,
 ) -> Result<Option<PathBuf>, Failure> {
-    match (given, file) {
-        (Some(directory), _) => Ok(Some(directory.to_owned())),
-        (None, Some(file)) => {
-            Config::load_data_dir(file, defaults.defaults()).map_err(usage_failure)
-        }
-        (None, None) => Ok(defaults.defaults().data_dir),
+    if let Some(directory) = given {
+        return Ok(Some(directory.to_owned()));
     }
+    if file.is_none() {
+        return Ok(defaults.default_data_dir.clone());
+    }
+    let config = Config::load_for_lookup(file, defaults).map_err(usage_failure)?;
+    Ok((config.store == Store::Disk).then_some(config.data_dir))
 }
 
 /// An operation that both the disk store and the NATS store support.
@@ -189,16 +190,11 @@ impl Operation {
 }
 
 /// Runs `oncewire audit`.
-pub fn audit(
-    HubsArgs {
-        location,
-        hub_filter,
-    }: &HubsArgs,
-) -> Result<(), Failure> {
+pub fn audit(args: &HubsArgs) -> Result<(), Failure> {
     telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
-    match location.resolve()? {
-        Location::Disk(directory) => audit::on_disk(&directory, hub_filter.as_ref()),
-        Location::Nats(config) => block_on(audit::in_nats(&config, hub_filter.as_ref())),
+    match args.location.resolve()? {
+        Location::Disk(directory) => audit::on_disk(&directory, args.hub_filter.as_ref()),
+        Location::Nats(config) => block_on(audit::in_nats(&config, args.hub_filter.as_ref())),
     }
 }
 

@@ -10,7 +10,7 @@ use axum::http::{Method, Request, Response, StatusCode};
 use bytes::Bytes;
 use clap::Args;
 use oncewire::auth::AccessKeys;
-use oncewire::config::{Secret, parse_listen_address};
+use oncewire::config::{Secret, parse_listen_address, parse_secret};
 use oncewire::engine::wall_clock;
 use oncewire::http::{HttpClient, Limits};
 use oncewire_protocol::wire::HubName;
@@ -18,7 +18,6 @@ use serde::Deserialize;
 use url::Url;
 
 use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
-use crate::args::parse_secret;
 use crate::commands::client::{Gateway, escape_controls, parse_gateway};
 use crate::failure::{Failure, usage_failure};
 
