@@ -36,6 +36,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
 use super::listener::TimeoutStream;
+use super::query::Query;
 use super::unsupported::{UnsupportedProtocol, is_socket_io, offers_mqtt};
 use super::{Shared, socket, tls};
 use crate::config::Config;
@@ -74,16 +75,24 @@ pub(super) async fn refuse_unsupported(
         return next.run(request).await;
     };
     let refusal = Refusal::Unsupported(protocol);
-    shared
-        .refusals
-        .report(&refusal, &RequestInfo::from_request(&request, None));
+    shared.refusals.report(&refusal, &describe(&request, None));
     refusal.into_response()
+}
+
+/// Describes a request for the log. If `path_hub` is `None`, the hub's name is taken from the query.
+fn describe(request: &Request, path_hub: Option<&str>) -> RequestInfo {
+    if let Some(hub) = path_hub {
+        return RequestInfo::new(request, hub.to_owned());
+    }
+    let query = Query::parse(request.uri().query().unwrap_or_default());
+    let hub = query.ok().and_then(|query| query.hub).unwrap_or_default();
+    RequestInfo::new(request, hub.into_owned())
 }
 
 /// Responds to an upgrade request. `path_hub` is the hub name from the path. It is empty if the path lacks
 /// the name, and `None` on the routes that take the name from the query string.
 async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
-    let request_info = RequestInfo::from_request(&request, path_hub);
+    let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
     let config = shared.edge.engine.current_config().get();
     let mut handshake = Handshake {

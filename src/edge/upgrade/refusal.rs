@@ -1,6 +1,5 @@
 //! The reasons for refusing an upgrade, with their HTTP responses, log messages and metrics.
 
-use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,7 +12,6 @@ use oncewire_protocol::log::RewindError;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use crate::auth::{TokenError, TokenRefusalReporter};
-use crate::edge::query::Query;
 use crate::edge::unsupported::UnsupportedProtocol;
 use crate::engine::{
     ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS,
@@ -153,19 +151,8 @@ pub(super) struct RequestInfo {
 }
 
 impl RequestInfo {
-    /// Extracts the fields from `request`. `path_hub` is the hub name from the URL's path. If it is `None`,
-    /// the name is taken from the query.
-    pub(super) fn from_request(request: &Request, path_hub: Option<&str>) -> Self {
-        let hub_from_query = || {
-            Query::parse(request.uri().query().unwrap_or_default())
-                .ok()?
-                .hub
-                .map(Cow::into_owned)
-        };
-        let mut hub = path_hub
-            .map(str::to_owned)
-            .or_else(hub_from_query)
-            .unwrap_or_default();
+    /// Describes `request`, which is for the hub that the client has named `hub`.
+    pub(super) fn new(request: &Request, mut hub: String) -> Self {
         if let Some((end, _)) = hub.char_indices().nth(HUB_CHARS_MAX) {
             hub.truncate(end);
         }
