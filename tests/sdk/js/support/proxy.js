@@ -75,9 +75,9 @@ export class Proxy {
     return this.ask({ do: "plan", connection, faults });
   }
 
-  /** A fault for the current connection, its offset from now. */
-  faultAfter(direction, after_bytes, action) {
-    return this.ask({ do: "fault_after", fault: { direction, after_bytes, action } });
+  /** A fault for the `connection`-th connection, or the current one when absent, its offset from now. */
+  faultAfter(direction, after_bytes, action, connection) {
+    return this.ask({ do: "fault_after", connection, fault: { direction, after_bytes, action } });
   }
 
   random(random) {

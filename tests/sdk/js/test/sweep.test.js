@@ -37,9 +37,9 @@ class Sweep {
 
   /** A client in a group of its own, which the observer is in too. */
   async session() {
-    const proxy = await this.proxies.open(this.gateway);
     const group = `g${String(++this.sessions).padStart(6, "0")}`;
     await this.observer.join(group);
+    const proxy = await this.proxies.open(this.gateway);
     const client = await Client.connect(this.t, proxy, { ...NO_RETRIES, token: { groups: [group], roles: ROLES } });
     return { proxy, group, client };
   }
@@ -97,7 +97,8 @@ test("a cut at every byte of a publish and its ack", async (t) => {
   await inParallel(cases, WIDTH, async ({ action, direction, offset }) => {
     const what = `${action} after ${offset} bytes ${direction}`;
     const session = await sweep.session();
-    await session.proxy.faultAfter(direction, offset, action);
+    // Not the current connection: another test's client may still be trying the port that this proxy has got.
+    await session.proxy.faultAfter(direction, offset, action, 1);
     const result = await session.client.sendUntilDone(session.group, "once", ACK_ID);
     const report = await sweep.finish(session, ["once"], what);
     assert.equal(report.faults, 1, `${what}: ${JSON.stringify(report)}`);
