@@ -17,7 +17,8 @@ rmSync(path.join(out, "types"), { recursive: true, force: true });
 const tsc = path.join(root, "node_modules/typescript/bin/tsc");
 execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(out, "types")], { stdio: "inherit" });
 
-const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022" };
+// Shorter syntax keeps the build for Node.js within its size limit. Names and line breaks stay.
+const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022", minifySyntax: true };
 await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
 await build({
   ...common,
@@ -26,7 +27,7 @@ await build({
   platform: "node",
   plugins: [{ name: "ws", setup: (plugin) => plugin.onResolve({ filter: /^ws$/ }, () => ({ path: "./ws.js", external: true })) }],
 });
-// Only this file is minified, so that stack traces of the client can be read.
+// Only this file is fully minified, so that stack traces of the client can be read.
 await build({
   ...common,
   stdin: { contents: 'export { default } from "./node_modules/ws/lib/websocket.js";', resolveDir: root },

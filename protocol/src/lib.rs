@@ -33,6 +33,10 @@
 //!   can resume it on a new socket with a reconnection token, within the session's retention period.
 //! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
 //!   a sequence ack. Until then the message stays in the session's outbox.
+//! * A subscription is a durable queue of the messages of some groups. Its messages are divided into extents.
+//!   An extent is in the log, or in a page: an immutable copy in the store, outside the log and the checkpoints.
+//! * A record's serial number is its offset plus a shift, which each start raises to follow the clock. So it
+//!   does not repeat if an older copy of the log is put back.
 //! * An append is resolved once its outcome is known: its records were read back, or were definitely not
 //!   stored.
 //! * A boot is one run of a gateway process. In a cluster, several gateways write one shared log. A boot
@@ -72,13 +76,16 @@
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone.
-//! * It carries a condition that no longer holds, such as the number that a stream expects next, or the lease
-//!   that a worker settles.
+//! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
+//!   that a worker settles, or that the messages to replay are dead.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all gateways reach the same result. Hub-wide state never
 //! depends on a session or on local configuration. An ignored record leaves no request id, message id or ack
 //! id behind.
+//!
+//! A subscription's backlog limits are checked only before the append, so the fold never drops a message for
+//! them.
 //!
 //! A gateway's fold may lag behind the log. So the gateway refuses a request for good only if later records
 //! can't change the answer. If they can, it appends the request, and answers with the fold's verdict.
@@ -163,14 +170,20 @@
 //! or if those messages are no longer kept. If they are pruned while the join is being appended, the join
 //! takes effect and is reported as incomplete.
 //!
-//! ## R13: Trimming keeps what sessions need
+//! ## R13: Trimming keeps what sessions and subscriptions need
 //!
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
 //! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
 //! stores the messages that groups keep for late joiners. A hub with log retention or a subscription has a
-//! log start, which only a record can raise, and its log is never trimmed past that. The log start never
-//! passes a message that a subscription still needs. A subscription drops a message only by a record, which
-//! counts the message as dropped.
+//! log start, which only a record can raise, and its log is never trimmed past that.
+//!
+//! The log start never passes an extent that a subscription still needs. Before a trim, the leader copies such
+//! extents into pages, so that a subscription does not block trimming either. A page replaces an extent only
+//! by a record, which is appended once the page is durable. A page is deleted only when the log shows that it
+//! is not in use, and that no record can still commit it.
+//!
+//! A subscription drops a message only by a record, which counts the message as skipped. A message that can't
+//! be read is reported as lost. If it is waiting, no later message overtakes it until a record gives it up.
 //!
 //! ## R14: Stored positions advance only through records
 //!
@@ -180,8 +193,10 @@
 //! the effect. A record that replaces a stored value, such as the hub's rules, also names the old one, and is
 //! ignored if that differs.
 //!
-//! Each of the leader's records for a subscription names the one before it in this way, so the subscription's
-//! cursor skips and repeats nothing, whichever appends fail.
+//! Each of the leader's records that leases or expires a subscription's messages names the one before it, or the
+//! last purge, in this way. So the subscription's cursor skips and repeats nothing, whichever appends fail. A
+//! record that commits pages names the offset at which they were planned, and is ignored if other pages have
+//! been committed since, lost messages have been given up, or a boot has ended.
 //!
 //! A client's stored position is its ack floor: the sequence id up to which the log records that it has
 //! acknowledged everything. An ack floor is appended at most one second after the sequence ack, or

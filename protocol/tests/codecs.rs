@@ -432,24 +432,31 @@ fn settle() -> impl Strategy<Value = Settle> {
         any::<String>(),
         select(Outcome::ALL.to_vec()),
         option::of(any::<u32>()),
+        option::of(any::<String>()),
     )
-        .prop_map(|(subscription, delivery, outcome, delay_seconds)| Settle {
-            subscription,
-            delivery,
-            outcome,
-            delay_seconds,
-        })
+        .prop_map(
+            |(subscription, delivery, outcome, delay_seconds, reason)| Settle {
+                subscription,
+                delivery,
+                outcome,
+                delay_seconds,
+                reason,
+            },
+        )
 }
 
 fn worker_request() -> impl Strategy<Value = Upstream> {
     prop_oneof![
-        (any::<String>(), any::<u32>(), ack_id()).prop_map(|(subscription, credit, ack_id)| {
-            Upstream::Subscribe {
-                subscription,
-                credit,
-                ack_id,
+        (any::<(String, u32, Option<String>)>(), ack_id()).prop_map(
+            |((subscription, credit, worker), ack_id)| {
+                Upstream::Subscribe {
+                    subscription,
+                    credit,
+                    worker,
+                    ack_id,
+                }
             }
-        }),
+        ),
         (any::<String>(), ack_id()).prop_map(|(subscription, ack_id)| Upstream::Unsubscribe {
             subscription,
             ack_id
@@ -534,6 +541,7 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::PayloadMismatch,
         ErrorName::BadRequest,
         ErrorName::Stale,
+        ErrorName::NotFound,
         ErrorName::NotKept,
         ErrorName::Cancelled,
         ErrorName::Compacted,
@@ -555,6 +563,10 @@ fn downstream() -> impl Strategy<Value = Downstream> {
             }
         }),
         any::<String>().prop_map(|message| Downstream::Disconnected { message }),
+        (any::<String>(), ack_error()).prop_map(|(subscription, error)| Downstream::Unsubscribed {
+            subscription,
+            error
+        }),
         (any::<AckId>(), option::of(ack_error())).prop_map(|(ack_id, error)| Downstream::Ack {
             ack_id,
             error,

@@ -36,8 +36,8 @@ pub const LIVE_PATH: &str = "/livez";
 pub const API_SUPPORTED_VERSIONS: &str =
     "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
-/// Maximum number of damaged hubs named in a health response. The response's `damagedHubCount` also counts
-/// those that are not named.
+/// Maximum number of damaged hubs, and of degraded subscriptions, named in a health response. The response's
+/// `damagedHubCount` also counts the hubs that are not named.
 const DAMAGED_NAMED_MAX: usize = 100;
 
 /// The gateway's readiness to accept work. Clones share the state.
@@ -126,6 +126,17 @@ impl Health {
             // NATS has no space for the heartbeats. Report that cause rather than the isolation.
             report.status = HealthStatus::Full;
         }
+        // The check still passes. All gateways see the same subscriptions, and their other clients are not
+        // affected.
+        let degraded = engine.degraded_subscriptions();
+        if report.status == HealthStatus::Ready && !degraded.is_empty() {
+            report.status = HealthStatus::Degraded;
+        }
+        for (hub, subscription) in degraded.iter().take(DAMAGED_NAMED_MAX) {
+            report
+                .degraded_subscriptions
+                .push(format!("{hub}/{subscription}"));
+        }
         report
     }
 }
@@ -139,9 +150,10 @@ impl Health {
 /// * A hub is damaged. This does not count if `start_with_damaged_hubs` is set, or if the gateway is in a
 ///   cluster and no other gateway can serve the damaged hubs either.
 ///
-/// Otherwise it returns 200, even if storage is full.
+/// Otherwise it returns 200, even if storage is full, or a subscription has lost messages or is stalled.
 ///
-/// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
+/// The body gives the status and names any damaged hubs and degraded subscriptions. It is empty when nothing
+/// is wrong.
 pub fn router(health: Health) -> Router {
     Router::new()
         .route(HEALTH_PATH, get(get_health))
@@ -177,6 +189,9 @@ struct HealthReport {
     damaged_hubs: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     damaged_hub_count: Option<NonZero<usize>>,
+    /// The subscriptions that have lost messages or are stalled, each as `HUB/NAME`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    degraded_subscriptions: Vec<String>,
 }
 
 fn serialize_status<S: Serializer>(
@@ -229,6 +244,7 @@ fn evaluate_health(
         status,
         damaged_hubs: named_hubs.map(HubName::to_string).collect(),
         damaged_hub_count: NonZero::new(damaged.len()),
+        degraded_subscriptions: Vec::new(),
     }
 }
 

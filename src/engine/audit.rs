@@ -7,12 +7,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
-use oncewire_protocol::log::DeliveryCounts;
-use oncewire_protocol::wire::{ConnectionId, HubName};
+use oncewire_protocol::log::{DeliveryCounts, ExtentId, MessageRef};
+use oncewire_protocol::wire::{ConnectionId, HubName, SubscriptionName};
+use prometheus_client::metrics::counter::Counter;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::scanner::{ScanError, Scanner};
 use super::{CommandError, Engine, HubHandle};
+use crate::store::LogReader;
 
 /// The pause between two checks of all hubs. It is also the timeout for one hub.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,8 +35,8 @@ pub struct DeliveryAudit {
     /// The sums over the audited sessions.
     pub sessions: DeliveryCounts,
     /// The number of messages by which the counts of the hub's subscriptions do not add up. It is 0 if each
-    /// message that a subscription has received is counted exactly once: as waiting, open, completed,
-    /// dead-lettered or skipped (dropped).
+    /// message that a subscription has received is counted exactly once: as waiting, leased, delayed, dead,
+    /// completed, replayed or skipped (dropped).
     pub subscription_imbalance: u64,
 }
 
@@ -85,6 +88,35 @@ impl DeliveryAudit {
             ("endedUnacknowledged", self.sessions.ended_unacknowledged),
         ]
     }
+}
+
+/// Reads the backlogs of a hub that is not being served, and has been restored from `log` and folded to its end.
+/// Returns the extents that are missing or damaged, each with its subscription.
+///
+/// If a gateway serves the hub meanwhile, it may have moved or finished such an extent. The extent is lost if a
+/// later fold still has it.
+///
+/// # Errors
+/// Fails if the store can't be read for a reason that may pass.
+pub async fn lost_extents(
+    hub: &Hub,
+    log: &dyn LogReader,
+) -> Result<Vec<(SubscriptionName, ExtentId)>, ScanError> {
+    let scanner = Scanner::new(Counter::default());
+    let mut losses = Vec::new();
+    for SubscriptionStatus { name, .. } in hub.subscriptions(None, usize::MAX) {
+        let mut next = Some(MessageRef::default());
+        while let Some(from) = next
+            && let Ok((mut read, after)) = hub.backlogs().check_backlog(&name, from)
+        {
+            scanner.read_backlog(log, &mut read).await?;
+            for (_, extent) in read.lost_extents() {
+                losses.push((name.clone(), extent));
+            }
+            next = after;
+        }
+    }
+    Ok(losses)
 }
 
 /// Adds up the imbalances of a hub's subscriptions.

@@ -52,7 +52,7 @@ impl Engine {
                 None => permit.insert(self.0.scanner.acquire().await),
             };
             match permit
-                .scan(&*hub.0.log, from, |offset, record| {
+                .scan(&hub.0.log, from, |offset, record| {
                     reader.read(offset, record)
                 })
                 .await

@@ -14,13 +14,16 @@
 //! * `rules.rs` keeps each hub's rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
 //! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
-//! * `scanner.rs` reads old records for history pages and for subscriptions.
+//! * `subscription_json.rs` has the JSON forms of a subscription.
+//! * `backlog.rs` lists, replays and purges the messages of a subscription.
+//! * `scanner.rs` reads old records for history pages, and the backlogs of subscriptions.
 //! * `audit.rs` runs the delivery audit.
 //! * `stats/` collects statistics for operators.
 //!
 //! Network I/O is left to `edge`, and the storage of logs to `store`.
 
 mod audit;
+mod backlog;
 mod clock;
 mod cluster;
 mod compactor;
@@ -33,12 +36,14 @@ mod principal;
 mod rules;
 mod scanner;
 mod stats;
+mod subscription_json;
 mod subscription_warnings;
 mod subscriptions;
 mod task;
 mod unavailable;
 
-pub use audit::DeliveryAudit;
+pub use audit::{DeliveryAudit, lost_extents};
+pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{
@@ -57,10 +62,13 @@ pub use oncewire_protocol::hub::{
 };
 pub use principal::{Principal, client_network};
 pub use rules::{ObservedRules, RulesChange, RulesDifference};
+pub use scanner::ScanError;
 pub use stats::{
     EndedSession, HubClusterCounts, HubCounts, ReplayProgress, Throughput, ThroughputMeter,
     USER_BYTES_SHOWN_MAX,
 };
+pub use subscription_json::SubscriptionReport;
+pub(crate) use subscription_json::{Given, InvalidSettings, NamedSettings, ReplayBody};
 pub use subscriptions::PullError;
 pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
 
@@ -121,7 +129,11 @@ pub(crate) struct EngineState {
     /// the retained log is capped at a fraction of it. A store reports an unlimited capacity while it can't
     /// measure it, so using the latest value instead would make the rules change back and forth.
     store_capacity_bytes: AtomicU64,
+    /// Runs the scans that requests ask for.
     scanner: Arc<Scanner>,
+    /// Runs the scans that hubs ask for, to feed workers and to fill pages. It has its own permits, so that
+    /// neither kind waits for the other.
+    hub_scanner: Arc<Scanner>,
     pulls: Pulls,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
@@ -133,6 +145,8 @@ pub(crate) struct EngineState {
     eviction_throttle: LogThrottle,
     /// The log throttle for new hubs that fail to start.
     start_failure_throttle: LogThrottle,
+    /// The log throttle for failures to set up the storage for pages.
+    page_setup_throttle: LogThrottle,
     /// The sessions that ended most recently, for operators.
     recent_ends: RecentSessionEnds,
 }
@@ -199,7 +213,8 @@ impl Engine {
             hub_retention: options.hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
-            scanner: Arc::new(Scanner::new()),
+            scanner: Arc::new(Scanner::new(options.counters.metrics.page_reads.clone())),
+            hub_scanner: Arc::new(Scanner::new(options.counters.metrics.page_reads.clone())),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),
@@ -208,6 +223,7 @@ impl Engine {
             eviction_throttle: LogThrottle::new("sessions evicted to free memory", ""),
             recent_ends: RecentSessionEnds::default(),
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
+            page_setup_throttle: LogThrottle::new("the storage for pages could not be set up", ""),
         }))
     }
 

@@ -256,14 +256,6 @@ impl Engine {
         configured.min(capacity.min(log_bytes_max) / LOG_RETENTION_DIVISOR)
     }
 
-    /// Returns the size of the log, in bytes, that a subscription of a hub may keep from being trimmed. It is
-    /// twice the size limit of log retention. A subscription that begins at the log start has the whole
-    /// retained log as its backlog, so with equal limits it could be full from the moment it is created.
-    pub fn backlog_bytes_max(&self, name: &HubName, hub: &HubHandle) -> u64 {
-        self.retained_bytes_max(&self.0.current_config.get(), name, hub.0.log.bytes_max())
-            .saturating_mul(2)
-    }
-
     /// Stores a hub's rules as its `ObservedRules`, and logs the changes since the last call. Warns
     /// if something new prevents the hub from getting the `wanted` rules. `wanted` is `None` while they are
     /// unknown.

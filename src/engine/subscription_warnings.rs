@@ -1,10 +1,9 @@
-//! Logs warnings about subscriptions that skip messages, or whose backlog nears its limit.
+//! Logs warnings about subscriptions that need an operator.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use oncewire_protocol::hub::SubscriptionStatus;
-use oncewire_protocol::log::{BacklogPolicy, Offset};
 use oncewire_protocol::wire::HubName;
 use tokio::time::sleep;
 
@@ -13,43 +12,20 @@ use super::Engine;
 /// The pause between two checks of all subscriptions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Identifies a subscription by its hub and the offset of its creation.
-type SubscriptionKey = (HubName, Offset);
-
-/// A subscription's values at one check. A warning is logged when one of them rises.
+/// A subscription's values at one check.
 #[derive(Debug, Clone, Copy, Default)]
 struct Observed {
-    /// The total number of messages that the subscription has dropped: dead letters for which no dead-letter
-    /// group stores a copy, and messages beyond its backlog limit.
     skipped: u64,
-    /// The backlog's peak size, in whole quarters of its byte limit. The peak is reset to 0 once the backlog
-    /// falls below an eighth of the limit.
-    backlog_quarters: u64,
-}
-
-impl Observed {
-    /// Returns the values for a new check, given those of the previous check in `self`.
-    fn next(self, skipped: u64, backlog_bytes: u64, backlog_bytes_max: u64) -> Self {
-        let eighths = (backlog_bytes.saturating_mul(8) / backlog_bytes_max.max(1)).min(8);
-        // Keep the peak, so that a backlog that moves back and forth across a threshold causes only one
-        // warning.
-        let backlog_quarters = if eighths == 0 {
-            0
-        } else {
-            self.backlog_quarters.max(eighths / 2)
-        };
-        Self {
-            skipped,
-            backlog_quarters,
-        }
-    }
+    lost: u64,
+    is_stalled: bool,
+    is_nearly_full: bool,
 }
 
 impl Engine {
-    /// Checks the subscriptions of the running hubs twice a minute, and warns about those that have skipped
-    /// messages or whose backlog has grown to a further quarter of its limit. Never returns.
+    /// Checks the subscriptions of the running hubs twice a minute, and warns about those that have dropped
+    /// or lost messages, have stalled, or are nearly full. Never returns.
     pub async fn run_subscription_warnings(self) {
-        let mut observed = HashMap::<SubscriptionKey, Observed>::new();
+        let mut observed = HashMap::new();
         loop {
             sleep(CHECK_INTERVAL).await;
             let previous = std::mem::take(&mut observed);
@@ -64,43 +40,54 @@ impl Engine {
     }
 }
 
-/// Logs a warning for each of the subscription's `Observed` values that has risen since `before`, and returns
-/// the new values.
+/// Logs a warning for each of the subscription's values that has risen since `before`, and returns the new
+/// values.
 fn check(hub: &HubName, status: &SubscriptionStatus, before: Observed) -> Observed {
-    let SubscriptionStatus {
-        name,
-        settings,
-        counts,
-        backlog_bytes,
-        waiting,
-        workers,
-        ..
-    } = status;
-    let now = before.next(counts.skipped, *backlog_bytes, settings.backlog_bytes_max);
+    let subscription = &status.name;
+    let backlog_bytes = status.backlog_bytes;
+    let backlog_bytes_max = status.settings.backlog_bytes_max;
+    let now = Observed {
+        skipped: status.counts.skipped,
+        lost: status.lost,
+        is_stalled: status.is_stalled,
+        is_nearly_full: is_nearly_full(backlog_bytes, backlog_bytes_max, before.is_nearly_full),
+    };
     if now.skipped > before.skipped {
         tracing::warn!(
-            %hub,
-            subscription = %name,
-            skipped_total = now.skipped,
-            "a subscription has skipped messages: no dead-letter group stores them, or its backlog was full"
+            %hub, %subscription, skipped_total = now.skipped,
+            "a subscription has dropped messages: unless they were purged, they were dead for retentionSeconds, \
+             so replay dead letters sooner"
         );
     }
-    if now.backlog_quarters > before.backlog_quarters {
-        let effect = match settings.on_backlog_full {
-            BacklogPolicy::Refuse => "the hub refuses all publishes",
-            BacklogPolicy::Skip => "it skips messages",
-        };
+    if now.lost > before.lost {
         tracing::warn!(
-            %hub,
-            subscription = %name,
-            backlog_bytes,
-            backlog_bytes_max = settings.backlog_bytes_max,
-            waiting,
-            workers,
-            "a subscription is falling behind, and at its backlog limit {effect}: start its workers, or delete it"
+            %hub, %subscription, lost = now.lost,
+            "messages of a subscription are missing from the store, or damaged: put the store's files back, or \
+             give the messages up with `oncewire subscription purge --state lost`"
+        );
+    }
+    if now.is_stalled && !before.is_stalled {
+        tracing::warn!(
+            %hub, %subscription, delayed = status.delayed, dead = status.dead,
+            "a subscription starts no further message, because too many are delayed or dead: repair its workers, \
+             and replay or purge its dead letters"
+        );
+    }
+    if now.is_nearly_full && !before.is_nearly_full {
+        tracing::warn!(
+            %hub, %subscription, backlog_bytes, backlog_bytes_max, workers = status.workers,
+            "a subscription is nearly full, and will refuse publishes to its groups: start more workers, purge \
+             its dead letters, or raise backlogBytesMax"
         );
     }
     now
+}
+
+/// Returns true from three quarters of the limit on, and then until the backlog is below half. So a backlog
+/// that moves back and forth across one threshold causes only one warning.
+fn is_nearly_full(bytes: u64, bytes_max: u64, was_nearly_full: bool) -> bool {
+    let quarters = bytes.saturating_mul(4) / bytes_max.max(1);
+    quarters >= 3 || (was_nearly_full && quarters >= 2)
 }
 
 #[cfg(test)]
@@ -108,17 +95,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backlog_warns_once_at_each_quarter_and_again_after_it_was_nearly_empty() {
-        let mut observed = Observed::default();
-        let mut warns = |percent: &u64| {
-            let before = observed;
-            observed = before.next(0, *percent, 100);
-            observed.backlog_quarters > before.backlog_quarters
-        };
-        let backlogs = [24, 25, 24, 26, 50, 13, 51, 99, 100, 200, 12, 30];
-        assert_eq!(
-            Vec::from_iter(backlogs.into_iter().filter(&mut warns)),
-            [25, 50, 99, 100, 30]
-        );
+    fn a_backlog_warns_at_three_quarters_and_again_after_it_was_below_half() {
+        let mut was_nearly_full = false;
+        let mut warnings = Vec::new();
+        for percent in [74, 75, 50, 76, 200, 49, 74, 77] {
+            let is_now = is_nearly_full(percent, 100, was_nearly_full);
+            if is_now && !was_nearly_full {
+                warnings.push(percent);
+            }
+            was_nearly_full = is_now;
+        }
+        assert_eq!(warnings, [75, 77]);
     }
 }

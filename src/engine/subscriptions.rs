@@ -5,18 +5,19 @@
 //! message is leased to a pull that got an empty answer.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{CommandId, Hub, Input, PullRequest, SubscriptionStatus};
-use oncewire_protocol::log::{LogEpoch, SubscriptionError, Time};
-use oncewire_protocol::wire::{HubName, Message, SubscriptionName};
+use oncewire_protocol::log::{LogEpoch, ProducerEpoch, SubscriptionError, Time};
+use oncewire_protocol::wire::{HubName, Message, SubscriptionName, WorkerName};
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::task::{HubMessage, Inbox, send_from_drop};
 use super::{CommandError, Engine, HubHandle};
 use crate::config::Config;
+use crate::store::Log;
 
 /// The reason why a pull failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -24,8 +25,8 @@ pub enum PullError {
     /// The gateway has reached its limit on pulls in progress. The value is that limit.
     #[error("the limit of {0} pulls is reached")]
     TooMany(usize),
-    /// The subscription does not exist or has too many workers, the hub is unavailable, or the gateway is
-    /// shutting down.
+    /// The subscription does not exist or has too many workers, the producer epoch is not current, the hub is
+    /// unavailable, or the gateway is shutting down.
     #[error(transparent)]
     Command(#[from] CommandError),
 }
@@ -56,18 +57,23 @@ impl Engine {
     /// published. Returns as soon as there are any. Returns an empty list if there are none after `wait`, or
     /// when the gateway starts to drain.
     ///
+    /// `worker` is the name that operators see. If `producer` is given, the pull lasts only while that producer
+    /// epoch is current.
+    ///
     /// Dropping the future ends the pull. If messages were already assigned to it, they stay leased until
     /// their leases expire.
     ///
     /// # Errors
-    /// Fails if there are too many pulls, the subscription does not exist, the hub is unavailable, or the
-    /// gateway is already draining when the pull begins.
+    /// Fails if there are too many pulls, the subscription does not exist, the producer epoch is not current,
+    /// the hub is unavailable, or the gateway is already draining when the pull begins.
     pub async fn pull(
         &self,
         hub: &HubHandle,
         subscription: SubscriptionName,
         messages_max: u32,
         wait: Duration,
+        worker: Option<WorkerName>,
+        producer: Option<ProducerEpoch>,
     ) -> Result<Vec<(Message, Time)>, PullError> {
         let Pulls {
             count_max,
@@ -95,6 +101,8 @@ impl Engine {
             subscription,
             messages_max,
             wait_ms: wait.as_millis() as u64,
+            worker,
+            producer,
         };
         let (reply, mut reply_rx) = oneshot::channel();
         inbox
@@ -113,6 +121,34 @@ impl Engine {
             }
         };
         Ok(outcome.map_err(|_| CommandError::Unavailable)??)
+    }
+
+    /// Sets up the storage for a hub's backlogs, and returns the highest `backlog_bytes_max` that one of its
+    /// subscriptions may get: a quarter of that storage. Call it before a subscription is created or changed.
+    ///
+    /// # Errors
+    /// Fails, and logs the reason, if the store can't hold pages.
+    pub async fn prepare_backlog(&self, hub: &HubHandle) -> Result<u64, CommandError> {
+        match hub.0.log.prepare_pages().await {
+            Ok(page_bytes) => {
+                let bytes = page_bytes.min(self.store_bytes(&*hub.0.log));
+                Ok((bytes / 4).max(1))
+            }
+            Err(error) => {
+                if self.0.page_setup_throttle.should_log(Instant::now()) {
+                    tracing::warn!(%error, "a subscription is refused, because the store can't hold its backlog");
+                }
+                Err(CommandError::Unavailable)
+            }
+        }
+    }
+
+    /// Returns the size of the store that has `log`, in bytes. For a log in memory, it is the memory budget.
+    pub(super) fn store_bytes(&self, log: &dyn Log) -> u64 {
+        if log.is_persistent() {
+            return self.0.store.capacity_bytes();
+        }
+        self.0.config.message_memory_bytes_max
     }
 
     /// Returns the number of pulls in progress.

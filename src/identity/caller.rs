@@ -42,7 +42,9 @@ pub enum Right {
     ProducerWrite,
     /// List subscriptions, and read their settings and counters.
     SubscriptionRead,
-    /// Create, change and delete subscriptions.
+    /// List the messages of subscriptions. Like `GroupHistory`, it is not included in `reader`.
+    SubscriptionPeek,
+    /// Create, change and delete subscriptions, and replay and purge their messages.
     SubscriptionWrite,
     /// Pull and settle the messages of subscriptions.
     SubscriptionConsume,
@@ -69,6 +71,7 @@ impl Right {
             Self::HubRead => "hub/read",
             Self::ProducerWrite => "producer/write",
             Self::SubscriptionRead => "subscription/read",
+            Self::SubscriptionPeek => "subscription/peek/action",
             Self::SubscriptionWrite => "subscription/write",
             Self::SubscriptionConsume => "subscription/consume/action",
             Self::SendOrSettle => "*/send/action",

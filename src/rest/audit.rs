@@ -33,11 +33,12 @@ impl RequestAudit {
         let (action, parameters): (_, &[&str]) = match kind {
             OperationKind::Send => ("send", &["filter", "excluded"]),
             OperationKind::Transaction => ("transaction", &[]),
-            OperationKind::Pull => ("pull", &["max"]),
+            OperationKind::Pull => ("pull", &["max", "worker"]),
             OperationKind::Settle => ("settle", &[]),
             OperationKind::Audit
             | OperationKind::GetSubscription
             | OperationKind::ListSubscriptions
+            | OperationKind::ListMessages
             | OperationKind::Exists
             | OperationKind::CheckPermission
             | OperationKind::ReadHistory
@@ -55,6 +56,9 @@ impl RequestAudit {
             OperationKind::FenceProducer => ("fence_producer", &[]),
             OperationKind::RemoveProducer => ("remove_producer", &[]),
             OperationKind::PutSubscription => ("put_subscription", &[]),
+            OperationKind::PatchSubscription => ("patch_subscription", &[]),
+            OperationKind::Replay => ("replay", &[]),
+            OperationKind::Purge => ("purge", &["state"]),
             OperationKind::DeleteSubscription => ("delete_subscription", &[]),
             OperationKind::GenerateToken => (
                 "generate_token",

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::Position;
+use oncewire_protocol::log::{Offset, Position};
 use oncewire_protocol::wire::RewindOutcome;
 use serde_json::json;
 
@@ -21,7 +21,7 @@ pub(super) struct ActionOutcome {
     pub(super) is_duplicate: bool,
     /// True if the action created a subscription.
     pub(super) is_created: bool,
-    /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
+    /// For `:fence`, which starts a new producer epoch: that epoch's id, in the form of a position.
     new_epoch: Option<Position>,
     /// The position of the action's record, if the action published a message that the hub keeps, as history
     /// or in the retained log, or added one connection to a group with history.
@@ -70,11 +70,12 @@ pub(super) async fn execute(
         }
         Err(error) => return Ok(Err(error)),
     };
-    let (offset, position, rewind) = match outcome {
-        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created { .. } => {
-            (None, None, None)
-        }
-        CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
+    let (serial, position, rewind) = match outcome {
+        CommandOutcome::Executed
+        | CommandOutcome::Counted(_)
+        | CommandOutcome::Duplicate
+        | CommandOutcome::Created { .. } => (None, None, None),
+        CommandOutcome::NewEpoch { serial, .. } => (Some(serial), None, None),
         CommandOutcome::Positioned {
             position, rewind, ..
         } => (None, Some(position), rewind),
@@ -82,7 +83,7 @@ pub(super) async fn execute(
     let mut is_duplicate = outcome == outcome.as_duplicate();
     let mut new_epoch = None;
     if let CommandTarget::Hub(hub) = &target {
-        new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
+        new_epoch = serial.map(|serial| Position::new(hub.epoch(), Offset(serial)));
         // A repeatable request can have a duplicate outcome in two cases:
         //
         // * It is a retry. It must get exactly the original response, so it is not marked as a duplicate. In

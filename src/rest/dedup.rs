@@ -19,6 +19,8 @@
 //!
 //! * A request that changed state, or was refused because of the hub's state, is recorded in the log with its
 //!   outcome. A retry gets the original response, even after a crash if the store is durable.
+//! * `:replay` and `:purge` are recorded without their number of messages. A retry gets 0, and is marked as a
+//!   duplicate.
 //! * An invalid request is not recorded. A retry fails validation again.
 //! * `:generateToken` is not recorded. It uses the first-sent time as the token's time of issue, so a retry
 //!   gets the same token.
@@ -204,9 +206,15 @@ pub(super) fn idempotency_key(
     let is_deduplicated = match settings.idempotency {
         // Also deduplicate `:fence`, with which an instance of a producer starts a new producer epoch.
         // Otherwise a late retry from an old instance would start yet another epoch, and so lock out the
-        // instance that has replaced it.
+        // instance that has replaced it. Likewise, a late retry of a purge would drop newer messages, and
+        // that of a replay or a `PATCH` would undo what has happened since.
         Idempotency::Sends | Idempotency::Strict => {
-            call.kind.sends_or_settles() || call.kind == OperationKind::FenceProducer
+            use OperationKind::{FenceProducer, PatchSubscription, Purge, Replay};
+            call.kind.sends_or_settles()
+                || matches!(
+                    call.kind,
+                    FenceProducer | PatchSubscription | Purge | Replay
+                )
         }
         Idempotency::All => true,
         Idempotency::Off => false,

@@ -20,8 +20,8 @@ use serde_json::json;
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
 use crate::engine::{
-    CommandError, GATEWAY_SET_HEADER, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, PullError,
-    ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
+    BacklogError, CommandError, GATEWAY_SET_HEADER, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX,
+    PullError, ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
 };
 use crate::identity::Forbidden;
 
@@ -241,15 +241,10 @@ impl RestError {
         limit: BacklogLimit,
         subscription: Option<SubscriptionName>,
     ) -> Self {
-        let (status, code) = match limit {
-            BacklogLimit::Messages => (StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests"),
-            BacklogLimit::Bytes => (StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable"),
-        };
         let message = subscription.map_or("A subscription's backlog is full.".to_owned(), |name| {
             limit.explain(&name)
         });
-        Self::new(status, code, "Subscription", message)
-            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
+        Self::too_many_requests("Subscription", message)
     }
 
     /// Creates a 404 response. `target` is the kind of resource that is missing, such as `Connection`. `code`
@@ -422,14 +417,20 @@ impl From<SubscriptionError> for RestError {
                 "The messages after this position are no longer all kept, or it is from another log. To start \
                  at the oldest message that is kept, set from to first.",
             ),
-            SubscriptionError::DeadLettersNotKept => Self::bad_request(
-                "deadLetterGroup",
-                "Nothing would keep the dead letters. First give deadLetterGroup a subscription or a history rule.",
+        }
+    }
+}
+
+impl From<BacklogError> for RestError {
+    fn from(error: BacklogError) -> Self {
+        match error {
+            BacklogError::Lost => Self::new(
+                StatusCode::CONFLICT,
+                "Error.Subscription.MessagesLost",
+                "Subscription",
+                error.to_string(),
             ),
-            SubscriptionError::DeadLetterCycle => Self::bad_request(
-                "deadLetterGroup",
-                "The dead letters would return to this subscription, through the deadLetterGroup of others.",
-            ),
+            BacklogError::Command(error) => error.into(),
         }
     }
 }

@@ -137,7 +137,7 @@ fn parse_time(text: &str) -> Option<Time> {
 }
 
 /// Formats a time as RFC 3339, in UTC and with milliseconds.
-fn format_time(Time(ms): Time) -> String {
+pub(super) fn format_time(Time(ms): Time) -> String {
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
     let (year, month, day) = time.to_calendar_date();
     let (hour, minute, second, ms) = time.to_hms_milli();

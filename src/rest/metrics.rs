@@ -78,9 +78,13 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::RemoveProducer => "remove_producer",
         OperationKind::Audit => "audit",
         OperationKind::PutSubscription => "put_subscription",
+        OperationKind::PatchSubscription => "patch_subscription",
         OperationKind::GetSubscription => "get_subscription",
         OperationKind::ListSubscriptions => "list_subscriptions",
         OperationKind::DeleteSubscription => "delete_subscription",
+        OperationKind::ListMessages => "list_messages",
+        OperationKind::Replay => "replay",
+        OperationKind::Purge => "purge",
         OperationKind::Pull => "pull",
         OperationKind::Settle => "settle",
     }

@@ -15,6 +15,7 @@
 //! `tests/sdk/python/test/test_openapi.py` checks that the two files agree.
 
 mod audit;
+mod backlog;
 mod body;
 mod commands;
 mod dedup;
@@ -65,7 +66,7 @@ use route::{Call, OperationKind};
 /// message was already published under the same message id.
 ///
 /// A repeatable request (see `dedup.rs`) is an exception. Its retry gets exactly the original response, so
-/// being a retry does not add this header.
+/// being a retry does not add this header, except for `:replay` and `:purge`.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Response header with the log position at which the request took effect. It is set if the request published
 /// a message that the hub keeps, as history or in the retained log, or added one connection to a group with

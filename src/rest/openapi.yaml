@@ -32,7 +32,10 @@ paths:
       summary: Ask whether the gateway takes work, and why not
       security: []
       responses:
-        "200": { description: It takes work. }
+        "200":
+          description: >
+            It takes work. The body is empty if all is well, and otherwise like that of a 503. The status `degraded` means that a
+            subscription has lost messages, or is stalled.
         "503": { $ref: "#/components/responses/Unhealthy" }
 
   /api/hubs/{hub}/:send:
@@ -763,6 +766,24 @@ paths:
         "415": { $ref: "#/components/responses/UnsupportedType" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
+    patch:
+      operationId: updateSubscription
+      summary: Change some of a subscription's settings
+      description: A setting that is left out stays as it is. `groups` can't be changed.
+      x-right: subscription/write
+      requestBody: { $ref: "#/components/requestBodies/SubscriptionChanges" }
+      responses:
+        "200": { $ref: "#/components/responses/Subscription" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/SubscriptionConflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
     get:
       operationId: getSubscription
       summary: Get a subscription's settings and counters
@@ -804,12 +825,15 @@ paths:
       parameters:
         - $ref: "#/components/parameters/pullMax"
         - $ref: "#/components/parameters/pullWait"
+        - $ref: "#/components/parameters/pullWorker"
+        - $ref: "#/components/parameters/producer"
       responses:
         "200": { $ref: "#/components/responses/Deliveries" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
@@ -837,6 +861,91 @@ paths:
         "412": { $ref: "#/components/responses/TooOld" }
         "413": { $ref: "#/components/responses/TooLarge" }
         "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}/messages:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: listSubscriptionMessages
+      summary: List a subscription's messages without leasing them
+      x-right: subscription/peek/action
+      parameters:
+        - $ref: "#/components/parameters/listedState"
+        - $ref: "#/components/parameters/messagePageSize"
+        - $ref: "#/components/parameters/continuationToken"
+      responses:
+        "200": { $ref: "#/components/responses/MessagePage" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/MessagesLost" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}/:replay:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: replayDeadLetters
+      summary: Put dead letters at the end of the subscription
+      description: >
+        They get new attempts and new keys. After an error, some may have been replayed, and a retry replays the others. A retry
+        of a success with the same request id replays nothing.
+      x-right: subscription/write
+      requestBody: { $ref: "#/components/requestBodies/Replay" }
+      responses:
+        "200": { $ref: "#/components/responses/Replayed" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/MessagesLost" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}/:purge:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: purgeMessages
+      summary: Drop all messages of one state
+      description: The workers stay. A retry of a success with the same request id drops nothing.
+      x-right: subscription/write
+      parameters:
+        - $ref: "#/components/parameters/purgedState"
+      responses:
+        "200": { $ref: "#/components/responses/Purged" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
@@ -927,6 +1036,28 @@ components:
       in: query
       description: The longest wait for a message. It is cut to two thirds of `request_timeout_seconds`.
       schema: { type: integer, minimum: 1, maximum: 20, default: 20 }
+    pullWorker:
+      name: worker
+      in: query
+      description: The name under which operators see the worker's leases. Up to 128 bytes, without control characters.
+      schema: { type: string, minLength: 1, maxLength: 128, pattern: '^[^\x00-\x1F\x7F-\x9F]+$' }
+    listedState:
+      name: state
+      in: query
+      required: true
+      description: The messages to list. A delayed one waits for its next attempt.
+      schema: { type: string, enum: [waiting, leased, delayed, dead] }
+    purgedState:
+      name: state
+      in: query
+      required: true
+      description: The messages to drop. `lost` reads the whole backlog, and drops what is missing or damaged.
+      schema: { type: string, enum: [waiting, leased, delayed, dead, lost] }
+    messagePageSize:
+      name: maxpagesize
+      in: query
+      description: The most messages on one page. A page also ends at about 4 MiB.
+      schema: { type: integer, minimum: 1, maximum: 1000, default: 100 }
     messageId:
       name: x-webpubsub-metadata-message-id
       in: header
@@ -937,7 +1068,7 @@ components:
     producer:
       name: x-oncewire-producer
       in: header
-      description: The text that `:fence` has returned. Nothing is published unless it is the producer's current epoch.
+      description: The text that `:fence` has returned. Nothing is published or pulled unless it is the producer's current epoch.
       schema: { $ref: "#/components/schemas/Producer" }
     auditedConnection:
       name: connectionId
@@ -1050,7 +1181,9 @@ components:
     requestId:
       name: x-ms-client-request-id
       in: header
-      description: Up to 256 ASCII characters. A send, transaction, settlement or fence that is retried with the same id is executed once.
+      description: >-
+        Up to 256 ASCII characters. A send, transaction, settlement, fence, replay, purge or `PATCH` that is retried with the same id
+        is executed once.
       schema: { type: string }
     repeatabilityId:
       name: Repeatability-Request-ID
@@ -1101,6 +1234,7 @@ components:
                     delivery: { $ref: "#/components/schemas/DeliveryId" }
                     outcome: { $ref: "#/components/schemas/Outcome" }
                     delaySeconds: { $ref: "#/components/schemas/Delay" }
+                    reason: { $ref: "#/components/schemas/Reason" }
     Settlement:
       required: true
       content:
@@ -1113,11 +1247,39 @@ components:
               delivery: { $ref: "#/components/schemas/DeliveryId" }
               outcome: { $ref: "#/components/schemas/Outcome" }
               delaySeconds: { $ref: "#/components/schemas/Delay" }
+              reason: { $ref: "#/components/schemas/Reason" }
     SubscriptionSettings:
       required: true
       content:
         application/json:
           schema: { $ref: "#/components/schemas/SubscriptionSettings" }
+    SubscriptionChanges:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            additionalProperties: false
+            properties:
+              groups: { $ref: "#/components/schemas/SubscriptionSettings/properties/groups" }
+              ackWaitSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/ackWaitSeconds" }
+              deliveriesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/deliveriesMax" }
+              backoffSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/backoffSeconds" }
+              outstandingMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/outstandingMax" }
+              retentionSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/retentionSeconds" }
+              backlogMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogMax" }
+              backlogBytesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogBytesMax" }
+    Replay:
+      content:
+        application/json:
+          schema:
+            type: object
+            additionalProperties: false
+            properties:
+              keys:
+                description: The dead letters to replay. Without it, all are. A key that is not that of a dead letter is skipped.
+                type: array
+                items: { $ref: "#/components/schemas/MessageKey" }
     Selection:
       required: true
       content:
@@ -1297,6 +1459,68 @@ components:
                     dataType: { type: string, enum: [json, text, binary, protobuf] }
                     data: { description: "By `dataType`: any JSON, a string, or base64." }
                     metadata: { type: object, additionalProperties: { type: string } }
+    MessagePage:
+      description: One page of messages, oldest first.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value]
+            properties:
+              value:
+                type: array
+                items:
+                  type: object
+                  required: [key, ageSeconds, attempts, group, revision, time, dataType, data]
+                  properties:
+                    key: { $ref: "#/components/schemas/MessageKey" }
+                    ageSeconds: { type: integer, description: The time since the message was published or replayed. }
+                    attempts: { type: integer, description: Its deliveries so far. }
+                    reason: { type: string, description: The last reason that a settlement has given. }
+                    cause: { type: string, enum: [deadLetter, deliveriesMax, retention], description: Why a dead letter has died. }
+                    diedAt: { type: string, format: date-time }
+                    worker: { type: string, description: "For a lease, the name that its worker has given." }
+                    connectionId: { type: string, description: "For a lease, its worker's connection, unless that is a pull." }
+                    until: { type: string, format: date-time, description: When the lease or the delay ends. }
+                    group: { type: string }
+                    revision: { type: integer }
+                    time: { type: string, format: date-time, description: When the message was published or replayed. }
+                    fromUserId: { type: string }
+                    dataType: { type: string, enum: [json, text, binary, protobuf] }
+                    data: { description: "By `dataType`: any JSON, a string, or base64." }
+                    metadata: { type: object, additionalProperties: { type: string } }
+              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    Replayed:
+      description: The number of messages. It is 0 for a duplicate, even for that of a repeatable request.
+      headers:
+        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [replayed]
+            properties:
+              replayed: { type: integer }
+    Purged:
+      description: The number of messages. It is 0 for a duplicate, even for that of a repeatable request.
+      headers:
+        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [purged]
+            properties:
+              purged: { type: integer }
+    MessagesLost:
+      description: >
+        Some of the messages are missing from the store, or damaged (`Error.Subscription.MessagesLost`). `:purge?state=lost` gives
+        them up. Or, for a replay, another request had this request id in `strict` mode.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
     SubscriptionConflict:
       description: The subscription exists with other groups, or the hub has 1,000 subscriptions.
       headers:
@@ -1315,6 +1539,7 @@ components:
               status: { type: string, example: starting }
               damagedHubs: { type: array, items: { type: string } }
               damagedHubCount: { type: integer }
+              degradedSubscriptions: { type: array, items: { type: string }, description: "As `HUB/NAME`, up to 100." }
     BadRequest:
       description: A name, parameter, header or body is invalid.
       headers:
@@ -1393,7 +1618,7 @@ components:
     TooMany:
       description: >
         The caller's address, as a proxy reports it, has reached `connections_per_address_max`. Or, with `Retry-After`: a
-        subscription of the group has reached its `backlogMax`, or there are too many pulls or workers.
+        subscription of the group has reached a limit of its backlog, or there are too many pulls or workers.
       headers:
         Retry-After: { $ref: "#/components/responses/Unavailable/headers/Retry-After" }
     Unavailable:
@@ -1440,11 +1665,22 @@ components:
       pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$'
     DeliveryId:
       description: >
-        Identifies a lease, as `EPOCH.REVISION.PART.LEASE`. The first three fields are the same in all deliveries of a message, and
-        so can serve as an idempotency key.
+        Identifies a lease, as `EPOCH.NUMBER.PART.LEASE`. The first three fields are the message's key.
       type: string
       pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,3})\.(0|[1-9][0-9]{0,18})$'
-      example: 3f2a9c1e5b7d0864.17.0.21
+      example: 3f2a9c1e5b7d0864.1769860800000017.0.1769860800000021
+    MessageKey:
+      description: >
+        Identifies a message, as `EPOCH.NUMBER.PART`. It is the same in all deliveries of the message, and so can serve as an
+        idempotency key.
+      type: string
+      pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,3})$'
+      example: 3f2a9c1e5b7d0864.1769860800000017.0
+    Reason:
+      description: An explanation for operators, of up to 1,024 bytes. It replaces the message's earlier one.
+      type: string
+      nullable: true
+      maxLength: 1024
     Outcome:
       type: string
       enum: [complete, abandon, deadLetter, renew]
@@ -1478,24 +1714,37 @@ components:
           maxItems: 100
           items: { type: integer, minimum: 0, maximum: 43200 }
           default: [1, 5, 30]
-        outstandingMax: { type: integer, minimum: 1, maximum: 1000, default: 100, description: The most messages in progress. }
-        deadLetterGroup:
-          description: The group for dead messages. It needs a subscription or history of its own, and must not lead back to `groups`.
-          type: string
-          nullable: true
-        retentionSeconds: { type: integer, minimum: 60, maximum: 2592000, default: 604800, description: The age at which a message is dead. }
+        outstandingMax:
+          description: The most leases. With 1, a delayed message counts too, so that messages are processed in order.
+          type: integer
+          minimum: 1
+          maximum: 1000
+          default: 100
+        retentionSeconds:
+          description: The age at which a message dies, and how long a dead letter is kept. A lower value holds only for later messages.
+          type: integer
+          minimum: 60
+          maximum: 2592000
+          default: 604800
         backlogMax:
-          description: The backlog at which publishes get 429.
+          description: The number of messages, without dead letters, at which publishes to `groups` get 429. `null` means no limit.
           type: integer
           nullable: true
           minimum: 1
           maximum: 18446744073709551615
-        onBacklogFull: { type: string, enum: [refuse, skip], default: refuse, description: What happens at `backlogBytesMax`. }
+        backlogBytesMax:
+          description: >
+            The size of the messages, with dead letters, at which publishes to `groups` get 429. It may be at most a quarter of the
+            store. The default is 1 GiB, or that quarter if it is less.
+          type: integer
+          minimum: 1
+          maximum: 18446744073709551615
     Subscription:
       type: object
       required:
-        [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, onBacklogFull, position,
-         waiting, outstanding, leased, completed, redelivered, deadLettered, skipped, workers, backlogBytes, backlogBytesMax]
+        [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, backlogBytesMax, position,
+         waiting, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled, completed, redelivered, deadLettered,
+         replayed, skipped, workers, backlogBytes]
       properties:
         name: { type: string }
         groups: { type: array, items: { type: string } }
@@ -1503,21 +1752,25 @@ components:
         deliveriesMax: { type: integer }
         backoffSeconds: { type: array, items: { type: integer } }
         outstandingMax: { type: integer }
-        deadLetterGroup: { type: string }
         retentionSeconds: { type: integer }
         backlogMax: { type: integer }
-        onBacklogFull: { type: string, enum: [refuse, skip] }
+        backlogBytesMax: { type: integer }
         position: { $ref: "#/components/schemas/Position" }
         waiting: { type: integer, description: Messages that no worker has had yet. }
-        outstanding: { type: integer, description: "Messages that are leased, wait for their next attempt, or are about to become dead letters." }
-        leased: { type: integer, description: The outstanding messages that a worker has now. }
+        outstanding: { type: integer, description: The sum of `leased` and `delayed`. }
+        leased: { type: integer, description: Messages that a worker has now. }
+        delayed: { type: integer, description: Messages that wait for their next attempt. }
+        dead: { type: integer, description: Dead letters that the subscription has now. }
+        lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
+        oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
+        stalled: { type: boolean, description: "No further message is started, because too many are delayed or dead." }
         completed: { type: integer }
         redelivered: { type: integer, description: Deliveries after a message's first. }
-        deadLettered: { type: integer }
-        skipped: { type: integer, description: Messages that were dropped. }
+        deadLettered: { type: integer, description: All messages that have died. }
+        replayed: { type: integer, description: Dead letters that were replayed. }
+        skipped: { type: integer, description: "Messages that were purged, given up as lost, or dead for `retentionSeconds`." }
         workers: { type: integer, description: Subscribed sockets and waiting pulls. }
-        backlogBytes: { type: integer, description: The size of the log that the subscription keeps from being trimmed. }
-        backlogBytesMax: { type: integer, description: The size at which `onBacklogFull` applies. }
+        backlogBytes: { type: integer, description: The size of the messages in all states and of their reasons. }
     TransactionMessage:
       description: A message for one group, user or connection. Without any of the three, all connections get it.
       type: object

@@ -12,7 +12,9 @@ use super::commands::{build_response, execute};
 use super::error::RestError;
 use super::query::Query;
 use super::route::{self, Call, OperationKind};
-use super::{Request, RestApi, history, list_connections, subscriptions, tokens, transaction};
+use super::{
+    Request, RestApi, backlog, history, list_connections, subscriptions, tokens, transaction,
+};
 use crate::engine::{Action, CommandError, CommandTarget, DeliveryAudit};
 use crate::identity::Right;
 
@@ -57,6 +59,10 @@ pub(super) async fn run(
         OperationKind::PutSubscription => {
             return subscriptions::put(api, request, body, audit).await;
         }
+        OperationKind::PatchSubscription => return subscriptions::patch(api, request, body).await,
+        OperationKind::ListMessages => return backlog::list(api, request).await,
+        OperationKind::Replay => return backlog::replay(api, request, body, audit).await,
+        OperationKind::Purge => return backlog::purge(api, request, body).await,
         OperationKind::GetSubscription => return subscriptions::get(api, request).await,
         OperationKind::ListSubscriptions => return subscriptions::list(api, request).await,
         OperationKind::Pull => return subscriptions::pull(api, request, body).await,

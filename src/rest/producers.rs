@@ -2,8 +2,8 @@
 //!
 //! A new instance of a producer calls the `:fence` operation, which starts a new producer epoch and so stops
 //! older instances from publishing. The response gives the epoch as the text `NAME@POSITION`: the producer's
-//! name, and the log position at which the epoch began. The instance sends that text in the header
-//! `x-oncewire-producer` whenever it publishes.
+//! name, and the epoch's id in the form of a position. The instance sends that text in the header
+//! `x-oncewire-producer` whenever it publishes, settles or pulls.
 
 use axum::http::HeaderMap;
 use oncewire_protocol::log::ProducerEpoch;

@@ -43,6 +43,8 @@ pub(super) enum OperationKind {
     Audit,
     /// Creates a subscription, or replaces its settings.
     PutSubscription,
+    /// Changes some of a subscription's settings.
+    PatchSubscription,
     GetSubscription,
     ListSubscriptions,
     DeleteSubscription,
@@ -50,6 +52,12 @@ pub(super) enum OperationKind {
     Pull,
     /// Ends or renews one lease.
     Settle,
+    /// Lists a subscription's messages without leasing them.
+    ListMessages,
+    /// Puts dead letters at the end of their subscription.
+    Replay,
+    /// Drops messages of a subscription.
+    Purge,
 }
 
 impl OperationKind {
@@ -78,10 +86,11 @@ impl Operation {
     /// Returns the query parameters that this operation does not support, and that make a request fail with
     /// 400. All other unsupported parameters are ignored. These are not, because similar operations support
     /// them, so a caller may expect them to work here. Ignoring them would deliver messages that the caller
-    /// meant to withhold, or omit messages that it asked for.
+    /// meant to withhold, omit messages that it asked for, or drop messages that it meant to keep.
     pub(super) fn refused_parameters(&self) -> &'static [&'static str] {
         match self.kind {
             OperationKind::Transaction => &["excluded", "filter", "messageTtlSeconds"],
+            OperationKind::Replay | OperationKind::Purge => &["key", "keys"],
             OperationKind::AddToGroup | OperationKind::BulkAddToGroups
                 if !self.parameters.contains(&"rewind") =>
             {
@@ -139,11 +148,15 @@ const OPERATIONS: &[Operation] = &operations! {
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
     PUT    "subscriptions/{subscription}"                      PutSubscription      SubscriptionWrite   OK         [];
+    PATCH  "subscriptions/{subscription}"                      PatchSubscription    SubscriptionWrite   OK         [];
     GET    "subscriptions/{subscription}"                      GetSubscription      SubscriptionRead    OK         [];
     GET    "subscriptions"                                     ListSubscriptions    SubscriptionRead    OK         [];
     DELETE "subscriptions/{subscription}"                      DeleteSubscription   SubscriptionWrite   NO_CONTENT [];
-    POST   "subscriptions/{subscription}/:pull"                Pull                 SubscriptionConsume OK         ["max", "waitSeconds"];
+    POST   "subscriptions/{subscription}/:pull"                Pull                 SubscriptionConsume OK         ["max", "waitSeconds", "worker"];
     POST   "subscriptions/{subscription}/:settle"              Settle               SubscriptionConsume NO_CONTENT [];
+    GET    "subscriptions/{subscription}/messages"             ListMessages         SubscriptionPeek    OK         ["state", "maxpagesize", "continuationToken"];
+    POST   "subscriptions/{subscription}/:replay"              Replay               SubscriptionWrite   OK         [];
+    POST   "subscriptions/{subscription}/:purge"               Purge                SubscriptionWrite   OK         ["state"];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
@@ -428,7 +441,7 @@ mod tests {
             let path = format!("/api/hubs/chat/{path}");
             assert_eq!(parse(method.clone(), &path).unwrap().kind, *kind, "{path}");
             assert_eq!(
-                parse(Method::PATCH, &path).unwrap_err(),
+                parse(Method::TRACE, &path).unwrap_err(),
                 StatusCode::METHOD_NOT_ALLOWED,
                 "{path}"
             );

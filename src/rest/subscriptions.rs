@@ -1,5 +1,5 @@
-//! Creates, reads and lists durable subscriptions, and pulls their messages. `transaction.rs` parses the
-//! settlements that end the leases.
+//! Creates, changes, reads and lists durable subscriptions, and pulls their messages. `transaction.rs` parses
+//! the settlements that end the leases.
 
 use std::time::Duration;
 
@@ -7,108 +7,65 @@ use axum::Json;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::hub::{PULL_MESSAGES_MAX, SubscriptionStatus};
+use oncewire_protocol::hub::PULL_MESSAGES_MAX;
 use oncewire_protocol::log::{
-    BacklogPolicy, LogEpoch, Offset, Position, SubscriptionError, SubscriptionSettings,
+    LogEpoch, Offset, Position, ProducerEpoch, SubscriptionError, SubscriptionSettings,
     SubscriptionStart,
 };
+use oncewire_protocol::wire::WorkerName;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::audit::RequestAudit;
-use super::body::{self, MediaType, MemoryCharge, parse_fields};
+use super::body::{self, ChargedBody, MediaType, MemoryCharge, parse_fields, parse_object};
 use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
 use super::paging::{ChargedJson, page_response};
-use super::{DUPLICATE_HEADER, Request, RestApi, route};
-use crate::engine::{Action, CommandTarget};
+use super::{DUPLICATE_HEADER, Request, RestApi, producers};
+use crate::engine::{
+    Action, CommandError, CommandTarget, Given, HubHandle, InvalidSettings, NamedSettings,
+    SubscriptionReport,
+};
 
 /// The longest and default wait of a pull, in seconds. It stays below 30 s, which most proxies and HTTP
 /// clients allow for a response.
 const WAIT_SECONDS_MAX: u32 = 20;
 /// A pull is refused unless the memory budget has room for a response of this size, in bytes.
 const PULL_RESPONSE_BYTES: usize = 256 << 10;
+/// The maximum number of attempts at a `PATCH`. One fails only if another change succeeds meanwhile.
+const PATCH_ATTEMPTS_MAX: usize = 16;
 
-/// The JSON form of a subscription's settings. `SubscriptionSettings` describes the fields.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-struct Settings {
-    groups: Vec<String>,
-    /// The subscription's starting point: `new`, `first` or a position (see `Start`). It is used only to
-    /// create the subscription, and is not stored.
-    #[serde(skip_serializing)]
-    from: String,
-    ack_wait_seconds: u32,
-    deliveries_max: u32,
-    backoff_seconds: Vec<u32>,
-    outstanding_max: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dead_letter_group: Option<String>,
-    retention_seconds: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backlog_max: Option<u64>,
-    on_backlog_full: String,
+/// The settings that no longer exist. They are parsed only to refuse them with a clear error.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RemovedSettings {
+    dead_letter_group: Given<IgnoredAny>,
+    on_backlog_full: Given<IgnoredAny>,
 }
 
-impl Default for Settings {
-    fn default() -> Self {
-        SubscriptionSettings::default().into()
+fn parse_settings(json: &[u8]) -> Result<NamedSettings, RestError> {
+    let removed: RemovedSettings = parse_object(json).unwrap_or_default();
+    if removed.dead_letter_group.0.is_some() {
+        let message = "deadLetterGroup has been removed. Dead letters stay in their subscription: list them \
+                       with /messages?state=dead, and use :replay or :purge.";
+        return Err(RestError::bad_request("deadLetterGroup", message));
     }
-}
-
-impl From<SubscriptionSettings> for Settings {
-    fn from(settings: SubscriptionSettings) -> Self {
-        let on_backlog_full = match settings.on_backlog_full {
-            BacklogPolicy::Refuse => "refuse",
-            BacklogPolicy::Skip => "skip",
-        };
-        Self {
-            groups: settings.groups,
-            from: "new".to_owned(),
-            ack_wait_seconds: settings.ack_wait_seconds,
-            deliveries_max: settings.deliveries_max,
-            backoff_seconds: settings.backoff_seconds,
-            outstanding_max: settings.outstanding_max,
-            dead_letter_group: settings.dead_letter_group.map(|group| group.to_string()),
-            retention_seconds: settings.retention_seconds,
-            backlog_max: settings.backlog_max,
-            on_backlog_full: on_backlog_full.to_owned(),
-        }
+    if removed.on_backlog_full.0.is_some() {
+        let message = "onBacklogFull has been removed. At backlogBytesMax, a subscription refuses publishes \
+                       to its own groups. To drop messages, use :purge.";
+        return Err(RestError::bad_request("onBacklogFull", message));
     }
+    parse_fields(json).map_err(RestError::invalid_body)
 }
 
-impl Settings {
-    /// Validates everything but `from`. The caller must set `backlog_bytes_max`, which depends on the hub's log.
-    fn validate(self) -> Result<SubscriptionSettings, RestError> {
-        let on_backlog_full = match self.on_backlog_full.as_str() {
-            "refuse" => BacklogPolicy::Refuse,
-            "skip" => BacklogPolicy::Skip,
-            _ => {
-                return Err(RestError::bad_request(
-                    "onBacklogFull",
-                    "onBacklogFull must be refuse or skip.",
-                ));
-            }
+impl From<InvalidSettings> for RestError {
+    fn from(error: InvalidSettings) -> Self {
+        let target = match error {
+            InvalidSettings::BacklogTooLarge(_) => "backlogBytesMax",
+            InvalidSettings::Other(_) => "Request",
         };
-        let dead_letter_group = self
-            .dead_letter_group
-            .map(|name| route::parse_group_name("deadLetterGroup", &name));
-        let settings = SubscriptionSettings {
-            groups: self.groups,
-            ack_wait_seconds: self.ack_wait_seconds,
-            deliveries_max: self.deliveries_max,
-            backoff_seconds: self.backoff_seconds,
-            outstanding_max: self.outstanding_max,
-            dead_letter_group: dead_letter_group.transpose()?,
-            retention_seconds: self.retention_seconds,
-            backlog_max: self.backlog_max,
-            backlog_bytes_max: u64::MAX,
-            on_backlog_full,
-        };
-        settings
-            .validate()
-            .map_err(|error| RestError::bad_request("Request", error.to_string()))?;
-        Ok(settings)
+        Self::bad_request(target, error.to_string())
     }
 }
 
@@ -151,49 +108,6 @@ impl Start {
     }
 }
 
-/// The JSON form of a subscription: its settings and its counters. `SubscriptionStatus` and
-/// `SubscriptionCounts` describe the counters.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Subscription {
-    name: String,
-    #[serde(flatten)]
-    settings: Settings,
-    /// The log position up to which all of the subscription's messages have been completed, dead-lettered or
-    /// skipped.
-    position: String,
-    waiting: u64,
-    outstanding: u64,
-    leased: u64,
-    completed: u64,
-    redelivered: u64,
-    dead_lettered: u64,
-    skipped: u64,
-    workers: u64,
-    backlog_bytes: u64,
-    backlog_bytes_max: u64,
-}
-
-impl From<SubscriptionStatus> for Subscription {
-    fn from(status: SubscriptionStatus) -> Self {
-        Self {
-            name: status.name.to_string(),
-            position: status.position.to_string(),
-            waiting: status.waiting,
-            outstanding: status.outstanding,
-            leased: status.leased,
-            completed: status.counts.completed,
-            redelivered: status.counts.redelivered,
-            dead_lettered: status.counts.dead_lettered,
-            skipped: status.counts.skipped,
-            workers: status.workers,
-            backlog_bytes: status.backlog_bytes,
-            backlog_bytes_max: status.settings.backlog_bytes_max,
-            settings: status.settings.into(),
-        }
-    }
-}
-
 /// A response that is a list.
 #[derive(Serialize)]
 struct List<T> {
@@ -209,86 +123,112 @@ pub(super) async fn put(
     audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
     let name = request.call.subscription()?;
-    let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
-    let mut body = api.read_body(request, body).await?;
-    let settings: Settings = parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?)
-        .map_err(RestError::invalid_body)?;
-    let groups = settings
-        .groups
-        .iter()
-        .map(|pattern| ("group", pattern.as_str()));
-    let dead_letter_group = settings
-        .dead_letter_group
-        .as_deref()
-        .map(|group| ("deadLetterGroup", group));
-    audit.set_details(
-        groups
-            .chain([("from", settings.from.as_str())])
-            .chain(dead_letter_group),
-    );
-    let start = Start::parse(&settings.from)?;
-    let mut settings = settings.validate()?;
+    let (named, body) = read_settings(api, request, body).await?;
+    let from = named.from.or("new".to_owned());
+    let patterns = named.groups.or(Vec::new());
+    let groups = patterns.iter().map(|pattern| ("group", pattern.as_str()));
+    audit.set_details(groups.chain([("from", from.as_str())]));
+    let start = Start::parse(&from)?;
+    // An invalid request must not create the hub.
+    let mut settings = named.apply(SubscriptionSettings::default(), u64::MAX)?;
     let CommandTarget::Hub(hub) = api.find_hub(request, || true).await? else {
         return Err(RestError::unavailable());
     };
-    settings.backlog_bytes_max = api.engine.backlog_bytes_max(&request.call.hub, &hub);
+    let bytes_max = api.engine.prepare_backlog(&hub).await?;
+    // A default that is too large for the store is lowered, whereas `apply` refuses a named value that is.
+    settings.backlog_bytes_max = settings.backlog_bytes_max.min(bytes_max);
+    let settings = named.apply(settings, bytes_max)?;
     let action = Action::put_subscription(name.clone(), settings, start.in_log(hub.epoch()));
     let outcome = execute(api, request, action, &body.bytes).await?;
-    let ActionOutcome {
-        is_created,
-        is_duplicate,
-        ..
-    } = outcome.map_err(|error| response_error(request, error))?;
-    let subscription = hub
-        .subscription(name)
-        .await?
-        .map(Subscription::from)
-        .ok_or_else(|| {
-            RestError::subscription_conflict(
-                "The subscription was stored, but another request has deleted it.",
-            )
-        })?;
-    let status = if is_created {
+    change_response(request, &hub, outcome).await
+}
+
+/// Changes the settings that the request names, and keeps the others. Responds like [`get`].
+pub(super) async fn patch(
+    api: &RestApi,
+    request: &Request,
+    body: Body,
+) -> Result<Response, RestError> {
+    let name = request.call.subscription()?;
+    let (named, body) = read_settings(api, request, body).await?;
+    if named.from.0.is_some() {
+        return Err(RestError::bad_request(
+            "from",
+            "from applies only when a subscription is created.",
+        ));
+    }
+    let hub = existing_hub(api, request).await?;
+    for _ in 0..PATCH_ATTEMPTS_MAX {
+        let status = hub.subscription(name).await?;
+        let old = status.ok_or(SubscriptionError::NotFound)?.settings;
+        let bytes_max = api.engine.prepare_backlog(&hub).await?;
+        let new = named.apply(old.clone(), bytes_max)?;
+        let action = Action::update_subscription(name.clone(), old, new);
+        match execute(api, request, action, &body.bytes).await? {
+            Err(CommandError::Outdated) => {}
+            outcome => return change_response(request, &hub, outcome).await,
+        }
+    }
+    Err(RestError::unavailable())
+}
+
+async fn read_settings(
+    api: &RestApi,
+    request: &Request,
+    body: Body,
+) -> Result<(NamedSettings, ChargedBody), RestError> {
+    let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
+    let mut body = api.read_body(request, body).await?;
+    let settings = parse_settings(&body.json(charset, body::NAMES_SIZE_FACTOR)?)?;
+    Ok((settings, body))
+}
+
+/// Converts the outcome of a `PUT` or `PATCH` to the response.
+async fn change_response(
+    request: &Request,
+    hub: &HubHandle,
+    outcome: Result<ActionOutcome, CommandError>,
+) -> Result<Response, RestError> {
+    let outcome = outcome.map_err(|error| response_error(request, error))?;
+    let Some(status) = hub.subscription(request.call.subscription()?).await? else {
+        let message = "The subscription was stored, but another request has deleted it.";
+        return Err(RestError::subscription_conflict(message));
+    };
+    let code = if outcome.is_created {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    Ok((
-        status,
-        is_duplicate.then_some([(DUPLICATE_HEADER, "true")]),
-        Json(subscription),
-    )
-        .into_response())
+    let header = outcome.is_duplicate.then_some([(DUPLICATE_HEADER, "true")]);
+    let report = SubscriptionReport::new(status, hub.now());
+    Ok((code, header, Json(report)).into_response())
+}
+
+/// Returns the hub of a request about an existing subscription. Fails with 404 if there is no such hub.
+pub(super) async fn existing_hub(api: &RestApi, request: &Request) -> Result<HubHandle, RestError> {
+    match api.engine.command_target(&request.call.hub).await? {
+        CommandTarget::Hub(hub) => Ok(hub),
+        CommandTarget::NoHub => Err(SubscriptionError::NotFound.into()),
+    }
 }
 
 /// Returns a subscription's settings and counters.
-pub(super) async fn get(
-    api: &RestApi,
-    Request { call, .. }: &Request,
-) -> Result<Response, RestError> {
-    let status = match api.engine.command_target(&call.hub).await? {
-        CommandTarget::Hub(hub) => hub.subscription(call.subscription()?).await?,
-        CommandTarget::NoHub => None,
-    };
-    Ok(Json(Subscription::from(
-        status.ok_or(SubscriptionError::NotFound)?,
-    ))
-    .into_response())
+pub(super) async fn get(api: &RestApi, request: &Request) -> Result<Response, RestError> {
+    let hub = existing_hub(api, request).await?;
+    let status = hub.subscription(request.call.subscription()?).await?;
+    let status = status.ok_or(SubscriptionError::NotFound)?;
+    Ok(Json(SubscriptionReport::new(status, hub.now())).into_response())
 }
 
 /// Returns all subscriptions of a hub, sorted by name.
 pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
-    let statuses = match api.engine.command_target(&request.call.hub).await? {
-        CommandTarget::Hub(hub) => hub.subscriptions().await?,
-        CommandTarget::NoHub => Vec::new(),
-    };
-    page_response(
-        api,
-        request,
-        &List {
-            value: statuses.into_iter().map(Subscription::from).collect(),
-        },
-    )
+    let mut value = Vec::new();
+    if let CommandTarget::Hub(hub) = api.engine.command_target(&request.call.hub).await? {
+        for status in hub.subscriptions().await? {
+            value.push(SubscriptionReport::new(status, hub.now()));
+        }
+    }
+    page_response(api, request, &List { value })
 }
 
 /// Waits for messages of a subscription, and leases them to the caller.
@@ -302,6 +242,11 @@ pub(super) async fn pull(
     let wait_seconds = query
         .number("waitSeconds", 1..=WAIT_SECONDS_MAX)?
         .unwrap_or(WAIT_SECONDS_MAX);
+    let worker = query.get("worker")?.map(WorkerName::new).transpose();
+    let worker = worker.map_err(|error| {
+        RestError::bad_request("worker", format!("Invalid worker name: {error}."))
+    })?;
+    let producer = producers::presented_epoch(&request.head.headers)?;
     // Wait for at most two thirds of the request timeout. The rest is for appending the log records that
     // start and end the pull.
     let wait_max = api.config.request_timeout() * 2 / 3;
@@ -312,12 +257,13 @@ pub(super) async fn pull(
     // Check the memory budget now, and not when the response is built. By then the messages are leased, and
     // refusing the request would use up one delivery attempt of each.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;
-    let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {
-        return Err(SubscriptionError::NotFound.into());
-    };
+    let hub = existing_hub(api, request).await?;
+    let producer = producer
+        .map(|text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED));
+    let name = call.subscription()?.clone();
     let messages = api
         .engine
-        .pull(&hub, call.subscription()?.clone(), messages_max, wait)
+        .pull(&hub, name, messages_max, wait, worker, producer)
         .await?;
     let list = List {
         value: messages
@@ -327,4 +273,65 @@ pub(super) async fn pull(
     };
     let (json, _is_within_budget) = ChargedJson::new(api, request, &list)?;
     Ok(json.into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn old() -> SubscriptionSettings {
+        SubscriptionSettings {
+            groups: vec!["jobs".to_owned()],
+            deliveries_max: 3,
+            backlog_max: Some(5),
+            backlog_bytes_max: 2_000,
+            ..SubscriptionSettings::default()
+        }
+    }
+
+    /// Applies `json` to `old()`, in a store whose quarter is 1,000 bytes.
+    fn apply(json: &str) -> Result<SubscriptionSettings, RestError> {
+        Ok(parse_settings(json.as_bytes())?.apply(old(), 1_000)?)
+    }
+
+    #[test]
+    fn only_the_named_settings_change() {
+        assert_eq!(apply("{}").unwrap(), old());
+        let expected = SubscriptionSettings {
+            ack_wait_seconds: 7,
+            backlog_max: None,
+            ..old()
+        };
+        assert_eq!(
+            apply(r#"{"ackWaitSeconds":7,"backlogMax":null}"#).unwrap(),
+            expected
+        );
+        assert!(apply(r#"{"deliveriesMax":null}"#).is_err());
+    }
+
+    #[test]
+    fn a_named_backlog_size_is_at_most_a_quarter_of_the_store() {
+        assert_eq!(
+            apply(r#"{"backlogBytesMax":1000}"#)
+                .unwrap()
+                .backlog_bytes_max,
+            1_000
+        );
+        assert!(apply(r#"{"backlogBytesMax":1001}"#).is_err());
+        assert!(apply(r#"{"backlogBytesMax":0}"#).is_err());
+    }
+
+    #[test]
+    fn a_removed_setting_is_refused_with_its_replacement() {
+        for (json, replacement) in [
+            (r#"{"deadLetterGroup":"dead"}"#, ":replay"),
+            (r#"{"onBacklogFull":"skip"}"#, "backlogBytesMax"),
+        ] {
+            let message = apply(json).unwrap_err().message;
+            assert!(
+                message.contains("removed") && message.contains(replacement),
+                "{message}"
+            );
+        }
+    }
 }

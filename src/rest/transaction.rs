@@ -37,6 +37,7 @@ struct SettlementProperties {
     delivery: String,
     outcome: String,
     delay_seconds: Option<u32>,
+    reason: Option<String>,
 }
 
 /// The JSON properties of one message of a transaction. Unknown properties are refused: if a misspelled
@@ -132,6 +133,7 @@ fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<S
         delivery,
         outcome,
         delay_seconds,
+        reason,
     } = parse_fields(json)?;
     let subscription = match (in_path, subscription) {
         (Some(in_path), Some(name)) if name != in_path.as_str() => {
@@ -149,6 +151,7 @@ fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<S
         outcome: Outcome::from_wire(&outcome)
             .ok_or("outcome must be complete, abandon, deadLetter or renew")?,
         delay_seconds,
+        reason,
     })
 }
 

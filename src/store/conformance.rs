@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{BootId, Offset, Record, Time};
+use oncewire_protocol::log::{BootId, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::{
@@ -33,6 +33,10 @@ pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     hubs_have_separate_logs(&*factory().await).await;
     the_same_hub_has_the_same_log_and_epoch(&*factory().await).await;
     a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(&*factory().await).await;
+    pages_are_written_read_listed_and_deleted(&*factory().await).await;
+    a_write_may_have_many_pages_and_large_ones(&*factory().await).await;
+    pages_outlast_trims_and_the_closing_of_their_hub(&*factory().await).await;
+    pages_belong_to_their_hub_and_are_removed_with_it(&*factory().await).await;
 }
 
 async fn open(store: &dyn Store) -> Arc<dyn Log> {
@@ -439,4 +443,110 @@ async fn a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(store
         [3]
     );
     assert_eq!(reopened.list().await.unwrap(), [""; 0]);
+}
+
+/// Returns the id of the page `number`. The ids sort like their numbers.
+pub fn page_id(number: u64) -> PageId {
+    PageId {
+        planned_at: Offset(7),
+        boot: BootId(u128::MAX),
+        number,
+    }
+}
+
+/// Returns a page of `bytes` bytes, whose content depends on its number.
+pub fn page(number: u64, bytes: u64) -> (PageId, Bytes) {
+    let content = (0..bytes).map(|index| ((number + index) % 251) as u8);
+    (page_id(number), content.collect())
+}
+
+/// Lists and reads all pages of a log, and returns them sorted by id.
+pub async fn stored_pages(log: &dyn Log) -> Vec<(PageId, Bytes)> {
+    let mut ids = log.list_pages().await.unwrap();
+    ids.sort();
+    let mut pages = Vec::new();
+    for id in ids {
+        let bytes = log.read_page(id).await.unwrap();
+        pages.push((id, bytes.expect("a listed page can be read")));
+    }
+    pages
+}
+
+async fn pages_are_written_read_listed_and_deleted(store: &dyn Store) {
+    let log = open(store).await;
+    assert_eq!(log.read_page(page_id(1)).await.unwrap(), None);
+    log.delete_pages(vec![page_id(1)]).await.unwrap();
+    log.write_pages(Vec::new()).await.unwrap();
+    assert_eq!(stored_pages(&*log).await, []);
+
+    // Each id differs from the first in one field.
+    let other_boot = PageId {
+        boot: BootId(1),
+        ..page_id(1)
+    };
+    let other_offset = PageId {
+        planned_at: Offset(u64::MAX),
+        ..page_id(1)
+    };
+    let mut pages = vec![
+        page(1, 100),
+        page(10, 1),
+        (other_boot, Bytes::from_static(b"boot")),
+        (other_offset, Bytes::from_static(b"offset")),
+    ];
+    pages.sort();
+    for _ in 0..2 {
+        log.write_pages(pages.clone()).await.unwrap();
+        assert_eq!(stored_pages(&*log).await, pages);
+    }
+
+    log.delete_pages(Vec::new()).await.unwrap();
+    let one_missing = vec![page_id(2), page_id(1)];
+    log.delete_pages(one_missing).await.unwrap();
+    assert_eq!(log.read_page(page_id(1)).await.unwrap(), None);
+    pages.retain(|(id, _)| *id != page_id(1));
+    assert_eq!(stored_pages(&*log).await, pages);
+    let Bounds { first, end } = log.bounds().await.unwrap();
+    assert_eq!(first, end, "pages take no offsets");
+    assert_eq!(log.list().await.unwrap(), [""; 0], "or checkpoint keys");
+}
+
+async fn a_write_may_have_many_pages_and_large_ones(store: &dyn Store) {
+    let log = open(store).await;
+    let mut pages: Vec<_> = (0..1023).map(|number| page(number, 100)).collect();
+    // Larger than a message in NATS.
+    pages.push(page(1023, 3_000_000));
+    log.write_pages(pages.clone()).await.unwrap();
+    assert!(stored_pages(&*log).await == pages);
+    let ids = pages.iter().map(|(id, _)| *id).collect();
+    log.delete_pages(ids).await.unwrap();
+    assert_eq!(log.list_pages().await.unwrap(), []);
+}
+
+async fn pages_outlast_trims_and_the_closing_of_their_hub(store: &dyn Store) {
+    let log = open(store).await;
+    log.append(records(0..10)).await.unwrap();
+    log.write_pages(vec![page(1, 100)]).await.unwrap();
+    log.trim(Offset(u64::MAX)).await.unwrap();
+    drop(log);
+    let hub = HubName::new("chat").unwrap();
+    store.close_hub(&hub, Time(1)).await.unwrap();
+    assert_eq!(stored_pages(&*open(store).await).await, [page(1, 100)]);
+}
+
+async fn pages_belong_to_their_hub_and_are_removed_with_it(store: &dyn Store) {
+    let removed = open(store).await;
+    let other = store.open(&HubName::new("other").unwrap()).await.unwrap();
+    removed.write_pages(vec![page(1, 100)]).await.unwrap();
+    other.write_pages(vec![page(2, 100)]).await.unwrap();
+    assert_eq!(other.read_page(page_id(1)).await.unwrap(), None);
+
+    store.remove(&HubName::new("chat").unwrap()).await.unwrap();
+    let reopened = open(store).await;
+    reopened.write_pages(vec![page(3, 100)]).await.unwrap();
+    // Changes through the old log may succeed or fail, but must not affect the new one.
+    let _ = removed.write_pages(vec![page(4, 100)]).await;
+    let _ = removed.delete_pages(vec![page_id(3)]).await;
+    assert_eq!(stored_pages(&*reopened).await, [page(3, 100)]);
+    assert_eq!(stored_pages(&*other).await, [page(2, 100)]);
 }

@@ -68,6 +68,11 @@ impl StoreError {
         )
     }
 
+    /// Returns true if stored data is corrupt, or a file is missing.
+    pub fn is_damaged(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Damaged { .. })
+    }
+
     /// Returns true if the log has lost history.
     pub fn is_history_lost(&self) -> bool {
         matches!(self.cause, StoreErrorCause::HistoryLost { .. })

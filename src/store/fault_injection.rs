@@ -1,30 +1,45 @@
-//! A store wrapper that fails selected appends, for tests against a real gateway. Release builds
-//! leave it out.
+//! A store wrapper that fails selected appends and operations on pages, for tests against a real gateway.
+//! Release builds leave it out.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::StoragePressure;
-use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, Record, Time};
+use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use super::error::{Result, definite, in_doubt};
 use super::{Cluster, Interceptor, Log, Store, StoreErrorCause, intercept};
 
-/// The appends that should fail, and how. For example, `definite:3,indefinite:7` fails the third and the
+/// The operations that should fail, and how. For example, `definite:3,indefinite:7` fails the third and the
 /// seventh append.
 ///
 /// Appends are numbered from 1, and only those that contain a client's publish count. A definite failure
 /// stores nothing. An indefinite failure performs the append, and returns an error even if it succeeds.
+///
+/// `write-pages:N`, `read-page:N` and `delete-pages:N` fail the Nth call of that method. The write fails
+/// indefinitely, and so leaves orphans. The others fail definitely.
 #[derive(Debug, Clone, Default)]
-pub struct FaultPlan(BTreeMap<u64, FailureCertainty>);
+pub struct FaultPlan(BTreeMap<(Operation, u64), FailureCertainty>);
+
+/// The operations that can fail. Each is counted separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Operation {
+    Append,
+    WritePages,
+    ReadPage,
+    DeletePages,
+}
 
 /// The error from parsing an invalid `FaultPlan`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected `definite:N` or `indefinite:N`, separated by commas")]
+#[error(
+    "expected `definite:N`, `indefinite:N`, `write-pages:N`, `read-page:N` or `delete-pages:N`, separated by commas"
+)]
 pub struct FaultPlanError;
 
 impl FromStr for FaultPlan {
@@ -33,36 +48,41 @@ impl FromStr for FaultPlan {
     fn from_str(text: &str) -> Result<Self, FaultPlanError> {
         let mut faults = BTreeMap::new();
         for part in text.split(',') {
-            let (certainty, number) = match part.trim().split_once(':') {
-                Some(("definite", number)) => (FailureCertainty::Definite, number),
-                Some(("indefinite", number)) => (FailureCertainty::Indefinite, number),
+            let (name, number) = part.trim().split_once(':').ok_or(FaultPlanError)?;
+            let (operation, certainty) = match name {
+                "definite" => (Operation::Append, FailureCertainty::Definite),
+                "indefinite" => (Operation::Append, FailureCertainty::Indefinite),
+                "write-pages" => (Operation::WritePages, FailureCertainty::Indefinite),
+                "read-page" => (Operation::ReadPage, FailureCertainty::Definite),
+                "delete-pages" => (Operation::DeletePages, FailureCertainty::Definite),
                 _ => return Err(FaultPlanError),
             };
-            faults.insert(number.parse().map_err(|_| FaultPlanError)?, certainty);
+            let number = number.parse().map_err(|_| FaultPlanError)?;
+            faults.insert((operation, number), certainty);
         }
         Ok(Self(faults))
     }
 }
 
-/// Wraps a store so that planned appends fail.
+/// Wraps a store so that planned operations fail.
 pub struct FaultyStore {
     inner: Arc<dyn Store>,
     plan: Arc<Mutex<PlanState>>,
 }
 
 struct PlanState {
-    /// The number of appends so far that contained a client's publish, across all hubs.
-    append_count: u64,
+    /// The number of operations so far, across all hubs.
+    counts: BTreeMap<Operation, u64>,
     faults: FaultPlan,
 }
 
 impl FaultyStore {
-    /// Wraps `inner`. Appends are counted across all hubs.
+    /// Wraps `inner`. Operations are counted across all hubs.
     pub fn new(inner: Arc<dyn Store>, faults: FaultPlan) -> Self {
         Self {
             inner,
             plan: Arc::new(Mutex::new(PlanState {
-                append_count: 0,
+                counts: BTreeMap::new(),
                 faults,
             })),
         }
@@ -121,19 +141,26 @@ impl Store for FaultyStore {
 struct FaultInjector(Arc<Mutex<PlanState>>);
 
 impl FaultInjector {
-    /// Counts the append of `records`, and returns the failure planned for it, if any. An append without a
-    /// client's publish is not counted and has no planned failure.
-    fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
-        if !records
-            .iter()
-            .any(|record| matches!(record.body, Body::Message(MessageRecord::Published(_))))
-        {
-            return None;
-        }
+    /// Counts an operation, and performs it with `perform` unless a definite failure is planned for it.
+    fn run<T: Send + 'static>(
+        &self,
+        operation: Operation,
+        perform: impl FnOnce() -> BoxFuture<'static, Result<T>>,
+    ) -> BoxFuture<'static, Result<T>> {
         let mut plan = self.0.lock();
-        plan.append_count += 1;
-        let number = plan.append_count;
-        plan.faults.0.remove(&number)
+        let count = plan.counts.entry(operation).or_default();
+        *count += 1;
+        let key = (operation, *count);
+        let fault = plan.faults.0.remove(&key);
+        drop(plan);
+        let error = definite(StoreErrorCause::Injected);
+        match fault {
+            None => perform(),
+            Some(FailureCertainty::Definite) => ready(Err(error)).boxed(),
+            Some(FailureCertainty::Indefinite) => perform()
+                .map(|result| result.and(Err(in_doubt(error))))
+                .boxed(),
+        }
     }
 }
 
@@ -143,21 +170,41 @@ impl Interceptor for FaultInjector {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<()>> {
-        let error = definite(StoreErrorCause::Injected);
-        match self.next_fault(&records) {
-            None => log.append(records),
-            Some(FailureCertainty::Definite) => ready(Err(error)).boxed(),
-            Some(FailureCertainty::Indefinite) => log
-                .append(records)
-                .map(|result| result.and(Err(in_doubt(error))))
-                .boxed(),
+        if !records
+            .iter()
+            .any(|record| matches!(record.body, Body::Message(MessageRecord::Published(_))))
+        {
+            return log.append(records);
         }
+        self.run(Operation::Append, || log.append(records))
+    }
+
+    fn write_pages(
+        &self,
+        log: &Arc<dyn Log>,
+        pages: Vec<(PageId, Bytes)>,
+    ) -> BoxFuture<'static, Result<()>> {
+        self.run(Operation::WritePages, || log.write_pages(pages))
+    }
+
+    fn read_page(
+        &self,
+        log: &Arc<dyn Log>,
+        id: PageId,
+    ) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        self.run(Operation::ReadPage, || log.read_page(id))
+    }
+
+    fn delete_pages(&self, log: &Arc<dyn Log>, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        self.run(Operation::DeletePages, || log.delete_pages(ids))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::MemoryStore;
+    use crate::store::conformance::page;
 
     #[test]
     fn valid_plans_parse_and_invalid_ones_are_rejected() {
@@ -165,8 +212,8 @@ mod tests {
         assert_eq!(
             plan.0,
             BTreeMap::from([
-                (3, FailureCertainty::Definite),
-                (7, FailureCertainty::Indefinite)
+                ((Operation::Append, 3), FailureCertainty::Definite),
+                ((Operation::Append, 7), FailureCertainty::Indefinite)
             ])
         );
         for bad in ["", "definite", "definite:x", "perhaps:1", "definite:1,,"] {
@@ -175,9 +222,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn operations_on_pages_fail_as_planned() {
+        let plan = "write-pages:1,read-page:2,delete-pages:1".parse().unwrap();
+        let store = FaultyStore::new(Arc::new(MemoryStore::default()), plan);
+        let log = store.open(&HubName::new("chat").unwrap()).await.unwrap();
+        let (id, bytes) = page(1, 10);
+        log.write_pages(vec![page(1, 10)]).await.unwrap_err();
+        log.delete_pages(vec![id]).await.unwrap_err();
+        assert_eq!(log.read_page(id).await.unwrap(), Some(bytes));
+        log.read_page(id).await.unwrap_err();
+        log.delete_pages(vec![id]).await.unwrap();
+        assert_eq!(log.read_page(id).await.unwrap(), None);
+    }
+
+    #[tokio::test]
     async fn a_faulty_store_without_faults_passes_the_conformance_suite() {
         crate::store::conformance::run(|| async {
-            let inner = Arc::new(super::super::MemoryStore::default());
+            let inner = Arc::new(MemoryStore::default());
             Arc::new(FaultyStore::new(inner, FaultPlan::default())) as Arc<dyn Store>
         })
         .await;

@@ -1,16 +1,17 @@
-//! A log wrapper that intercepts appends, tails, scans and trims, for fault injection and for tests that
+//! A log wrapper that intercepts the operations on records and pages, for fault injection and for tests that
 //! delay appends.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use oncewire_protocol::log::{LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use tokio::sync::watch;
 
 use super::error::Result;
 use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
 
-/// Hooks that replace a log's append, tail, scan and trim operations.
+/// Hooks that replace a log's operations on records and pages.
 pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::append`] on `log`.
     fn append(
@@ -33,9 +34,37 @@ pub trait Interceptor: Send + Sync + 'static {
     fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<()>> {
         log.trim(before)
     }
+
+    /// Called instead of [`Log::write_pages`] on `log`.
+    fn write_pages(
+        &self,
+        log: &Arc<dyn Log>,
+        pages: Vec<(PageId, Bytes)>,
+    ) -> BoxFuture<'static, Result<()>> {
+        log.write_pages(pages)
+    }
+
+    /// Called instead of [`Log::read_page`] on `log`.
+    fn read_page(
+        &self,
+        log: &Arc<dyn Log>,
+        id: PageId,
+    ) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        log.read_page(id)
+    }
+
+    /// Called instead of [`Log::list_pages`] on `log`.
+    fn list_pages(&self, log: &Arc<dyn Log>) -> BoxFuture<'static, Result<Vec<PageId>>> {
+        log.list_pages()
+    }
+
+    /// Called instead of [`Log::delete_pages`] on `log`.
+    fn delete_pages(&self, log: &Arc<dyn Log>, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        log.delete_pages(ids)
+    }
 }
 
-/// Wraps `log` so that its appends, tails, scans and trims go through `interceptor`.
+/// Wraps `log` so that its operations on records and pages go through `interceptor`.
 pub fn intercept(log: Arc<dyn Log>, interceptor: impl Interceptor) -> Arc<dyn Log> {
     Arc::new(InterceptedLog { log, interceptor })
 }
@@ -96,6 +125,26 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
 
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         self.log.load_checkpoints(prefix)
+    }
+
+    fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
+        self.interceptor.write_pages(&self.log, pages)
+    }
+
+    fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        self.interceptor.read_page(&self.log, id)
+    }
+
+    fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
+        self.interceptor.list_pages(&self.log)
+    }
+
+    fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        self.interceptor.delete_pages(&self.log, ids)
+    }
+
+    fn prepare_pages(&self) -> BoxFuture<'static, Result<u64>> {
+        self.log.prepare_pages()
     }
 
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {

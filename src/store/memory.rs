@@ -7,9 +7,10 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{Stream, StreamExt};
-use oncewire_protocol::log::{LogEpoch, Offset, Record};
+use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -77,6 +78,7 @@ struct State {
     /// The offset of the first element of `records`. All earlier records have been trimmed.
     first_offset: u64,
     checkpoints: BTreeMap<String, Checkpoint>,
+    pages: BTreeMap<PageId, Bytes>,
     /// The wakers of the tails that have read all records and wait for the next append.
     wakers: Vec<Waker>,
 }
@@ -170,6 +172,27 @@ impl Log for MemoryLog {
             .map(|(key, checkpoint)| (key.clone(), checkpoint.clone()))
             .collect();
         futures_util::stream::iter((!checkpoints.is_empty()).then_some(Ok(checkpoints))).boxed()
+    }
+
+    fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
+        self.state.lock().pages.extend(pages);
+        ready(Ok(())).boxed()
+    }
+
+    fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        ready(Ok(self.state.lock().pages.get(&id).cloned())).boxed()
+    }
+
+    fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
+        ready(Ok(self.state.lock().pages.keys().copied().collect())).boxed()
+    }
+
+    fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        let mut state = self.state.lock();
+        for id in ids {
+            state.pages.remove(&id);
+        }
+        ready(Ok(())).boxed()
     }
 
     fn is_persistent(&self) -> bool {

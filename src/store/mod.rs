@@ -1,10 +1,14 @@
-//! Storage for each hub's log and checkpoints.
+//! Storage for each hub's log, checkpoints and pages.
 //!
 //! A store orders and keeps records, but does not apply them. A checkpoint here is one keyed entry, such as
 //! a chunk of sessions; the entries together form a checkpoint set, the stored state of the hub. A store
 //! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short, and
 //! to tell whether a checkpoint set is complete. The doc comments of [`Log`] are the contract, and one
 //! conformance suite (`conformance.rs`) tests all implementations against it.
+//!
+//! A page with a [`PageId`] is an immutable blob outside the log and the checkpoints. It holds messages that a
+//! subscription still needs after the log is trimmed. It is unrelated to the pages in which streams yield
+//! records and checkpoints.
 
 mod cluster;
 #[cfg(test)]
@@ -36,7 +40,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::BoxStream;
 use oncewire_protocol::hub::StoragePressure;
-use oncewire_protocol::log::{LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
@@ -57,7 +61,7 @@ pub trait Store: Send + Sync + 'static {
         ready(Ok(())).boxed()
     }
 
-    /// Removes the log and the checkpoints of a hub that is not in use. Succeeds if the hub does not exist.
+    /// Removes the log, checkpoints and pages of a hub that is not in use. Succeeds if the hub does not exist.
     ///
     /// After `Ok`, the hub never reappears by itself. After an error or a crash, the hub is unchanged or
     /// gone. In NATS it may also be partly deleted. It then counts as a lost hub, and fails to open until
@@ -140,6 +144,8 @@ pub trait Log: Send + Sync + 'static {
 
     /// Like [`Log::tail`], for a reader of old records. The records that it has yet to read do not count in
     /// [`LogHealth::lag_records`].
+    ///
+    /// Records that are lost or damaged are never skipped: the stream yields `Trimmed` or `Damaged`.
     fn scan(&self, from: Offset) -> Tail {
         self.tail(from)
     }
@@ -198,6 +204,38 @@ pub trait Log: Send + Sync + 'static {
     /// A shared log reads the complete set with the highest term, or nothing if no set is complete.
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream;
 
+    /// Stores pages, whose content is opaque to the store. An id may be written again, but only with the same
+    /// content. On `Ok`, all are as durable as this log can make them. After an error or a crash, any of them
+    /// may exist, each one whole.
+    ///
+    /// # Errors
+    /// When space is short, pages are refused after publishes, but before they would use the space that the
+    /// records of workers need.
+    fn write_pages(
+        &self,
+        pages: Vec<(PageId, Bytes)>,
+    ) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// Returns a page's content, which the caller must verify. Returns `None` only if it is certain that the
+    /// page does not exist, because its messages then count as lost.
+    fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>, StoreError>>;
+
+    /// Returns, in no particular order, every page whose write has succeeded before the call and that is not
+    /// deleted. It may list partly written ones too. Reads no content.
+    fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>, StoreError>>;
+
+    /// Deletes pages. Missing pages are no error. Works when the store is full.
+    ///
+    /// A deleted page may stay until a running backup ends, and may reappear after a crash.
+    fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// Sets up the storage for pages, so that a store that can't hold any fails before a backlog depends on it.
+    /// Call it before a subscription is created or changed. Returns the size of that storage in bytes, which
+    /// other logs may share, or `u64::MAX` if only [`Store::capacity_bytes`] limits it.
+    fn prepare_pages(&self) -> BoxFuture<'static, Result<u64, StoreError>> {
+        ready(Ok(u64::MAX)).boxed()
+    }
+
     /// Tries to have other replicas serve the log and its checkpoints. Call it if the replicas that were read
     /// so far may be damaged. Does nothing if there is only one replica.
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {
@@ -231,13 +269,21 @@ pub trait Log: Send + Sync + 'static {
     }
 }
 
-/// The reads from which a hub is restored. Every [`Log`] offers them, and so does an [`OfflineLog`].
+/// The reads that restore a hub and its backlogs. Every [`Log`] offers them, and so does an [`OfflineLog`].
 pub trait LogReader: Send + Sync {
     /// Returns all parts of the hub's checkpoint.
     fn checkpoints(&self) -> CheckpointStream;
 
     /// Returns the records from `from` on. At the end of the log, the stream may wait or end.
     fn records(&self, from: Offset) -> Tail;
+
+    /// Like `records`, for a reader of old records: see [`Log::scan`].
+    fn old_records(&self, from: Offset) -> Tail {
+        self.records(from)
+    }
+
+    /// See [`Log::read_page`].
+    fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>, StoreError>>;
 
     /// Returns the offset after the last record.
     fn end_offset(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
@@ -250,6 +296,14 @@ impl LogReader for Arc<dyn Log> {
 
     fn records(&self, from: Offset) -> Tail {
         self.tail(from)
+    }
+
+    fn old_records(&self, from: Offset) -> Tail {
+        self.scan(from)
+    }
+
+    fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>, StoreError>> {
+        self.read_page(id)
     }
 
     fn end_offset(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {

@@ -133,6 +133,10 @@ metrics! {
     checkpoints: Counter = Counter::default() => "checkpoints",
     /// Bytes of old records that were read from logs for REST pages of history.
     history_scanned_bytes: Counter = Counter::default() => "history_scanned_bytes",
+    /// Pages of subscriptions' backlogs that were read from the store.
+    page_reads: Counter = Counter::default() => "page_reads",
+    /// Pages of subscriptions' backlogs that were written to the store.
+    page_writes: Counter = Counter::default() => "page_writes",
     /// Duration of each event handler call, including retries.
     handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.

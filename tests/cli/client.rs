@@ -33,6 +33,32 @@ impl Dev {
         }
     }
 
+    /// Runs `oncewire serve` with these settings instead, on the `data` in `directory`. It has the access key
+    /// that commands assume for `dev`.
+    pub fn serve(directory: tempfile::TempDir, settings: &str) -> Self {
+        std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
+        let arguments = "serve --config oncewire.toml --data-dir data --listen 127.0.0.1:0";
+        let mut command = oncewire_in(directory.path(), &Vec::from_iter(arguments.split(' ')));
+        command.args(["--access-key", oncewire::auth::DEVELOPMENT_KEY]);
+        let running = RunningProcess::start(&mut command);
+        let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
+        Self {
+            directory,
+            endpoint,
+            key,
+            process: running.child.id().to_string(),
+            running,
+        }
+    }
+
+    /// Stops the gateway gracefully, and returns its directory.
+    pub fn stop(self) -> tempfile::TempDir {
+        self.running.signal("TERM");
+        let (code, log) = self.running.end();
+        assert_eq!(code, Some(0), "{log}");
+        self.directory
+    }
+
     /// Kills the gateway and waits for it to restart.
     pub fn kill(&mut self) {
         const RESTART_PREFIX: &str = "gateway restarted: process ";

@@ -1,5 +1,7 @@
 //! `oncewire subscription` against a real gateway.
 
+use std::path::PathBuf;
+
 use oncewire::auth::DEVELOPMENT_KEY;
 use serde_json::{Value, json};
 
@@ -41,13 +43,14 @@ impl Dev {
     /// Sends a REST request to the hub `chat`, expects success, and returns the response's body.
     fn post(&self, path: &str, body: &str) -> String {
         let host = address(&self.endpoint);
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let path = format!("/api/hubs/chat/{path}");
         let url = format!("{}{path}", self.endpoint).parse().unwrap();
         let keys = AccessKeys::new(DEVELOPMENT_KEY, None).unwrap();
         let token = keys.sign_rest_token(&url, now_unix_seconds(), 600).unwrap();
         let mut stream = TcpStream::connect(host).unwrap();
         let head = format!(
-            "POST {path}?api-version=2024-12-01 HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
+            "POST {path}?api-version=2024-12-01&{query} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
             body.len()
         );
@@ -64,37 +67,68 @@ impl Dev {
         );
     }
 
-    /// Pulls the next message and settles it. Returns the pull's response.
-    fn work(&self, name: &str, outcome: &str) -> String {
-        let (response, message) =
-            std::iter::repeat_with(|| self.post(&format!("subscriptions/{name}/:pull"), ""))
-                .take(3)
-                .find_map(|text| {
-                    Some((
-                        text.clone(),
-                        serde_json::from_str::<Value>(&text).ok()?["value"]
-                            .get(0)?
-                            .clone(),
-                    ))
-                })
-                .unwrap();
-        let settlement = json!({"delivery": message["delivery"]["id"], "outcome": outcome});
+    /// Pulls the next message as the worker `w1`.
+    fn pull(&self, name: &str) -> Value {
+        for _ in 0..3 {
+            let response = self.post(&format!("subscriptions/{name}/:pull?worker=w1"), "");
+            let mut list: Value = serde_json::from_str(&response).unwrap();
+            if let Some(message) = list["value"].get_mut(0) {
+                return message.take();
+            }
+        }
+        panic!("{name} delivers no message");
+    }
+
+    /// Pulls the next message, settles it with a reason, and returns its data.
+    fn work(&self, name: &str, outcome: &str) -> Value {
+        let mut message = self.pull(name);
+        let mut settlement = json!({"delivery": message["delivery"]["id"], "outcome": outcome});
+        if outcome != "complete" {
+            settlement["reason"] = json!("no\u{1b}route");
+        }
         self.post(
             &format!("subscriptions/{name}/:settle"),
             &settlement.to_string(),
         );
-        response
+        message["data"].take()
     }
 
-    /// Creates `mailer` for the group `mail`, and `dead` for its dead letters.
-    fn with_dead_letters(flags: &str) -> Self {
-        let dev = Self::start(&[]);
-        dev.subscription_ok("create dead --group dead --backoff-seconds 0 --ack-wait-seconds 600");
-        dev.subscription_ok(&format!(
-            "create mailer --group mail --dead-letter-group dead --ack-wait-seconds 600 {flags}"
+    /// Publishes a message to `mail` for each number.
+    fn publish_numbers(&self, numbers: std::ops::RangeInclusive<u32>) {
+        self.publish(&Vec::from_iter(
+            numbers.map(|number| mail(&format!(r#""data":{number}"#))),
         ));
+    }
+
+    /// Returns one field of each message that `subscription messages mailer` lists with these flags.
+    fn listed(&self, flags: &str, field: &str) -> Vec<Value> {
+        let lines = self.subscription_ok(&format!("messages mailer --json {flags}"));
+        let field_of = |line| serde_json::from_str::<Value>(line).unwrap()[field].take();
+        lines.lines().map(field_of).collect()
+    }
+
+    /// Creates `mailer` for the group `mail`. Its message 1 is completed, 2 and 3 are dead, 4 is delayed, 5 is
+    /// leased, and 6 to 8 are waiting.
+    fn with_messages_in_each_state() -> Self {
+        let dev = Self::start(&[]);
+        dev.subscription_ok(
+            "create mailer --group mail --ack-wait-seconds 600 --backoff-seconds 600",
+        );
+        dev.publish_numbers(1..=8);
+        for outcome in ["complete", "deadLetter", "deadLetter", "abandon"] {
+            dev.work("mailer", outcome);
+        }
+        dev.pull("mailer");
         dev
     }
+}
+
+/// Runs a command in the directory of a gateway. The arguments are separated by spaces.
+fn run_in(directory: &Path, arguments: &str) -> (i32, String, String) {
+    run_to_completion(&mut oncewire_in(
+        directory,
+        &Vec::from_iter(arguments.split(' ')),
+    ))
 }
 
 fn mail(content: &str) -> String {
@@ -108,9 +142,9 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
         dev.subscription_ok("list"),
         "hub chat has no subscriptions\n"
     );
-    let created = dev.subscription_ok("create dead --group dead");
+    let created = dev.subscription_ok("create idle --group idle");
     assert!(
-        created.starts_with("created subscription dead in hub chat\n"),
+        created.starts_with("created subscription idle in hub chat\n"),
         "{created}"
     );
     let help = dev.subscription_ok("create -h");
@@ -140,12 +174,12 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
     }
 
     let create = "create mailer --group mail --group a.** --ack-wait-seconds 7 --deliveries-max 2 --backoff-seconds 3,4 \
-                  --outstanding-max 5 --dead-letter-group dead --retention-seconds 600 --backlog-max 9 \
-                  --on-backlog-full skip --from new";
+                  --outstanding-max 5 --retention-seconds 600 --backlog-max 9 \
+                  --backlog-bytes-max 70000 --from new";
     let created: Value =
         serde_json::from_str(&dev.subscription_ok(&format!("{create} --json"))).unwrap();
     let settings = json!({"groups": ["mail", "a.**"], "ackWaitSeconds": 7, "deliveriesMax": 2, "backoffSeconds": [3, 4],
-        "outstandingMax": 5, "deadLetterGroup": "dead", "retentionSeconds": 600, "backlogMax": 9, "onBacklogFull": "skip"});
+        "outstandingMax": 5, "retentionSeconds": 600, "backlogMax": 9, "backlogBytesMax": 70000});
     for (name, value) in settings.as_object().unwrap() {
         assert_eq!(&created[name], value, "{name}");
     }
@@ -162,19 +196,19 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
     let list = dev.subscription_ok("list");
     let columns = |line: &str| {
         line.split_whitespace()
-            .take(3)
+            .take(2)
             .collect::<Vec<_>>()
             .join(" ")
     };
     assert_eq!(
         Vec::from_iter(list.lines().map(columns)),
-        ["NAME WAITING OUTSTANDING", "dead 0 0", "mailer 2 0"]
+        ["NAME WAITING", "idle 0", "mailer 2"]
     );
     assert_eq!(dev.subscription_ok("list --json").lines().count(), 2);
     assert_eq!(dev.subscription_ok("list --json --hub other"), "");
     assert_eq!(
         dev.subscription_ok("delete mailer"),
-        "deleted subscription mailer in hub chat; unfinished messages: 2\n"
+        "deleted subscription mailer in hub chat; unfinished messages: 2, dead letters: 0\n"
     );
     assert_eq!(dev.subscription_ok("list --json").lines().count(), 1);
 }
@@ -192,7 +226,15 @@ fn errors_say_what_is_wrong() {
         ("create mailer --group other", 1, "groups"),
         ("show nobody", 1, "not found"),
         ("delete mailer --hub other", 1, "hub other"),
+        ("update nobody --deliveries-max 2", 1, "not found"),
+        ("update mailer --backlog-max few", 2, "--backlog-max"),
+        ("update mailer --backlog-bytes-max 0", 2, "backlogBytesMax"),
+        ("messages nobody --state dead", 1, "not found"),
+        ("messages mailer --state lost", 2, "--state"),
         ("replay nobody", 1, "not found"),
+        ("replay mailer --key nonsense", 2, "key"),
+        ("purge mailer", 2, "--state"),
+        ("purge nobody --state dead", 1, "not found"),
         (
             "list --connect ws://127.0.0.1:1/client",
             2,
@@ -215,178 +257,162 @@ fn errors_say_what_is_wrong() {
 }
 
 #[test]
-fn each_dead_letter_is_replayed_once_and_unchanged() {
-    let dev = Dev::with_dead_letters("--outstanding-max 1");
-    let contents = [
-        r#""dataType":"json","data":{"id":123456789012345678901234567890}"#,
-        r#""dataType":"json","data":null"#,
-        r#""dataType":"binary","data":"AAEC/w==""#,
-        r#""dataType":"text","data":"é\n""#,
-    ];
-    dev.publish(&contents.map(|content| mail(&format!(r#"{content},"metadata":{{"trace":"7"}}"#))));
-    for _ in contents {
-        dev.work("mailer", "deadLetter");
+fn the_examples_in_the_help_run_as_printed() {
+    let dev = Dev::start(&[]);
+    let connection_string = format!("Endpoint={};AccessKey={DEVELOPMENT_KEY};", dev.endpoint);
+    std::fs::write(
+        dev.directory.path().join("connection-string"),
+        connection_string,
+    )
+    .unwrap();
+    let help = dev.subscription_ok("--help");
+    let (_, examples) = help.split_once("Examples:\n").unwrap();
+    let commands = Vec::from_iter(examples.lines().filter(|line| !line.starts_with("   ")));
+    assert_eq!(commands.len(), 5, "{examples}");
+    let path = format!(
+        "{}:/usr/bin:/bin",
+        Path::new(BINARY).parent().unwrap().display()
+    );
+    for command in commands {
+        let mut shell = Command::new("/bin/sh");
+        shell
+            .args(["-c", command])
+            .current_dir(dev.directory.path());
+        shell.env_clear().env("PATH", &path);
+        shell.env("ONCEWIRE_LISTEN", address(&dev.endpoint).to_string());
+        let (code, _, stderr) = run_to_completion(&mut shell);
+        assert_eq!(code, 0, "{command}: {stderr}");
     }
-    dev.wait_for_count("dead", "waiting", 4);
+}
+
+#[test]
+fn an_update_changes_only_the_given_settings() {
+    let dev = Dev::start(&[]);
+    dev.subscription_ok(
+        "create mailer --group mail --ack-wait-seconds 7 --backoff-seconds 3,4 --backlog-max 9",
+    );
+    let mut expected = dev.show("mailer");
+    for (flags, name, value) in [
+        ("--deliveries-max 2", "deliveriesMax", json!(2)),
+        ("--backlog-bytes-max 70000", "backlogBytesMax", json!(70000)),
+        ("--backlog-max none", "backlogMax", Value::Null),
+    ] {
+        let output = dev.subscription_ok(&format!("update mailer {flags}"));
+        assert!(
+            output.starts_with("updated subscription mailer"),
+            "{output}"
+        );
+        let actual = dev.show("mailer");
+        expected[name] = value;
+        expected["position"] = actual["position"].clone();
+        for (name, value) in expected.as_object().unwrap() {
+            assert_eq!(&actual[name], value, "{name} after {flags}");
+        }
+    }
+}
+
+#[test]
+fn messages_are_counted_and_listed_by_state_without_being_leased() {
+    let dev = Dev::with_messages_in_each_state();
+    assert_eq!(dev.listed("--state waiting", "data"), [6, 7, 8]);
+    assert_eq!(dev.listed("--state leased", "worker"), ["w1"]);
+    assert_eq!(dev.listed("--state delayed", "data"), [4]);
+    assert_eq!(dev.listed("--state dead", "data"), [2, 3]);
+
+    let table = dev.subscription_ok("messages mailer --state dead");
+    let rows = Vec::from_iter(
+        table
+            .lines()
+            .map(|line| Vec::from_iter(line.split_whitespace())),
+    );
+    assert_eq!(
+        rows[0],
+        [
+            "KEY", "AGE", "ATTEMPTS", "WORKER", "REASON", "GROUP", "DATA"
+        ]
+    );
+    assert_eq!(dev.listed("--state dead", "key")[0], rows[1][0]);
+    assert_eq!(rows[1][2..], ["1", "-", r"no\u001broute", "mail", "2"]);
+
+    let details = dev.subscription_ok("show mailer");
+    assert!(!details.contains("oldest-waiting: none"), "{details}");
+    let counts = "  leased: 1\n  delayed: 1\n  dead: 2\n  lost: 0\n  stalled: no\n  completed: 1\n";
+    assert!(details.contains(counts), "{details}");
+    let list = dev.subscription_ok("list");
+    let row = Vec::from_iter(list.lines().nth(1).unwrap().split_whitespace());
+    assert_eq!(row[3..8], ["1", "1", "2", "0", "no"]);
+    assert_eq!(dev.work("mailer", "complete"), 6);
+}
+
+#[test]
+fn a_listing_goes_through_the_pages_up_to_its_count() {
+    let dev = Dev::start(&[]);
+    dev.subscription_ok("create mailer --group mail");
+    for numbers in [1..=100, 101..=200, 201..=250] {
+        dev.publish_numbers(numbers);
+    }
+    assert_eq!(
+        dev.listed("--state waiting --count 1000", "data"),
+        Vec::from_iter(1..=250)
+    );
+    let (_, stdout, stderr) = dev.subscription("messages mailer --state waiting --count 130");
+    assert_eq!(stdout.lines().count(), 1 + 130);
+    assert!(stderr.contains("--count"), "{stderr}");
+    assert_eq!(
+        dev.subscription_ok("messages mailer --state dead"),
+        "subscription mailer has no dead messages\n"
+    );
+}
+
+#[test]
+fn a_replay_puts_the_named_dead_letters_or_all_at_the_end_of_the_queue() {
+    let dev = Dev::with_messages_in_each_state();
+    let keys = dev.listed("--state dead", "key");
+    let replay_one = format!("replay mailer --key {}", keys[1].as_str().unwrap());
     for (arguments, count) in [
-        ("replay dead --count 1", 1),
-        ("replay dead", 3),
-        ("replay dead", 0),
+        (&*replay_one, 1),
+        (&replay_one, 0),
+        ("replay mailer", 1),
+        ("replay mailer", 0),
     ] {
         assert_eq!(
             dev.subscription_ok(arguments),
             format!("replayed dead letters: {count}\n")
         );
     }
-    assert_eq!(
-        (
-            &dev.show("dead")["completed"],
-            &dev.show("mailer")["waiting"]
-        ),
-        (&json!(4), &json!(4))
-    );
-    for content in contents {
-        let response = dev.work("mailer", "deadLetter");
-        assert!(
-            response.contains(content) && response.contains(r#""metadata":{"trace":"7"}"#),
-            "{response}"
+    assert_eq!(dev.listed("--state waiting", "data"), [6, 7, 8, 3, 2]);
+}
+
+#[test]
+fn a_purge_drops_only_the_messages_in_its_state_and_counts_them() {
+    let dev = Dev::with_messages_in_each_state();
+    for (state, count) in [
+        ("lost", 0),
+        ("dead", 2),
+        ("waiting", 3),
+        ("delayed", 1),
+        ("leased", 1),
+    ] {
+        assert_eq!(
+            dev.subscription_ok(&format!("purge mailer --state {state}")),
+            format!("purged {state} messages: {count}\n")
         );
     }
-
-    dev.wait_for_count("dead", "waiting", 4);
-    dev.subscription_ok("create retry --group retry");
-    dev.subscription_ok("replay dead --to retry");
-    assert_eq!(
-        (
-            &dev.show("retry")["waiting"],
-            &dev.show("mailer")["waiting"]
-        ),
-        (&json!(4), &json!(0))
-    );
-}
-
-#[test]
-fn a_replay_decodes_the_name_of_the_source_group() {
-    let dev = Dev::with_dead_letters("--outstanding-max 1");
-    dev.subscription_ok("create cafe --group caf* --dead-letter-group dead --ack-wait-seconds 600");
-    dev.publish(&[r#"{"group":"café%41","dataType":"text","data":"a"}"#.to_owned()]);
-    dev.work("cafe", "deadLetter");
-    dev.wait_for_count("dead", "waiting", 1);
-    dev.subscription_ok("replay dead");
-    let response = dev.work("cafe", "complete");
-    assert!(response.contains(r#""group":"café%41""#), "{response}");
-}
-
-#[test]
-fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
-    let dev = Dev::with_dead_letters("--backlog-max 1 --backoff-seconds 0");
-    dev.publish(&[mail(r#""data":"first""#)]);
-    dev.work("mailer", "deadLetter");
-    dev.wait_for_count("dead", "waiting", 1);
-    dev.publish(&[mail(r#""data":"second""#)]);
-    let (code, stdout, stderr) = dev.subscription("replay mailer");
-    assert_eq!((code, stdout.as_str()), (1, ""));
-    assert!(stderr.contains("--dead-letter-group"), "{stderr}");
-    dev.subscription_ok("create mixed --group dead --group mail");
-    assert_eq!(dev.subscription("replay mixed").0, 1);
-    dev.subscription_ok("delete mixed");
-    // It has never been leased.
-    dev.wait_for_count("mailer", "waiting", 1);
-
-    let replay = RunningProcess::start(&mut dev.command(&["subscription", "replay", "dead"]));
-    dev.wait_for_count("dead", "outstanding", 1);
-    assert!(dev.work("mailer", "complete").contains("second"));
-    assert_eq!(replay.line(), "replayed dead letters: 1");
-    assert!(dev.work("mailer", "complete").contains("first"));
-}
-
-#[test]
-fn a_replay_that_is_killed_at_the_last_attempt_keeps_the_dead_letter() {
-    let dev = Dev::with_dead_letters("--backlog-max 1 --backoff-seconds 0");
-    dev.subscription_ok(
-        "create last --group dead --deliveries-max 1 --backoff-seconds 0 --ack-wait-seconds 3",
-    );
-    dev.publish(&[mail(r#""data":"first""#)]);
-    dev.work("mailer", "deadLetter");
-    dev.wait_for_count("last", "waiting", 1);
-    // The full backlog makes the replay wait while it holds the dead letter.
-    dev.publish(&[mail(r#""data":"second""#)]);
-    let replay = RunningProcess::start(&mut dev.command(&["subscription", "replay", "last"]));
-    dev.wait_for_count("last", "outstanding", 1);
-    drop(replay);
-    assert!(dev.work("mailer", "complete").contains("second"));
-    assert_eq!(
-        dev.subscription_ok("replay last").trim(),
-        "replayed dead letters: 1"
-    );
-    assert!(dev.work("mailer", "complete").contains("first"));
-    assert_eq!(dev.show("last")["deliveriesMax"], 2);
-}
-
-#[test]
-fn a_replay_that_cannot_add_an_attempt_does_not_use_the_last_one() {
-    let dev = Dev::with_dead_letters("");
-    let create =
-        "create last --group dead --deliveries-max 100 --backoff-seconds 0 --ack-wait-seconds 600";
-    dev.subscription_ok(create);
-    let fail = |attempts| {
-        dev.work("mailer", "deadLetter");
-        (0..attempts).for_each(|_| drop(dev.work("last", "abandon")));
-    };
-    dev.publish(&[mail(r#""data":"first""#)]);
-    fail(0);
-    assert_eq!(
-        dev.subscription_ok("replay last").trim(),
-        "replayed dead letters: 1"
-    );
-
-    fail(99);
-    let (code, _, stderr) = dev.subscription("replay last");
-    assert!(
-        code == 1 && stderr.contains("--dead-letter-group of its own"),
-        "{stderr}"
-    );
-    dev.subscription_ok("create spare --group spare");
-    dev.subscription_ok(&format!("{create} --dead-letter-group spare"));
-    assert_eq!(
-        dev.subscription_ok("replay last").trim(),
-        "replayed dead letters: 1"
-    );
-    assert!(dev.work("mailer", "complete").contains("first"));
-}
-
-#[test]
-fn a_replay_drops_no_message_that_is_not_a_dead_letter() {
-    let dev = Dev::with_dead_letters("");
-    for (name, pattern, group) in [("wide", "dead*", "deadline"), ("exact", "dead", "dead")] {
-        dev.subscription_ok(&format!(
-            "create {name} --group {pattern} --deliveries-max 1 --backoff-seconds 0 --ack-wait-seconds 600"
-        ));
-        dev.publish(&[format!(r#"{{"group":"{group}","data":"live"}}"#)]);
-        assert_eq!(dev.subscription(&format!("replay {name}")).0, 1);
-        assert!(dev.work(name, "complete").contains("live"));
-    }
-    assert_eq!(dev.show("wide")["redelivered"], 0);
+    assert_eq!(dev.show("mailer")["skipped"], 7);
 }
 
 #[test]
 fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
-    let dev = Dev::with_dead_letters("");
-    dev.publish(&[1, 2, 3].map(|number| mail(&format!(r#""data":{number}"#))));
-    dev.work("mailer", "complete");
-    dev.work("mailer", "deadLetter");
-    dev.wait_for_count("dead", "waiting", 1);
+    let dev = Dev::with_messages_in_each_state();
     let run = |arguments: &str| {
-        let arguments: Vec<_> = arguments.split(' ').collect();
-        let (code, stdout, stderr) =
-            run_to_completion(&mut oncewire_in(dev.directory.path(), &arguments));
-        assert_eq!(code, 0, "{stderr}");
+        let (code, stdout, stderr) = run_in(dev.directory.path(), arguments);
+        assert_eq!(code, 0, "{stdout}{stderr}");
         stdout
     };
     run("log backup --data-dir data --to copy");
     let kinds = run("log inspect --data-dir copy");
     for kind in [
-        "changes of subscriptions: 2,",
+        "changes of subscriptions: 1,",
         "workers joined: ",
         "deliveries to workers: ",
     ] {
@@ -394,9 +420,61 @@ fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
     }
     run("log verify --data-dir copy");
     let audit = run("audit --data-dir copy");
-    let line = "subscription mailer: received 3, waiting 1, outstanding 0, completed 1, deadLettered 1, skipped 0\n";
+    let line = "subscription mailer: received 8, waiting 3, leased 1, delayed 1, dead 2, completed 1, replayed 0, skipped 0\n";
     assert!(
         audit.starts_with("hub chat: balanced") && audit.ends_with(line),
         "{audit}"
     );
+}
+
+/// Stores three messages in a page and a fourth in the log, and lets `harm` do something to the page's file.
+fn check_that_the_loss_of_a_page_is_reported_and_can_be_given_up(harm: fn(PathBuf)) {
+    const SETTINGS: &str = "hubs.chat.log_retention_seconds = 3600";
+    const VERIFY: &str = "log verify --data-dir data";
+    let gateway = Dev::serve(tempfile::tempdir().unwrap(), SETTINGS);
+    gateway.publish_numbers(1..=3);
+    // Messages that are older than their subscription are copied into a page at once.
+    gateway.subscription_ok("create mailer --group mail --from first");
+    gateway.wait_for_count("mailer", "waiting", 3);
+    gateway.publish_numbers(4..=4);
+    let directory = gateway.stop();
+    assert_eq!(run_in(directory.path(), VERIFY).0, 0);
+
+    let mut pages = std::fs::read_dir(directory.path().join("data/hubs/chat/pages")).unwrap();
+    harm(pages.next().unwrap().unwrap().path());
+    let (code, stdout, stderr) = run_in(directory.path(), VERIFY);
+    assert_eq!(code, 1, "{stdout}{stderr}");
+    assert!(
+        stdout.contains("lost messages of subscription mailer: 3"),
+        "{stdout}"
+    );
+    assert!(
+        stdout.contains("purge mailer --hub chat --state lost"),
+        "{stdout}"
+    );
+
+    let gateway = Dev::serve(directory, SETTINGS);
+    assert_eq!(
+        gateway.subscription_ok("purge mailer --state lost"),
+        "purged lost messages: 3\n"
+    );
+    assert_eq!(gateway.work("mailer", "complete"), 4);
+    assert_eq!(run_in(gateway.stop().path(), VERIFY).0, 0);
+}
+
+#[test]
+fn verify_fails_for_a_deleted_page_until_its_messages_are_given_up() {
+    check_that_the_loss_of_a_page_is_reported_and_can_be_given_up(|page| {
+        std::fs::remove_file(page).unwrap();
+    });
+}
+
+#[test]
+fn verify_fails_for_a_flipped_bit_in_a_page_until_its_messages_are_given_up() {
+    check_that_the_loss_of_a_page_is_reported_and_can_be_given_up(|page| {
+        let mut bytes = std::fs::read(&page).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(page, bytes).unwrap();
+    });
 }

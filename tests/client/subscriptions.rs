@@ -16,6 +16,8 @@ scenarios!(
     a_lease_is_renewed_and_its_loss_cancels_the_job,
     a_job_whose_lease_ran_out_in_the_outbox_is_not_handed_over,
     a_worker_subscribes_again_after_a_resume_and_in_a_new_session,
+    a_worker_is_told_that_its_subscription_was_deleted,
+    a_fenced_worker_is_told,
     slow_consumer,
     a_restarted_worker_hands_its_jobs_back,
     killed_workers_publish_one_output_for_each_job,
@@ -41,12 +43,16 @@ async fn wait_for_completions(hub: &Hub, count: u64) {
     .await;
 }
 
+/// Returns the only message of `jobs` that is in `state`.
+async fn only_message(hub: &Hub, state: &str) -> Value {
+    let path = format!("subscriptions/jobs/messages?state={state}");
+    let page = hub.rest("GET", &path, "").await;
+    assert_eq!(page["value"].as_array().unwrap().len(), 1, "{page}");
+    page["value"][0].clone()
+}
+
 async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
-    create(
-        hub,
-        json!({"outstandingMax": 1, "deadLetterGroup": "kept.dead"}),
-    )
-    .await;
+    create(hub, json!({"outstandingMax": 1})).await;
     let without_role = with_timeout(hub.builder_for(&Token::user("bob")).connect())
         .await
         .unwrap();
@@ -57,15 +63,17 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
             .name(),
         Some(ErrorName::Forbidden)
     );
-    let client = hub.bystander(&["kept.dead"]).await;
+    let client = hub.bystander(&[]).await;
     assert_eq!(
         with_timeout(client.subscribe("other", 1))
             .await
             .unwrap_err()
             .name(),
-        Some(ErrorName::BadRequest)
+        Some(ErrorName::NotFound)
     );
-    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe_as("jobs", 1, "host-7"))
+        .await
+        .unwrap();
     assert!(matches!(
         client.subscribe("jobs", 1).await,
         Err(Error::Invalid(_))
@@ -92,11 +100,14 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
 
     let job = with_timeout(jobs.next()).await.unwrap();
     assert_ne!(job.key(), key);
-    with_timeout(job.dead_letter()).await.unwrap();
-    assert_eq!(
-        with_timeout(client.next_message()).await.unwrap().text(),
-        Some("bad")
-    );
+    assert_eq!(only_message(hub, "leased").await["worker"], "host-7");
+    // The limit of 1,024 bytes falls inside a character.
+    with_timeout(job.with_reason("€".repeat(400)).dead_letter())
+        .await
+        .unwrap();
+    let dead = only_message(hub, "dead").await;
+    assert_eq!(dead["data"], "bad");
+    assert_eq!(dead["reason"], "€".repeat(341));
 
     drop(jobs);
     with_timeout(client.publish("in", "for the next worker"))
@@ -215,15 +226,63 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
     hub.publish("in", ["2"]).await;
     let last = with_timeout(jobs.next()).await.unwrap();
     assert_eq!(last.message().text(), Some("2"));
-    // A dropped job would be abandoned, and could come again before the deletion.
-    with_timeout(last.complete()).await.unwrap();
 
+    // A worker without a socket learns of a deletion when it subscribes again.
+    hub.set_refusing(true);
+    hub.inject(Action::CutRst);
+    events
+        .wait_for(|event| matches!(event, Event::Disconnected { .. }))
+        .await;
     hub.rest("DELETE", "subscriptions/jobs", "").await;
-    client.reconnect();
+    hub.cut().await;
     assert_eq!(
         with_timeout(jobs.next()).await.unwrap_err().name(),
-        Some(ErrorName::BadRequest)
+        Some(ErrorName::NotFound)
     );
+    assert!(last.is_cancelled());
+}
+
+async fn a_worker_is_told_that_its_subscription_was_deleted(hub: &mut Hub) {
+    create(hub, json!({})).await;
+    let client = with_timeout(hub.builder().connect()).await.unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+    hub.publish("in", ["old"]).await;
+    let old = with_timeout(jobs.next()).await.unwrap();
+
+    hub.rest("DELETE", "subscriptions/jobs", "").await;
+    create(hub, json!({})).await;
+    hub.publish("in", ["new"]).await;
+    for _ in 0..2 {
+        let error = with_timeout(jobs.next()).await.unwrap_err();
+        assert_eq!(error.name(), Some(ErrorName::NotFound));
+    }
+    assert!(old.is_cancelled());
+
+    let mut new_jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+    drop(jobs);
+    let job = with_timeout(new_jobs.next()).await.unwrap();
+    assert_eq!((job.message().text(), job.attempt()), (Some("new"), 1));
+    with_timeout(job.complete()).await.unwrap();
+}
+
+async fn a_fenced_worker_is_told(hub: &mut Hub) {
+    create(hub, json!({})).await;
+    let fenced = hub.rest("POST", "producers/p/:fence", "").await;
+    let role = format!("oncewire.producer.{}", fenced["producer"].as_str().unwrap());
+    let token = Token::user("old").role("oncewire.subscribe").role(&role);
+    let client = with_timeout(hub.builder_for(&token).connect())
+        .await
+        .unwrap();
+    let mut jobs = with_timeout(client.subscribe("jobs", 2)).await.unwrap();
+    hub.publish("in", ["held"]).await;
+    let held = with_timeout(jobs.next()).await.unwrap();
+
+    hub.rest("POST", "producers/p/:fence", "").await;
+    let error = with_timeout(jobs.next()).await.unwrap_err();
+    assert_eq!(error.name(), Some(ErrorName::Stale));
+    assert!(held.is_cancelled());
+    let error = with_timeout(client.subscribe("jobs", 1)).await.unwrap_err();
+    assert_eq!(error.name(), Some(ErrorName::Stale));
 }
 
 /// The producer and the worker share a session, whose settlements must pass the publish that waits.

@@ -251,7 +251,8 @@ impl Hub {
     /// Sends a REST request for the hub until it is not answered 503, and returns the body of its success.
     pub async fn rest(&self, method: &'static str, path: &str, body: &str) -> Value {
         let address = self.site.gateways.last().unwrap().address();
-        let target = format!("/api/hubs/chat/{path}?api-version=2024-12-01");
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let target = format!("/api/hubs/chat/{path}{separator}api-version=2024-12-01");
         let response = signed_at(address, method, &target)
             .header("content-type", "application/json")
             .body(body)

@@ -201,14 +201,25 @@ async fn retention_and_backlogs_fit_a_stream_that_got_less_than_its_share() {
     let mut ann = a.reliable("ann").await;
     assert_eq!(stream_config(&cluster, "H_chat")["max_bytes"], 2 << 20);
 
-    let skipping = json!({ "groups": ["room"], "onBacklogFull": "skip" });
-    let subscription = send_json(&a, "PUT", "subscriptions/jobs", skipping)
-        .await
-        .json();
+    // The stream of pages needs room too.
+    cluster
+        .nats
+        .request("$JS.API.STREAM.DELETE.OTHER", "")
+        .unwrap();
+    let settings = json!({ "groups": ["room"] });
+    let created = send_json(&a, "PUT", "subscriptions/jobs", settings).await;
+    let pages_bytes_max = stream_config(&cluster, "PAGES")["max_bytes"].as_u64();
+    assert_eq!(
+        created.json()["backlogBytesMax"],
+        pages_bytes_max.unwrap() / 4
+    );
+
+    // The backlog is larger than the hub's log may become.
     for ack_id in 1..=30 {
         publish_until_stored(&mut ann, ack_id, &"x".repeat(50_000)).await;
     }
-    assert_eq!(subscription["backlogBytesMax"], 256 << 10);
+    let status = a.rest_request("GET", "subscriptions/jobs").send().await;
+    assert_eq!(status.json()["waiting"], 30);
 }
 
 #[tokio::test]

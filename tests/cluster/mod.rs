@@ -14,6 +14,7 @@ mod logins;
 mod lost_history;
 mod nodes;
 mod operator;
+mod pages;
 mod rest;
 mod rules;
 mod startup;

@@ -239,29 +239,31 @@ async fn a_worker_drains_a_backlog_on_a_full_disk() {
         GatewayProcess::start_on(None, "disk", &["--data-dir", data_dir.to_str().unwrap()]).await;
     let api = Api::new([gateway.address]);
     api.create("jobs", json!({"groups": ["jobs"]})).await;
-    api.publish("jobs", &["a", "b", "c"]).await;
-    let mut publishers = Vec::new();
-    for bytes in [100_000, 5_000, 100] {
-        publishers.push((gateway.reliable("p").await.unwrap(), bytes));
-    }
+    let job = |number: u64| format!("{number} {}", "x".repeat(20_000));
 
-    // The waiting messages keep the log from being trimmed. Fill it until even a small record is refused.
-    // Each size has its own session, because a session refuses further publishes until one is retried.
-    for (mut publisher, bytes) in publishers {
-        for ack_id in 1.. {
-            let ack = publisher
-                .request_ack(publish("g", ack_id, &"x".repeat(bytes)))
-                .await;
-            if ack["success"] == false {
-                assert!(!ack.to_string().contains("subscription"), "{ack}");
-                break;
-            }
+    // A trim may free space after a refusal, so go on until the refusals last.
+    let mut count = 0;
+    let mut refusals = 0;
+    while refusals < 10 {
+        let outcome = api.send("jobs", &job(count)).await;
+        if outcome == "202" {
+            count += 1;
+            refusals = 0;
+            continue;
         }
+        assert!(outcome.starts_with("503"), "{outcome}");
+        refusals += 1;
+        wait_quiet_period().await;
     }
+    api.expect("jobs", json!({"waiting": count})).await;
+    assert!(count > 10, "{count}");
 
-    for text in ["a", "b", "c"] {
+    for number in 0..count {
         let message = api.take_one("jobs").await;
-        assert_eq!(message["data"], text);
+        assert!(is_from(&message, number), "job {number} arrives in order");
         assert_eq!(api.settle(&message, "complete").await, "204");
     }
+    let pages = data_dir.join("hubs").join(HUB).join("pages");
+    wait_until(async || std::fs::read_dir(&pages).unwrap().next().is_none()).await;
+    wait_until(async || api.send("jobs", &job(count)).await == "202").await;
 }

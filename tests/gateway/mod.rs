@@ -44,7 +44,7 @@ mod recovery;
 #[cfg(target_os = "linux")]
 mod rejections;
 mod requests;
-mod rest;
+pub mod rest;
 mod rewind;
 mod shutdown;
 mod soak;

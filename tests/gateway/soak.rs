@@ -59,7 +59,7 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let features = FeatureLoad::start().await.unwrap();
     std::fs::write(
         &configuration,
-        patient(&(fast.configuration() + &features.configuration())),
+        patient(&(features.configuration() + &fast.configuration())),
     )
     .unwrap();
     let mut command = GatewayCommand::on_disk(&binary, &directory.path().join("data"), "sync");
@@ -148,8 +148,7 @@ async fn damage_to_any_one_stored_file_is_survived_or_reported() {
     .await
     .unwrap();
     assert_eq!(summary.failed, 0, "{}", cases.join("\n"));
-    assert!(
-        summary.count(Outcome::Survived) > 0 && summary.count(Outcome::SessionsEnded) > 0,
-        "{summary}"
-    );
+    for outcome in [Outcome::Survived, Outcome::JobsLost, Outcome::SessionsEnded] {
+        assert!(summary.count(outcome) > 0, "{summary}");
+    }
 }

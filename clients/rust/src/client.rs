@@ -261,10 +261,25 @@ impl Client {
     ///
     /// # Errors
     /// Fails with the name `Forbidden` if the access token has neither the role `oncewire.subscribe` nor
-    /// `oncewire.subscribe.NAME` for this subscription. Fails with the name `BadRequest` if there is no such
-    /// subscription or the credit is 0. Also fails if this client is already a worker of the subscription.
+    /// `oncewire.subscribe.NAME` for this subscription. Fails with the name `NotFound` if there is no such
+    /// subscription, with `BadRequest` if the credit is 0, and with `Stale` if the token's producer epoch has
+    /// been fenced. Also fails if this client is already a worker of the subscription.
     pub async fn subscribe(&self, subscription: &str, credit: u32) -> Result<Subscription, Error> {
-        Subscription::start(&self.handle, subscription, credit).await
+        Subscription::start(&self.handle, subscription, credit, None).await
+    }
+
+    /// Like [`Client::subscribe`], for a worker with a name, which operators see with the jobs that it holds.
+    ///
+    /// # Errors
+    /// Fails as [`Client::subscribe`] does, and with `BadRequest` unless `worker` has 1 to 128 bytes and no
+    /// control character.
+    pub async fn subscribe_as(
+        &self,
+        subscription: &str,
+        credit: u32,
+        worker: &str,
+    ) -> Result<Subscription, Error> {
+        Subscription::start(&self.handle, subscription, credit, Some(worker.to_owned())).await
     }
 
     /// Waits for the next message. Each message goes to one caller. Cancel safe.

@@ -59,6 +59,7 @@ pub(crate) enum Command {
     Subscribe {
         name: String,
         credit: u32,
+        worker_name: Option<String>,
         jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
         reply: Reply<()>,
     },

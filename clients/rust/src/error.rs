@@ -31,7 +31,7 @@ pub enum Error {
     /// Too many requests, or too many bytes, have no outcome yet.
     #[error("too many requests are outstanding")]
     OutstandingLimit,
-    /// The gateway refused the request.
+    /// The gateway refused the request, or has ended a worker.
     #[error("{}: {message}", name.as_str())]
     Refused {
         /// The error's name on the wire.

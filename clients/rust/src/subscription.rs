@@ -1,8 +1,10 @@
 //! A worker of a durable subscription, and its jobs.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use oncewire_protocol::wire::limits::REASON_BYTES_MAX;
 use oncewire_protocol::wire::{Delivery, Outcome, Settle, Upstream};
 use tokio::sync::{mpsc, watch};
 
@@ -13,12 +15,14 @@ use crate::message::Message;
 
 /// One worker of a durable subscription, from [`Client::subscribe`](crate::Client::subscribe).
 ///
-/// It subscribes again after each resume and in each new session. Dropping it unsubscribes, and abandons the
-/// jobs that have arrived but that `next` has not returned yet.
+/// It subscribes again after each resume and in each new session, until the gateway ends or refuses it.
+/// Dropping it unsubscribes, and abandons the jobs that have arrived but that `next` has not returned yet.
 #[derive(Debug)]
 pub struct Subscription {
     leases: mpsc::UnboundedReceiver<Result<Lease, Error>>,
     handle: Arc<Handle>,
+    /// The error with which the gateway has ended or refused this worker.
+    failure: Option<Error>,
 }
 
 impl Subscription {
@@ -26,22 +30,26 @@ impl Subscription {
         handle: &Arc<Handle>,
         name: &str,
         credit: u32,
+        worker_name: Option<String>,
     ) -> Result<Self, Error> {
         let name = name.to_owned();
         handle.check(&Upstream::Subscribe {
             subscription: name.clone(),
             credit,
+            worker: worker_name.clone(),
             ack_id: UNASSIGNED,
         })?;
         let (jobs, leases) = mpsc::unbounded_channel();
         let subscription = Self {
             leases,
             handle: Arc::clone(handle),
+            failure: None,
         };
         handle
             .call(|reply| Command::Subscribe {
                 name,
                 credit,
+                worker_name,
                 jobs,
                 reply,
             })
@@ -52,15 +60,20 @@ impl Subscription {
     /// Waits for the next job, and skips those that are already cancelled. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the client has stopped, or if the gateway refuses to subscribe again, for example because the
-    /// subscription was deleted.
+    /// Fails if the client has stopped. Fails with [`Error::Refused`] if the gateway has ended this worker:
+    /// the name is `NotFound` if the subscription was deleted, and `Stale` if the producer epoch was fenced.
+    /// Also fails as [`Client::subscribe`](crate::Client::subscribe) does if the gateway refuses to subscribe
+    /// again on a new socket. Each error is final, but a new `Subscription` can take this one's place.
     pub async fn next(&mut self) -> Result<Job, Error> {
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
+        }
         loop {
-            let lease = self
-                .leases
-                .recv()
-                .await
-                .ok_or_else(|| self.handle.stop_error())??;
+            let lease = match self.leases.recv().await {
+                Some(Ok(lease)) => lease,
+                Some(Err(error)) => return Err(self.failure.insert(error).clone()),
+                None => return Err(self.handle.stop_error()),
+            };
             let job = Job::new(lease, &self.handle);
             if !job.is_cancelled() {
                 return Ok(job);
@@ -95,6 +108,7 @@ pub struct Job {
     /// Becomes true when this client has settled the job. The driver closes the channel when the lease ends,
     /// so a channel that is closed while the value is false means that the job is cancelled.
     is_settled: watch::Receiver<bool>,
+    reason: Option<String>,
 }
 
 impl Job {
@@ -113,6 +127,7 @@ impl Job {
             },
             delivery,
             is_settled,
+            reason: None,
         }
     }
 
@@ -154,6 +169,16 @@ impl Job {
         }
     }
 
+    /// Sets the reason that is sent when this job is abandoned or dead-lettered by one of its methods or in a
+    /// transaction. Operators see the last reason with the message. It is cut to 1,024 bytes.
+    #[must_use = "a job that is dropped is abandoned without a reason"]
+    pub fn with_reason(mut self, reason: impl Display) -> Self {
+        let mut reason = reason.to_string();
+        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+        self.reason = Some(reason);
+        self
+    }
+
     /// Reports that the job is done, and waits for the gateway's ack.
     ///
     /// # Errors
@@ -172,8 +197,8 @@ impl Job {
         self.settle(Outcome::Abandon, delay).await
     }
 
-    /// Sends the message to the subscription's dead-letter group, without further attempts. If the
-    /// subscription has no such group, the message is dropped.
+    /// Makes the message a dead letter, without further attempts. It stays in its subscription, where an
+    /// operator can look at it, replay it or purge it.
     ///
     /// # Errors
     /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
@@ -205,6 +230,7 @@ impl Job {
             delivery: id,
             outcome,
             delay_seconds: delay.map(to_seconds),
+            reason: self.reason.clone(),
         }
     }
 }

@@ -12,7 +12,7 @@ import { type Presence, Watchers } from "./presence.js";
 import { OUTSTANDING_MAX, type Request, Requests, STATE_KEY, streamIdOf, type SubmitOptions } from "./requests.js";
 import { memoryStore } from "./store.js";
 import { Streams, type StreamWriter } from "./streams.js";
-import { type Job, type Lease, type SubscribeOptions, type Subscription, Subscriptions } from "./subscriptions.js";
+import { type AbandonOptions, type Job, type Lease, type SubscribeOptions, type Subscription, Subscriptions } from "./subscriptions.js";
 
 const SESSION_KEY = "session";
 
@@ -220,10 +220,10 @@ export class OncewireClient {
     const frame: Upstream & { type: "transaction" } = { type: "transaction", messages: [], settle: [] };
     const leases: Lease[] = [];
     let message: Message | undefined;
-    const settle = (job: Job, outcome: "complete" | "abandon" | "deadLetter", delaySeconds?: number) => {
+    const settle = (job: Job, outcome: "complete" | "abandon" | "deadLetter", options?: AbandonOptions) => {
       const lease = this.#subscriptions.leaseOf(job);
       leases.push(lease);
-      frame.settle.push(lease.settlement(outcome, delaySeconds));
+      frame.settle.push(lease.settlement(outcome, options));
     };
     const building = build({
       publish: (group, data, options = {}) => void frame.messages.push(publish(group, data, options)),
@@ -232,8 +232,8 @@ export class OncewireClient {
         message = input;
       },
       complete: (job) => settle(job, "complete"),
-      abandon: (job, options) => settle(job, "abandon", options?.delaySeconds),
-      deadLetter: (job) => settle(job, "deadLetter"),
+      abandon: (job, options) => settle(job, "abandon", options),
+      deadLetter: (job, options) => settle(job, "deadLetter", options),
     });
     if (building instanceof Promise) await building;
     if (message && frame.messages.length + frame.settle.length === 0) {
@@ -435,6 +435,7 @@ export class OncewireClient {
       case "system":
         if (frame.event === "connected") this.#onConnected(frame);
         if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
+        if (frame.event === "unsubscribed") this.#subscriptions.onUnsubscribed(frame.subscription, frame.error);
     }
   }
 

@@ -1,4 +1,4 @@
-/** The gateway refused a request, or would have refused it. */
+/** The gateway refused a request, or would have refused it, or has ended a worker. */
 export class RefusedError extends Error {
   override readonly name = "RefusedError";
 

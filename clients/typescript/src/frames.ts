@@ -20,6 +20,7 @@ export interface Settlement {
   delivery: string;
   outcome: "complete" | "abandon" | "deadLetter" | "renew";
   delaySeconds?: number;
+  reason?: string;
 }
 
 /** A frame from the client. */
@@ -32,7 +33,7 @@ export type Upstream = { ackId?: number } & (
   | { type: "transaction"; messages: Publish[]; settle: Settlement[]; sequenceId?: number }
   | ({ type: "streamData"; streamId: string; streamSequenceId?: number } & Content)
   | { type: "streamEnd"; streamId: string; error?: { message?: string; userErrorCode?: string } }
-  | { type: "subscribe" | "unsubscribe"; subscription: string; credit?: number }
+  | { type: "subscribe" | "unsubscribe"; subscription: string; credit?: number; worker?: string }
   | ({ type: "settle" } & Settlement)
   | { type: "sequenceAck"; sequenceId: number }
   | { type: "ping" }
@@ -92,6 +93,7 @@ export type Downstream =
   | ConnectedFrame
   | StreamFrame
   | { type: "system"; event: "disconnected"; message?: string }
+  | { type: "system"; event: "unsubscribed"; subscription: string; error: ErrorDetail }
   | ({ type: "ack"; ackId: number } & Response)
   | ({ type: "invokeResponse"; invocationId: string } & Response)
   | { type: "pong" };

@@ -10,4 +10,4 @@ export type { Member, Presence } from "./presence.js";
 export { sessionStore } from "./session_store.js";
 export { type Changes, memoryStore, type Store } from "./store.js";
 export type { StreamWriter } from "./streams.js";
-export type { Job, SubscribeOptions, Subscription } from "./subscriptions.js";
+export type { AbandonOptions, DeadLetterOptions, Job, SubscribeOptions, Subscription } from "./subscriptions.js";

@@ -5,7 +5,7 @@ import type { Backlog, Message } from "./inbox.js";
 import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";
 import type { StreamWriter } from "./streams.js";
-import type { Job } from "./subscriptions.js";
+import type { AbandonOptions, DeadLetterOptions, Job } from "./subscriptions.js";
 
 export interface ClientOptions {
   /** Returns a client URL with a valid access token. It is called for a new session, and when resuming keeps failing. */
@@ -104,8 +104,8 @@ export interface Transaction {
    */
   processed(message: Message): void;
   complete(job: Job): void;
-  abandon(job: Job, options?: { delaySeconds?: number }): void;
-  deadLetter(job: Job): void;
+  abandon(job: Job, options?: AbandonOptions): void;
+  deadLetter(job: Job, options?: DeadLetterOptions): void;
 }
 
 /** Describes a request whose caller may no longer be there. */

@@ -38,7 +38,7 @@ const POSITION: Schema = { 1001: string("position"), 1002: integer("rewound"), 1
 const STREAM_START: Schema = { 1: streamId, 2: integer("idleTimeoutMs") };
 const ITEM: Schema = { 1: group, 2: data, 3: metadata, 4: boolean("noEcho"), 5: integer("ttlSeconds") };
 const OUTCOMES = ["", "complete", "abandon", "deadLetter", "renew"];
-const SETTLE: Schema = { 1: subscription, 2: string("delivery"), 3: ["outcome", OUTCOMES], 4: integer("delaySeconds"), 5: ackId };
+const SETTLE: Schema = { 1: subscription, 2: string("delivery"), 3: ["outcome", OUTCOMES], 4: integer("delaySeconds"), 5: ackId, 6: string("reason") };
 const STREAM_POSITION: Schema = { 1: streamId, 2: integer("streamSequenceId"), 3: boolean("endOfStream"), 4: error };
 const DELIVERY: Schema = { 1: string("id"), 2: subscription, 3: integer("attempt"), 4: integer("waitSeconds") };
 
@@ -54,7 +54,7 @@ const UPSTREAM: Schema = {
   13: ["streamData", { 1: streamId, 2: integer("streamSequenceId"), 3: data }],
   14: ["streamEnd", { 1: streamId, 2: ["error", { 1: string("message"), 2: string("userErrorCode") }] }],
   1001: ["transaction", { 1: ackId, 2: ["messages", ITEM], 3: integer("sequenceId"), 4: ["settle", SETTLE] }],
-  1002: ["subscribe", { 1: subscription, 2: ackId, 3: integer("credit") }],
+  1002: ["subscribe", { 1: subscription, 2: ackId, 3: integer("credit"), 4: string("worker") }],
   1003: ["unsubscribe", { 1: subscription, 2: ackId }],
   1004: ["settle", SETTLE],
 };
@@ -62,6 +62,7 @@ const UPSTREAM: Schema = {
 const SYSTEM: Schema = {
   1: ["connected", { 1: string("connectionId"), 2: string("userId"), 3: string("reconnectionToken"), ...POSITION }],
   2: ["disconnected", { 2: string("message") }],
+  1001: ["unsubscribed", { 1: subscription, 2: error }],
 };
 
 const DOWNSTREAM: Schema = {

@@ -1,7 +1,7 @@
 /** Workers on durable subscriptions: their jobs, and the leases that keep those jobs from going to other workers. */
 import { cancellable, deferred, ignore, Queue } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
-import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
+import type { ErrorDetail, MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
 import type { Requests } from "./requests.js";
@@ -11,11 +11,25 @@ const KEY_PREFIX = "lease/";
 /** A lease is renewed this often within its duration, so that one late renewal does not lose it. */
 const RENEWALS_PER_LEASE = 3;
 
+const REASON_BYTES_MAX = 1_024;
+
 export interface SubscribeOptions {
   /** How many unsettled jobs this client may have. Default: 1. */
   credit?: number;
   /** How long a job's lease is renewed, in seconds. A job that hangs goes to another worker after that. Default: no limit. */
   renewForSeconds?: number;
+  /** A name of 1 to 128 bytes, which operators see with the jobs that this worker holds. */
+  worker?: string;
+}
+
+export interface DeadLetterOptions {
+  /** Why the job failed: a text, or a caught error. Operators see the last reason with the message. It is cut to 1,024 bytes. */
+  reason?: unknown;
+}
+
+export interface AbandonOptions extends DeadLetterOptions {
+  /** The time until the message is delivered again. Default: the subscription's backoff. */
+  delaySeconds?: number;
 }
 
 /**
@@ -31,14 +45,18 @@ export interface Job extends Envelope {
   /** Aborted when the lease is known to have ended, or the client stops. Another worker will get the message. */
   readonly signal: AbortSignal;
   complete(): Promise<void>;
-  /** Gives the message back, to be delivered again after `delaySeconds` or the subscription's backoff. */
-  abandon(options?: { delaySeconds?: number }): Promise<void>;
-  deadLetter(): Promise<void>;
+  /** Gives the message back for another attempt. After its last attempt, it becomes a dead letter. */
+  abandon(options?: AbandonOptions): Promise<void>;
+  /** Makes the message a dead letter. It stays in its subscription, where an operator can look at it, replay it or purge it. */
+  deadLetter(options?: DeadLetterOptions): Promise<void>;
 }
 
 /**
- * The jobs of a subscription. The iteration throws a `RefusedError` if the gateway refuses the subscription. Leaving it early
- * unsubscribes, abandons the jobs that it has not given out, and stops renewing the one that it gave out last.
+ * The jobs of a subscription. Leaving the iteration early unsubscribes, abandons the jobs that it has not given out, and stops
+ * renewing the one that it gave out last.
+ *
+ * The iteration throws a `RefusedError` if the gateway refuses the worker, at first or on a new socket, or ends it: with the code
+ * `NotFound` if the subscription was deleted, and `Stale` if the producer epoch was fenced. Only a new `subscribe` starts again.
  */
 export interface Subscription extends AsyncIterable<Job> {
   /** Resolves when the gateway has first accepted this worker. */
@@ -67,8 +85,8 @@ export class Lease {
     this.#requests = requests;
     this.#onEnd = onEnd;
     this.checked = recorded.catch(ignore);
-    const settle = async (outcome: Settlement["outcome"], delaySeconds?: number) => {
-      const { result } = requests.submit({ type: "settle", ...this.settlement(outcome, delaySeconds) }, { isUrgent: true });
+    const settle = async (outcome: Settlement["outcome"], options?: AbandonOptions) => {
+      const { result } = requests.submit({ type: "settle", ...this.settlement(outcome, options) }, { isUrgent: true });
       await this.settleBy(result.promise);
     };
     this.job = {
@@ -79,13 +97,13 @@ export class Lease {
       key: delivery.id.slice(0, delivery.id.lastIndexOf(".")),
       signal: this.#abort.signal,
       complete: () => settle("complete"),
-      abandon: ({ delaySeconds } = {}) => settle("abandon", delaySeconds),
-      deadLetter: () => settle("deadLetter"),
+      abandon: (options) => settle("abandon", options),
+      deadLetter: (options) => settle("deadLetter", options),
     };
   }
 
-  settlement(outcome: Settlement["outcome"], delaySeconds?: number): Settlement {
-    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id, outcome, delaySeconds };
+  settlement(outcome: Settlement["outcome"], { delaySeconds, reason }: AbandonOptions = {}): Settlement {
+    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id, outcome, delaySeconds, reason: reasonText(reason) };
   }
 
   /** Starts renewing. A delivery that is not fresh may have waited in the outbox for longer than its lease. */
@@ -145,6 +163,14 @@ function isStale(error: unknown): boolean {
   return error instanceof RefusedError && error.code === "Stale";
 }
 
+/** Cuts a reason between two characters, because the gateway would refuse the whole settlement for a longer one. */
+function reasonText(reason: unknown): string | undefined {
+  if (reason === undefined) return undefined;
+  const bytes = new Uint8Array(REASON_BYTES_MAX);
+  const { written } = new TextEncoder().encodeInto(String(reason), bytes);
+  return new TextDecoder().decode(bytes.subarray(0, written));
+}
+
 interface Worker {
   readonly renewForSeconds: number;
   readonly jobs: Queue<Lease>;
@@ -152,6 +178,8 @@ interface Worker {
   isSubscribed: boolean;
   subscribe(): void;
   end(error?: unknown): void;
+  /** Ends the worker, and makes its iteration throw. */
+  fail(error: RefusedError): void;
 }
 
 export class Subscriptions {
@@ -182,10 +210,12 @@ export class Subscriptions {
     }
   }
 
-  subscribe(name: string, { credit = 1, renewForSeconds = Infinity }: SubscribeOptions): Subscription {
+  subscribe(name: string, { credit = 1, renewForSeconds = Infinity, worker: workerName }: SubscribeOptions): Subscription {
     if (this.#workers.has(name)) throw new TypeError(`this client is already subscribed to ${name}`);
-    this.#requests.check({ type: "subscribe", subscription: name, credit });
+    const subscribe: Upstream = { type: "subscribe", subscription: name, credit, worker: workerName };
+    this.#requests.check(subscribe);
     const ready = deferred();
+    let wasAccepted = false;
     let failure: unknown;
     let closing: Promise<void> | undefined;
     const request = (frame: Upstream, onSuccess?: () => void) =>
@@ -194,11 +224,24 @@ export class Subscriptions {
       renewForSeconds,
       jobs: new Queue(),
       isSubscribed: false,
-      subscribe() {
+      subscribe: () => {
         worker.isSubscribed = false;
         if (closing) return;
-        const accepted = request({ type: "subscribe", subscription: name, credit }, () => (worker.isSubscribed = true));
-        accepted.then(() => ready.resolve(), (error) => error instanceof RefusedError && worker.end((failure = error)));
+        const onAccepted = () => {
+          worker.isSubscribed = true;
+          wasAccepted = true;
+          ready.resolve();
+        };
+        request({ ...subscribe }, onAccepted).catch((error) => {
+          if (!(error instanceof RefusedError)) return;
+          // The same request succeeded before, so the subscription, the role or the producer epoch is gone, and the leases with it.
+          if (wasAccepted) this.#cancelJobs(name, error);
+          worker.fail(error);
+        });
+      },
+      fail(error) {
+        failure = error;
+        worker.end(error);
       },
       end: (error) => {
         if (this.#workers.get(name) === worker) this.#workers.delete(name);
@@ -248,6 +291,15 @@ export class Subscriptions {
     this.#route(lease);
   }
 
+  /** Takes the gateway's notice that the session is no longer a worker of the subscription. */
+  onUnsubscribed(name: string, detail: ErrorDetail): void {
+    const error = new RefusedError(detail.name, detail.message ?? "");
+    this.#cancelJobs(name, error);
+    // A notice that precedes the ack of a worker's `subscribe` is about an earlier `subscribe`.
+    const worker = this.#workers.get(name);
+    if (worker?.isSubscribed) worker.fail(error);
+  }
+
   leaseOf(job: Job): Lease {
     const lease = this.#leaseOf.get(job);
     if (!lease) throw new TypeError("the job is not from this client");
@@ -270,6 +322,11 @@ export class Subscriptions {
     this.#isClosed = true;
     for (const worker of [...this.#workers.values()]) worker.end(error);
     for (const lease of [...this.#leases]) lease.end(error);
+  }
+
+  /** Cancels the jobs of a subscription, whose leases can no longer be renewed or settled. */
+  #cancelJobs(name: string, error: RefusedError): void {
+    for (const lease of [...this.#leases]) if (lease.job.subscription === name) lease.end(error);
   }
 
   #forget(delivery: string): void {

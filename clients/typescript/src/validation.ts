@@ -52,6 +52,7 @@ export function validate(frame: Upstream): void {
       return checkOptionalText("userErrorCode", frame.error?.userErrorCode);
     case "subscribe":
       checkName(frame.subscription);
+      checkOptionalText("worker", frame.worker);
       return checkInteger("credit", frame.credit, UINT32_MAX);
     case "settle":
       return checkSettlement(frame);

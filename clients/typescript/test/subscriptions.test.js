@@ -4,7 +4,7 @@ import path from "node:path";
 
 import { memoryStore, OutstandingLimitError } from "oncewire-client";
 
-import { fetchRest } from "../../../tests/sdk/js/support/service.js";
+import { callRest, fetchRest } from "../../../tests/sdk/js/support/service.js";
 import { connect, DOWN, IS_FULL_SIZE, next, numbers, observe, onEachDeployment, PROTOCOLS, publishAll, run } from "./support/scene.js";
 import { temporaryDirectory, unplug, until, urlOf, within } from "./support/scene.js";
 
@@ -31,6 +31,8 @@ onEachDeployment("subscriptions", async (t, deployment) => {
 
   const jobsOf = (client, name, options) => client.subscribe(name, options)[Symbol.asyncIterator]();
 
+  const messages = async (name, state) => (await rest("GET", `${name}/messages?state=${state}`)).value;
+
   /** Ends a lease behind its worker's back. */
   function takeAway(client, name) {
     const { delivery } = client.frames("message").at(-1);
@@ -39,29 +41,75 @@ onEachDeployment("subscriptions", async (t, deployment) => {
 
   for (const protocol of PROTOCOLS) {
     await t.test(`each outcome, and a completion in a transaction, in ${protocol}`, async (t) => {
-      const dead = await create();
-      const name = await create({ outstandingMax: 1, deadLetterGroup: dead });
+      const name = await create({ outstandingMax: 1 });
       const [outputs, client] = [await observe(t, first, `${name}-output`), await connect(t, last, { protocol })];
       await publishAll(producer, name, numbers(3));
-      const jobs = jobsOf(client, name);
+      const jobs = jobsOf(client, name, { worker: "host-7" });
       const abandoned = await next(jobs);
-      await abandoned.abandon({ delaySeconds: 0 });
+      assert.deepEqual((await messages(name, "leased")).map(({ worker }) => worker), ["host-7"]);
+      await abandoned.abandon({ delaySeconds: 0, reason: new Error("no disk") });
+      assert.equal(client.frames("settle").at(-1).reason, "Error: no disk");
       const again = await next(jobs);
       assert.deepEqual([again.data.json, again.attempt, again.key, again.group], [1, 2, abandoned.key, name]);
       await assert.rejects(abandoned.complete(), { code: "Stale" });
       await again.complete();
-      await (await next(jobs)).deadLetter();
+      const bad = await next(jobs);
+      // The limit of 1,024 bytes falls inside a character.
+      await client.transaction((transaction) => transaction.deadLetter(bad, { reason: `a${"😀".repeat(300)}` }));
       const job = await next(jobs);
       await client.transaction((transaction) => [transaction.publish(`${name}-output`, job.data), transaction.complete(job)]);
       assert.deepEqual([await outputs(), job.signal.aborted], [[3], false]);
-      assert.equal((await next(jobsOf(client, dead))).data.json, 2);
+      assert.deepEqual((await messages(name, "dead")).map(({ data, reason }) => [data, reason]), [[2, `a${"😀".repeat(255)}`]]);
       await jobs.return();
       assert.equal((await status(name)).completed, 2);
     });
+
+    await t.test(`the loop throws when its subscription is deleted and created again, in ${protocol}`, async (t) => {
+      const [name, client] = [await create(), await connect(t, last, { protocol })];
+      await publishAll(producer, name, [1, 2]);
+      const jobs = jobsOf(client, name, { credit: 2 });
+      const held = await next(jobs);
+      await rest("DELETE", name);
+      await rest("PUT", name, { groups: [name] });
+      await publishAll(producer, name, [3]);
+      await until("the cancellation", () => held.signal.aborted);
+      await assert.rejects(next(jobs), { name: "RefusedError", code: "NotFound" });
+      assert.equal(client.frames("subscribe").length, 1);
+      const job = await next(jobsOf(client, name));
+      assert.deepEqual([job.data.json, job.attempt], [3, 1]);
+      await job.deadLetter({ reason: "unwanted" });
+      assert.deepEqual((await messages(name, "dead")).map(({ reason }) => reason), ["unwanted"]);
+    });
   }
 
+  await t.test("the loop of a fenced worker throws", async (t) => {
+    const fence = async () => (await callRest(first, "POST", "chat/producers/worker/:fence")).producer;
+    const roles = ["oncewire.subscribe", `oncewire.producer.${await fence()}`];
+    const [name, client] = [await create(), await connect(t, last, { claims: { roles } })];
+    await publishAll(producer, name, [1]);
+    const jobs = jobsOf(client, name);
+    const held = await next(jobs);
+    await fence();
+    await assert.rejects(next(jobs), { name: "RefusedError", code: "Stale" });
+    assert.equal(held.signal.reason.code, "Stale");
+    await assert.rejects(next(jobsOf(client, name)), { code: "Stale" });
+  });
+
+  await t.test("the loop throws if its subscription was deleted while it had no socket", async (t) => {
+    const [name, route] = [await create(), await deployment.route()];
+    const client = await connect(t, route);
+    await publishAll(producer, name, [1]);
+    const jobs = jobsOf(client, name);
+    const held = await next(jobs);
+    const plug = await unplug(route, client);
+    await rest("DELETE", name);
+    await plug();
+    await assert.rejects(next(jobs), { name: "RefusedError", code: "NotFound" });
+    assert.ok(held.signal.aborted);
+  });
+
   await t.test("a missing subscription or role ends the iteration with the gateway's error", async (t) => {
-    await assert.rejects(jobsOf(await connect(t, first), "missing").next(), { code: "BadRequest" });
+    await assert.rejects(jobsOf(await connect(t, first), "missing").next(), { code: "NotFound" });
     await assert.rejects(jobsOf(await connect(t, first, { claims: { roles: [] } }), await create()).next(), { code: "Forbidden" });
   });
 
@@ -131,7 +179,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
   });
 
   await t.test("a job that crashes its worker each time becomes a dead letter", async (t) => {
-    const name = await create({ deliveriesMax: 2, deadLetterGroup: await create() });
+    const name = await create({ deliveriesMax: 2 });
     const settings = { url: await urlOf(await deployment.route()), directory: await temporaryDirectory(t), group: name, crash: "job 1" };
     await publishAll(producer, name, [1]);
     for (const _ of numbers(2)) await run(t, "worker", settings).crashed();

@@ -295,7 +295,8 @@ impl Client {
                 | Downstream::InvokeFailed { .. }
                 | Downstream::StreamAck { .. }
                 | Downstream::StreamNack { .. }
-                | Downstream::StreamClosed { .. }),
+                | Downstream::StreamClosed { .. }
+                | Downstream::Unsubscribed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }

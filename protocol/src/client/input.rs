@@ -169,8 +169,8 @@ pub enum Output {
         /// A human-readable reason.
         message: String,
     },
-    /// The gateway's response to an invocation, or to a stream's start, part or end. The client only forwards
-    /// it.
+    /// The gateway's response to an invocation, or to a stream's start, part or end, or its notice that the
+    /// session is no longer a worker. The client only forwards it.
     Response(Downstream),
     /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),

@@ -74,18 +74,14 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
-    let producer = if body.published().is_some() {
-        producer
-    } else {
-        None
-    };
+    let producer = if body.is_fenceable() { producer } else { None };
     if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
         ctx.stats.record_rejection(rejection);
         return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
     }
-    if let Some(mut admission) =
-        ctx.backpressure
-            .admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory)
+    if let Some(mut admission) = ctx
+        .backpressure
+        .admission(ctx.state, ctx.proposer, ctx.config)
         && let Err((subscription, limit)) = admission.admit(&body, true)
     {
         let full = BacklogFull {
@@ -144,12 +140,17 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
             | IgnoreReason::UnknownPosition,
         ) => Err(CommandError::Unavailable),
         Verdict::TakesEffect if is_fence => Ok(CommandOutcome::NewEpoch {
-            offset,
+            serial: ctx.state.starts.serial_of(offset),
             is_duplicate: false,
         }),
         Verdict::TakesEffect if has_created(ctx, offset) => Ok(CommandOutcome::Created {
             is_duplicate: false,
         }),
+        Verdict::TakesEffect
+            if let Some(count) = ctx.state.subscriptions.last_record().message_count =>
+        {
+            Ok(CommandOutcome::Counted(count))
+        }
         Verdict::TakesEffect => match body.refusal() {
             Some(refusal) => Err(refusal.into()),
             None => Ok(positions::outcome(ctx, body, offset)),
@@ -172,7 +173,7 @@ fn starts_epoch(producer: &Producer) -> bool {
 /// `request`, the command's idempotency key, or else by the message id in `body`.
 ///
 /// The outcome is rebuilt from the offset of the original's record, so that it reports the same position,
-/// created subscription or producer epoch. A producer epoch is the offset of the record that started it. So a
+/// created subscription or producer epoch. A producer epoch is the serial number of its record. So a
 /// retry gets the original's epoch and not the current one, which may belong to a newer instance of the
 /// producer.
 ///
@@ -186,7 +187,7 @@ fn duplicate_outcome(
     match offset.or_else(|| ctx.state.offset_of_message_id(body)) {
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
             CommandOutcome::NewEpoch {
-                offset,
+                serial: ctx.state.starts.serial_of(offset),
                 is_duplicate: true,
             }
         }

@@ -27,6 +27,9 @@ pub struct HubConfig {
     pub groups_per_session_max: usize,
     /// True if the hub's log is in memory, where a retained record takes more space than its encoding.
     pub is_log_in_memory: bool,
+    /// The size of all subscriptions' backlogs together at which those above an equal share refuse publishes,
+    /// in bytes.
+    pub backlogs_bytes_max: u64,
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
@@ -58,6 +61,7 @@ impl Default for HubConfig {
             sessions_per_user_max: None,
             groups_per_session_max: 10_000,
             is_log_in_memory: false,
+            backlogs_bytes_max: u64::MAX,
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,
         }

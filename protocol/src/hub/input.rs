@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use super::{LogScan, SessionKey};
+use super::{BacklogRead, SessionKey};
 use crate::log::{
     Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
-    LogEpoch, MessageRecord, NotificationKey, Offset, Permission, ProducerEpoch, Record, Rewind,
-    Selection, Sent, SessionIdentity, SessionRecord, Settlement, SubscriptionChange,
-    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction, TransactionItem,
+    LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,
+    PurgeTarget, Purged, Record, Rewind, Selection, Sent, SessionIdentity, SessionRecord,
+    Settlement, SubscriptionChange, SubscriptionRecord, SubscriptionSettings, SubscriptionStart,
+    Transaction, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
     Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, Subprotocol, SubscriptionName,
+    WorkerName,
 };
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
@@ -49,8 +51,17 @@ pub enum Input {
     Pull(Box<PullRequest>),
     /// Ends a pull's wait early. The pull is still answered, and may still get messages.
     CancelPull(CommandId),
-    /// Hands back the scan from an [`Output::Scan`](super::Output::Scan), whether it is complete or not.
-    Scanned(Box<LogScan>),
+    /// Hands back the read from an [`Output::Read`](super::Output::Read), whether it is complete or not.
+    Read(Box<BacklogRead>),
+    /// The write of an [`Output::WritePages`](super::Output::WritePages) has ended. The value is true if all
+    /// pages are stored.
+    PagesWritten(bool),
+    /// An [`Output::Sweep`](super::Output::Sweep) has ended. The value has the pages that are in use and
+    /// certainly missing, or is `None` if the sweep has failed.
+    Swept(Option<Vec<PageId>>),
+    /// A checkpoint allows the log to be trimmed before this offset. The subscriptions then copy what they
+    /// need of that part into pages, so that the log start can rise. Not for a log in memory.
+    SetTrimmable(Offset),
     /// An event handler call has completed or failed.
     CallDone {
         /// The id from [`Output::Call`](super::Output::Call).
@@ -262,6 +273,10 @@ pub struct PullRequest {
     pub messages_max: u32,
     /// The time to wait for a message, in milliseconds.
     pub wait_ms: u64,
+    /// The name by which operators know the worker.
+    pub worker: Option<WorkerName>,
+    /// The producer epoch under which the worker settles. The pull fails unless that epoch is current.
+    pub producer: Option<ProducerEpoch>,
 }
 
 /// The operation that a command performs.
@@ -341,26 +356,51 @@ impl Action {
         settings: SubscriptionSettings,
         start: SubscriptionStart,
     ) -> Self {
-        let change = SubscriptionChange {
+        Self::change_subscription(SubscriptionChange {
             name,
             settings: Some(settings),
             start,
-        };
-        Self::Append(Body::Subscription(SubscriptionRecord::Changed(Box::new(
-            change,
-        ))))
+            replaces: None,
+        })
     }
 
-    /// Deletes a subscription, if it exists, with its waiting and open messages.
+    /// Replaces a subscription's settings, if they are still `old`. Fails with `CommandError::Outdated` if
+    /// not. The `new` ones must have passed [`SubscriptionSettings::validate`].
+    pub fn update_subscription(
+        name: SubscriptionName,
+        old: SubscriptionSettings,
+        new: SubscriptionSettings,
+    ) -> Self {
+        Self::change_subscription(SubscriptionChange {
+            name,
+            settings: Some(new),
+            start: SubscriptionStart::New,
+            replaces: Some(old),
+        })
+    }
+
+    /// Deletes a subscription, if it exists, with all its messages.
     pub fn delete_subscription(name: SubscriptionName) -> Self {
-        let change = SubscriptionChange {
+        Self::change_subscription(SubscriptionChange {
             name,
             settings: None,
             start: SubscriptionStart::New,
-        };
-        Self::Append(Body::Subscription(SubscriptionRecord::Changed(Box::new(
-            change,
-        ))))
+            replaces: None,
+        })
+    }
+
+    fn change_subscription(change: SubscriptionChange) -> Self {
+        let record = SubscriptionRecord::Changed(Box::new(change));
+        Self::Append(Body::Subscription(record))
+    }
+
+    /// Drops messages of a subscription. The outcome is `CommandOutcome::Counted`.
+    pub fn purge(subscription: SubscriptionName, target: PurgeTarget) -> Self {
+        let record = SubscriptionRecord::Purged(Box::new(Purged {
+            subscription,
+            target,
+        }));
+        Self::Append(Body::Subscription(record))
     }
 }
 

@@ -66,15 +66,21 @@ pub use features::retention::page::{
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
+pub use features::subscriptions::EXTENT_BYTES;
 pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
-pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, SCANS_MAX};
+pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
+pub use features::subscriptions::listing::{
+    Backlogs, LIST_BYTES_MAX, ListError, ListedMessage, Listing, MessageList,
+};
 pub use features::subscriptions::pulls::PULL_MESSAGES_MAX;
-pub use features::subscriptions::scan::LogScan;
+pub use features::subscriptions::queue::OPEN_MESSAGES_MAX;
+pub use features::subscriptions::read::{BacklogRead, Source};
 pub use features::subscriptions::settings::{
     DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
 };
 pub use features::subscriptions::state::SUBSCRIPTIONS_MAX;
 pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+pub use features::subscriptions::sweep::Sweep;
 pub use features::subscriptions::workers::WORKERS_MAX;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
@@ -92,7 +98,7 @@ pub use output::{
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
 
-pub use crate::log::{DeadReason, HistoryMessage, OpenMessage, OpenState, Worker};
+pub use crate::log::{HistoryMessage, Worker};
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -296,7 +302,12 @@ impl Hub {
             Input::Command(command) => commands::execute(ctx, &mut features.dedup, *command),
             Input::Pull(request) => features.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => features.subscriptions.pulls.end_wait(ctx, id),
-            Input::Scanned(scan) => features.subscriptions.on_scanned(ctx, *scan),
+            Input::Read(read) => features.subscriptions.on_read(ctx, *read),
+            Input::PagesWritten(is_stored) => {
+                features.subscriptions.on_pages_written(ctx, is_stored)
+            }
+            Input::Swept(missing) => features.subscriptions.on_swept(ctx, missing),
+            Input::SetTrimmable(before) => features.subscriptions.set_trimmable(before),
             Input::Records(records) => {
                 self.scheduler.push(records);
                 self.fold(now);
@@ -315,7 +326,7 @@ impl Hub {
             Input::SetNotifyDisconnected(is_enabled) => features.webhooks.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::SetEpoch(epoch) => {
-                features.subscriptions.has_epoch = true;
+                features.subscriptions.on_epoch(ctx);
                 self.epoch = epoch;
             }
             Input::Wakeup => features.ack_floor.schedule(ctx),

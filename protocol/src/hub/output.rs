@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
-    AppendId, CallId, CommandId, LogScan, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX,
-    SessionHandle,
+    AppendId, BacklogRead, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX,
+    SessionHandle, Sweep,
 };
 use crate::log::{
-    Disconnected, EndReason, EventId, EventSubject, Offset, Position, PresenceNotification, Record,
+    Disconnected, EndReason, EventId, EventSubject, Page, Position, PresenceNotification, Record,
     Refusal, RewindError, SubscriptionError, Time,
 };
 use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
@@ -73,10 +73,14 @@ pub enum Output {
         /// The leased messages, if any.
         outcome: PullResult,
     },
-    /// Read the log for a subscription: starting at the offset [`LogScan::start`], pass the records to
-    /// [`LogScan::read`]. Then return the scan with [`Input::Scanned`](super::Input::Scanned), even if the
-    /// log could not be read.
-    Scan(Box<LogScan>),
+    /// Serve this read, and then return it with [`Input::Read`](super::Input::Read), even if it has failed.
+    Read(Box<BacklogRead>),
+    /// Store these pages, each under its id, and report the result with
+    /// [`Input::PagesWritten`](super::Input::PagesWritten).
+    WritePages(Vec<Page>),
+    /// List the store's pages, delete those that [`Sweep::garbage`] returns, and report the result with
+    /// [`Input::Swept`](super::Input::Swept).
+    Sweep(Box<Sweep>),
     /// The result of a command.
     CommandDone {
         /// The id that the driver assigned to the command.
@@ -97,7 +101,7 @@ pub struct Attachment {
 
 impl Attachment {
     /// Declares that the client retries each refused publish, in order and under its old ack id. Normally, a
-    /// publish that is refused because a subscription has reached its `backlog_max` does not affect later
+    /// publish that is refused because a subscription has reached a limit of its backlog does not affect later
     /// ones. After this call they are refused too, so that they can't overtake its retry. Call this before
     /// passing any of the socket's requests to the hub.
     pub fn require_strict_order(&self) {
@@ -188,6 +192,8 @@ pub type PullResult = Result<Vec<(Message, Time)>, CommandError>;
 pub enum CommandOutcome {
     /// The command was executed.
     Executed,
+    /// The command has purged or replayed this number of messages.
+    Counted(u64),
     /// The command has created a subscription.
     Created {
         /// True if the command was a duplicate of the one that created the subscription.
@@ -197,8 +203,8 @@ pub enum CommandOutcome {
     Duplicate,
     /// A producer has a new epoch.
     NewEpoch {
-        /// The offset of the record that started the epoch. The offset serves as the epoch's id.
-        offset: Offset,
+        /// The serial number of the record that started the epoch. It serves as the epoch's id.
+        serial: u64,
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
     },
@@ -222,10 +228,10 @@ impl CommandOutcome {
     /// Returns the outcome for a duplicate of the command that had this outcome.
     pub fn as_duplicate(self) -> Self {
         match self {
-            Self::Executed | Self::Duplicate => Self::Duplicate,
+            Self::Executed | Self::Counted(_) | Self::Duplicate => Self::Duplicate,
             Self::Created { .. } => Self::Created { is_duplicate: true },
-            Self::NewEpoch { offset, .. } => Self::NewEpoch {
-                offset,
+            Self::NewEpoch { serial, .. } => Self::NewEpoch {
+                serial,
                 is_duplicate: true,
             },
             Self::Positioned {
@@ -278,8 +284,9 @@ pub enum CommandError {
     /// A condition on a subscription does not hold.
     #[error(transparent)]
     Subscription(#[from] SubscriptionError),
-    /// The command's record was ignored, because the hub's rules had changed since the command was made.
-    #[error("the hub's rules have changed in the meantime")]
+    /// The command's record was ignored, because what it was to replace had changed since the command was
+    /// made: the hub's rules, a subscription's settings, or its dead letters.
+    #[error("the hub has changed in the meantime")]
     Outdated,
     /// A subscription's backlog is at a limit. The command may be retried.
     #[error("a subscription's backlog is full")]

@@ -63,6 +63,8 @@ pub enum FeaturePurpose {
     /// The leader's next record for the subscription that was created at this offset. After a failed append,
     /// the leader builds a new record from the subscription's current state.
     Subscription(Offset),
+    /// The leader's record that seals extents or commits pages.
+    Paging,
 }
 
 /// The memory, and the place within the process's session limit, that are reserved for a new session until

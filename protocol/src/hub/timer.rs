@@ -39,6 +39,8 @@ pub enum FeatureTimer {
     LogStart,
     /// An expired message id may be due for removal.
     MessageIds,
+    /// The leader's work on pages may go on, or a sweep is due.
+    Paging,
     /// A WebSocket ping may be due for a session with unconfirmed requests: executed ones whose acks may
     /// not have reached the client. The pong proves that those acks have arrived.
     Ping(SessionKey),

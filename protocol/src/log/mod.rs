@@ -36,6 +36,7 @@ mod checkpoint;
 mod counter_set;
 mod hub_time;
 mod ownership;
+mod page;
 mod position;
 mod proposer;
 mod records;
@@ -44,32 +45,35 @@ mod rewind;
 mod tests;
 
 pub use checkpoint::{
-    AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
-    ChunkCheckpoint, DeadReason, DeliveryCounts, Downtime, HistoryCheckpoint, HistoryItem,
-    HistoryMessage, HubCheckpoint, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
-    OffsetRange, OpenMessage, OpenState, PermissionRulesCheckpoint, PublishCounts,
-    REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
-    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
-    SessionCheckpoint, SubscriptionCheckpoint, SubscriptionCounts, Worker, chunk_of,
-    decode_history_page, decode_requests, encode_history_page, encode_requests,
+    AppliedAppends, BacklogCheckpoint, CHECKPOINT_VERSION, CHUNKS, CheckpointChange,
+    CheckpointError, CheckpointKey, ChunkCheckpoint, DeathCause, DeliveryCounts, EarlierRetention,
+    HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark,
+    MessageCheckpoint, MessageRef, NodeCheckpoint, OffsetRange, OpenMessage,
+    PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE, ReasonRef, Receipt,
+    ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage, RequestRange,
+    RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
+    SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint,
+    Worker, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
+pub use page::{Extent, ExtentId, Item, Page, PageId};
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
-    AckFloor, AckKey, AckRecord, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body,
-    BodyInfo, ClusterRecord, CommandRecord, Configured, Confirmation, DELAY_SECONDS_MAX,
-    DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
-    HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRecord, HistoryRule,
-    IdempotencyKey, Invoked, Key, LogRetention, MessageIdRules, MessageRecord, NodeGone, NodeName,
-    NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent, OpenStream,
-    OpenStreamsById, Opened, Permission, PresenceEventRule, PresenceKind, PresenceMessage,
-    PresenceNotification, PresenceRule, Producer, ProducerEpoch, ProducerName, Published,
-    QueuedMessage, RECORD_VERSION, Record, RecordError, Refusal, Release, Report, RequestDigest,
-    RequestParts, ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity,
-    SessionRecord, Settlement, SettlementError, Stream, StreamChange, Streamed, SubscriptionChange,
+    AckFloor, AckKey, AckRecord, Advanced, AgedMessage, AppendKey, Assigned, Audience, Body,
+    BodyInfo, Checked, ClusterRecord, CommandRecord, Configured, Confirmation, DELAY_SECONDS_MAX,
+    DeliveryId, Disconnected, ENCODED_EXTENT_BYTES, EndReason, EndedStream, EventId, EventSubject,
+    Fingerprint, HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRecord, HistoryRule,
+    IdempotencyKey, Import, Invoked, Key, LogRetention, MessageIdRules, MessageKey, MessageRecord,
+    MessageState, NewPage, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus,
+    NotificationKey, NotificationsSent, OpenStream, OpenStreamsById, Opened, Paged, Permission,
+    PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification, PresenceRule, Producer,
+    ProducerEpoch, ProducerName, Published, PurgeTarget, Purged, QueuedMessage, RECORD_VERSION,
+    Record, RecordError, Refusal, Release, Replayed, Report, RequestDigest, RequestParts,
+    ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity, SessionRecord,
+    Settlement, SettlementError, Stream, StreamChange, Streamed, SubscriptionChange,
     SubscriptionError, SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenExpiry,
     Transaction, TransactionItem, WebhookRecord, WorkerChange,
 };

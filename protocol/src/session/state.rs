@@ -21,7 +21,7 @@ use crate::log::{
     Proposer, Record, Rewind, SessionCheckpoint, SessionIdentity, SessionRecord, Time, TokenExpiry,
     WebhookRecord, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, ErrorName, ReconnectionToken, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, ReconnectionToken, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -555,7 +555,7 @@ impl Session {
                 .take()
                 .and_then(|outbox| outbox.lock().take_ack_floor());
             let producer = match *producer {
-                Some(epoch) if body.published().is_some() => Some(epoch),
+                Some(epoch) if body.is_fenceable() => Some(epoch),
                 _ => None,
             };
             let record = Arc::new(Record {
@@ -611,12 +611,10 @@ impl Session {
                     }
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
-                        let refusal = hub.stream_refusal.clone();
                         StreamBatch::new(
                             identity,
                             validator.permissions,
                             hub.open_streams,
-                            refusal,
                             socket,
                             now,
                         )
@@ -732,16 +730,11 @@ impl Session {
                     let Some(Err(error)) = verdict else {
                         return append(ack, body);
                     };
-                    // A subscription's backlog is full, so the publish is refused. Normally, later publishes
-                    // are then refused until this one is retried, to keep their order.
-                    //
-                    // The exception is `TooManyRequests`, which reports the limit on the backlog's number of
-                    // messages. That limit blocks only the subscription's groups, and many clients don't
-                    // retry after this error. So the order is then kept only in two cases: the client has
-                    // asked for strict order, by which it promises to retry, or the session is already
-                    // waiting for the retry of another publish.
-                    let holds_order = error.name != ErrorName::TooManyRequests
-                        || is_strict()
+                    // A full backlog refuses publishes only to its subscription's groups, and many clients
+                    // don't retry after that error. So later publishes wait for the retry of this one only
+                    // if the client has asked for strict order, by which it promises to retry, or if the
+                    // session is already waiting for the retry of another publish.
+                    let holds_order = is_strict()
                         || retry_order
                             .as_ref()
                             .is_some_and(|order| !order.is_finished(now, socket));

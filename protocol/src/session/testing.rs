@@ -227,6 +227,12 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         ServerMessage::Control(Downstream::Disconnected { message }) => {
             format!("disconnected {message}")
         }
+        ServerMessage::Control(Downstream::Unsubscribed {
+            subscription,
+            error,
+        }) => {
+            format!("unsubscribed {subscription} {}", error.name.as_str())
+        }
         other => format!("{other:?}"),
     }
 }

@@ -23,13 +23,16 @@ pub enum ErrorName {
     ///
     /// * The client is so far above its rate limit that its requests can't be delayed any further. Its
     ///   session ends.
-    /// * A subscription's backlog has as many messages as its setting `backlog_max` allows. The session
-    ///   continues, and the publish may be retried with the same ack id.
+    /// * A subscription of the message's group has as many messages as its setting `backlog_max` allows, or
+    ///   as many bytes as `backlog_bytes_max` allows. The session continues, and the publish may be retried
+    ///   with the same ack id.
     /// * A subscription has too many workers to accept another.
     TooManyRequests,
     /// The request depends on something that has been superseded, such as a producer's epoch or a lease, and
     /// was not executed. A retry can't succeed. An Oncewire extension.
     Stale,
+    /// The subscription does not exist, or has been deleted. An Oncewire extension.
+    NotFound,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,
     /// Used in two cases:
@@ -65,6 +68,7 @@ impl ErrorName {
             Self::BadRequest => "BadRequest",
             Self::TooManyRequests => "TooManyRequests",
             Self::Stale => "Stale",
+            Self::NotFound => "NotFound",
             Self::NotKept => "NotKept",
             Self::Cancelled => "Cancelled",
             Self::Compacted => "Compacted",
@@ -85,6 +89,7 @@ impl ErrorName {
             Self::BadRequest,
             Self::TooManyRequests,
             Self::Stale,
+            Self::NotFound,
             Self::NotKept,
             Self::Cancelled,
             Self::Compacted,

@@ -20,11 +20,6 @@ pub const METADATA_VALUE_BYTES_MAX: usize = 1024;
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 65_536;
 /// The maximum total length of a message's metadata keys and values, in bytes.
 pub const METADATA_BYTES_MAX: usize = 8192;
-/// The number of bytes by which a dead letter's metadata may exceed `METADATA_BYTES_MAX`, and each of its
-/// values `METADATA_VALUE_BYTES_MAX`. It leaves space for the entries that the gateway adds to a dead letter:
-/// the name of the original group, percent-encoded with up to 9 bytes per UTF-16 code unit, and four short
-/// entries.
-pub const METADATA_ADDED_BYTES_MAX: usize = 9 * GROUP_NAME_UTF16_MAX + 1024;
 /// The maximum length of an invocation id or stream id, in bytes. A longer id is a decoding error. Responses
 /// echo the id, so this limits their size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
@@ -44,6 +39,10 @@ pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;
 /// The maximum number of deliveries that a transaction settles.
 pub const TRANSACTION_SETTLEMENTS_MAX: usize = 100;
+/// The maximum length of the reason in a settlement, in bytes.
+pub const REASON_BYTES_MAX: usize = 1024;
+/// The maximum length of a worker's name, in bytes.
+pub const WORKER_NAME_BYTES_MAX: usize = 128;
 /// The number of leases that a worker may hold at once if its `subscribe` request does not say.
 pub const CREDIT_DEFAULT: u32 = 1;
 /// The default for the configurable maximum size of a client's message, in bytes, over all its frames.

@@ -68,13 +68,16 @@ pub enum Upstream {
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Makes the session a worker of a durable subscription, until it unsubscribes or its socket ends. An
-    /// Oncewire extension.
+    /// Makes the session a worker of a durable subscription, until it unsubscribes, its socket ends, or it
+    /// gets [`Downstream::Unsubscribed`]. An Oncewire extension.
     Subscribe {
         /// The subscription's name.
         subscription: String,
         /// The number of leases that the session may hold at once. Decoding does not check its range.
         credit: u32,
+        /// The worker's name, for operators. Decoding does not check that it is a valid
+        /// [`WorkerName`](super::WorkerName).
+        worker: Option<String>,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
@@ -243,6 +246,15 @@ pub enum Downstream {
     Disconnected {
         /// A human-readable reason.
         message: String,
+    },
+    /// Reports that the session is no longer a worker of a subscription, and can't settle the leases that it
+    /// holds there. An Oncewire extension.
+    Unsubscribed {
+        /// The subscription's name.
+        subscription: String,
+        /// The reason: `NotFound` if the subscription was deleted, or `Stale` if the session's producer epoch
+        /// was fenced.
+        error: AckError,
     },
     /// The outcome of a request that has an ack id.
     Ack {

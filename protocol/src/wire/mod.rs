@@ -41,6 +41,7 @@ pub use message::{
 pub use names::name_read_count;
 pub use names::{
     ConnectionId, EventName, GroupName, HubName, NameError, StreamId, SubscriptionName, UserId,
+    WorkerName,
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use shared_body::{SharedBody, UnwrittenBytes};

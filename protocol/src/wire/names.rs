@@ -1,10 +1,11 @@
-//! Types for names and ids. Group, event, subscription and hub names are validated once, on construction.
-//! Ids are not validated.
+//! Types for names and ids. Names are validated once, on construction. Ids are not validated.
 
 use std::fmt;
 use std::sync::Arc;
 
-use super::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, HUB_NAME_CHARS_MAX};
+use super::limits::{
+    EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, HUB_NAME_CHARS_MAX, WORKER_NAME_BYTES_MAX,
+};
 use crate::cbor::stored_as_text;
 
 /// The reason why a name is invalid.
@@ -86,6 +87,11 @@ shared_name! {
     SubscriptionName
 }
 shared_name! {
+    /// The name by which operators recognize a worker: 1 to [`WORKER_NAME_BYTES_MAX`] bytes, without control
+    /// characters. The worker chooses it, and it need not be unique.
+    WorkerName
+}
+shared_name! {
     /// A hub name, converted to lower case because hub names are case-insensitive.
     HubName
 }
@@ -104,6 +110,7 @@ shared_name! {
 
 stored_as_text!(GroupName, GroupName::new, "group");
 stored_as_text!(SubscriptionName, SubscriptionName::new, "subscription");
+stored_as_text!(WorkerName, WorkerName::new, "worker");
 stored_as_text!(ConnectionId, ConnectionId::new);
 stored_as_text!(UserId, UserId::new);
 stored_as_text!(StreamId, StreamId::new);
@@ -152,6 +159,27 @@ impl SubscriptionName {
     /// Fails if the name is blank, is too long, or has an invalid character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         EventName::new(name).map(|EventName(name)| Self(name))
+    }
+}
+
+impl WorkerName {
+    /// Validates a worker's name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is empty, is too long, or has a control character.
+    pub fn new(name: &str) -> Result<Self, NameError> {
+        if name.is_empty() {
+            return Err(NameError::Blank);
+        }
+        if name.len() > WORKER_NAME_BYTES_MAX {
+            return Err(NameError::TooLong);
+        }
+        if let Some(character) = name.chars().find(|character| character.is_control()) {
+            let allowed = "free of control characters";
+            return Err(NameError::BadCharacter { character, allowed });
+        }
+        Ok(Self(name.into()))
     }
 }
 
@@ -240,6 +268,22 @@ mod tests {
         assert_eq!(GroupName::new(""), Err(NameError::Blank));
         assert_eq!(GroupName::new(" \t\u{3000}"), Err(NameError::Blank));
         assert!(GroupName::new(" a ").is_ok());
+    }
+
+    #[test]
+    fn a_worker_name_has_1_to_128_bytes_and_no_control_character() {
+        let longest = "é".repeat(64);
+        assert_eq!(WorkerName::new(&longest).unwrap().as_str(), longest);
+        assert!(WorkerName::new("7 @ host/a").is_ok());
+        assert_eq!(
+            WorkerName::new(&format!("{longest}x")),
+            Err(NameError::TooLong)
+        );
+        assert_eq!(WorkerName::new(""), Err(NameError::Blank));
+        for name in ["a\n", "\u{1b}[2J", "a\u{9b}"] {
+            let result = WorkerName::new(name);
+            assert!(matches!(result, Err(NameError::BadCharacter { .. })));
+        }
     }
 
     #[test]

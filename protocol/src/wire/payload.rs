@@ -8,9 +8,7 @@ use bytes::Bytes;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use super::allocation_bytes;
-use super::limits::{
-    METADATA_ADDED_BYTES_MAX, METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX,
-};
+use super::limits::{METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX};
 use crate::cbor;
 
 /// The data type of a payload.
@@ -144,7 +142,7 @@ struct PackedEntries {
 }
 
 const _: () = assert!(
-    METADATA_BYTES_MAX + METADATA_ADDED_BYTES_MAX <= u16::MAX as usize,
+    METADATA_BYTES_MAX <= u16::MAX as usize,
     "end offsets must fit in a u16"
 );
 
@@ -157,16 +155,11 @@ impl Metadata {
     pub fn new<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {
-        MetadataBuilder::default().build_with(entries)
-    }
-
-    /// Like [`Metadata::new`], for a message that is read from storage or received by a client. Each value,
-    /// and the total length, may be `METADATA_ADDED_BYTES_MAX` bytes above the limit for a publisher, because
-    /// the gateway adds entries to the metadata of a dead letter.
-    pub(crate) fn delivered<K: AsRef<str>, V: AsRef<str>>(
-        entries: impl IntoIterator<Item = (K, V)>,
-    ) -> Result<Self, MetadataError> {
-        MetadataBuilder::delivered().build_with(entries)
+        let mut builder = MetadataBuilder::default();
+        for (key, value) in entries {
+            builder.insert(key.as_ref(), value.as_ref())?;
+        }
+        Ok(builder.build())
     }
 
     /// Returns true if there are no entries.
@@ -233,7 +226,7 @@ impl<C> Encode<C> for Metadata {
 
 impl<'b, C> Decode<'b, C> for Metadata {
     fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
-        let mut builder = MetadataBuilder::delivered();
+        let mut builder = MetadataBuilder::default();
         for entry in d.map_iter()? {
             let (key, value) = entry?;
             builder
@@ -250,30 +243,9 @@ pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
     /// The total length of the keys and values so far.
     bytes: usize,
-    /// The number of bytes by which each value, and the total length, may exceed the limits for a publisher's
-    /// metadata. It is 0 except in a builder from `MetadataBuilder::delivered`.
-    extra_bytes: usize,
 }
 
 impl MetadataBuilder {
-    /// Returns a builder with the limits of [`Metadata::delivered`].
-    pub(super) fn delivered() -> Self {
-        Self {
-            extra_bytes: METADATA_ADDED_BYTES_MAX,
-            ..Self::default()
-        }
-    }
-
-    fn build_with<K: AsRef<str>, V: AsRef<str>>(
-        mut self,
-        entries: impl IntoIterator<Item = (K, V)>,
-    ) -> Result<Metadata, MetadataError> {
-        for (key, value) in entries {
-            self.insert(key.as_ref(), value.as_ref())?;
-        }
-        Ok(self.build())
-    }
-
     /// Validates and adds one entry.
     ///
     /// # Errors
@@ -285,11 +257,11 @@ impl MetadataBuilder {
         if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_tchar) {
             return Err(MetadataError::Key);
         }
-        if value.len() > METADATA_VALUE_BYTES_MAX + self.extra_bytes || !value.is_ascii() {
+        if value.len() > METADATA_VALUE_BYTES_MAX || !value.is_ascii() {
             return Err(MetadataError::Value);
         }
         let bytes = self.bytes + key.len() + value.len();
-        if bytes > METADATA_BYTES_MAX + self.extra_bytes {
+        if bytes > METADATA_BYTES_MAX {
             return Err(MetadataError::TooLarge);
         }
         match self.entries.entry(key.into()) {

@@ -3,8 +3,8 @@
 //! A worker gets a lease on each message that is delivered to it, and settles the delivery by reporting
 //! an outcome.
 //!
-//! Subscription names and delivery ids are unchecked strings in these types, because a request that fails to
-//! decode ends the session. They are parsed later, when the request is validated, where an invalid one only
+//! Names, delivery ids and reasons are unchecked strings in these types, because a request that fails to
+//! decode ends the session. They are checked later, when the request is validated, where an invalid one only
 //! causes that request to be refused.
 
 use minicbor::{Decode, Encode};
@@ -12,10 +12,14 @@ use minicbor::{Decode, Encode};
 /// The lease that comes with a message from a subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Delivery {
-    /// The id with which the worker settles this delivery: `EPOCH.REVISION.PART.LEASE`. The first three
-    /// components are the upper 64 bits of the log's epoch, the offset of the message's record, and the
+    /// The id with which the worker settles this delivery: `EPOCH.NUMBER.PART.LEASE`. The first three
+    /// components are the upper 64 bits of the log's epoch, the number of the message's record, and the
     /// message's index in that record. They are the same for all attempts of one message, so they can serve
     /// as an idempotency key. The last component distinguishes the attempts.
+    ///
+    /// A record's number is not the message's `revision`. It is the offset plus a shift that each start takes
+    /// from the clock, so it rises along the log, and does not repeat after an old copy of the log is put
+    /// back. It needs more than 32 bits, but stays below 2^53.
     #[n(0)]
     pub id: String,
     /// The subscription's name.
@@ -41,6 +45,9 @@ pub struct Settle {
     /// The time until an abandoned message is delivered again, in seconds. If `None`, the subscription's
     /// backoff applies.
     pub delay_seconds: Option<u32>,
+    /// Why the attempt failed, for operators. The message keeps the last reason that it was given. A request
+    /// is refused if this is longer than [`REASON_BYTES_MAX`](super::limits::REASON_BYTES_MAX).
+    pub reason: Option<String>,
 }
 
 /// The outcome that a worker reports for a delivery. It decides what happens to the message.
@@ -53,8 +60,8 @@ pub enum Outcome {
     /// The attempt failed. The message is delivered again after a delay, unless this was its last attempt.
     #[n(1)]
     Abandon,
-    /// The message can't be processed. It goes to the subscription's dead-letter group, or is dropped if
-    /// there is none.
+    /// The message can't be processed. It stays in its subscription as a dead letter, until it is replayed or
+    /// purged, or its retention ends.
     #[n(2)]
     DeadLetter,
     /// The worker needs more time. The lease starts again.

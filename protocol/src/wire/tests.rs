@@ -46,6 +46,7 @@ fn settle(outcome: Outcome, delay_seconds: Option<u32>) -> Settle {
         delivery: "d".into(),
         outcome,
         delay_seconds,
+        reason: None,
     }
 }
 
@@ -163,21 +164,22 @@ fn a_transaction_keeps_at_most_one_settlement_above_the_limit() {
 
 #[test]
 fn the_requests_of_a_worker_have_the_documented_form() {
-    let subscribe = |credit| Upstream::Subscribe {
+    let subscribe = |credit, worker| Upstream::Subscribe {
         subscription: "s".into(),
         credit,
+        worker,
         ack_id: Some(1),
     };
     for (json, protobuf, expected) in [
         (
             r#""subscribe""#,
             &b"\xd2\x3e\x05\x0a\x01s\x10\x01"[..],
-            subscribe(1),
+            subscribe(1, None),
         ),
         (
-            r#""subscribe","credit":8"#,
-            b"\xd2\x3e\x07\x0a\x01s\x10\x01\x18\x08",
-            subscribe(8),
+            r#""subscribe","credit":8,"worker":"w""#,
+            b"\xd2\x3e\x0a\x0a\x01s\x10\x01\x18\x08\x22\x01w",
+            subscribe(8, Some("w".into())),
         ),
         (
             r#""unsubscribe""#,
@@ -192,6 +194,17 @@ fn the_requests_of_a_worker_have_the_documented_form() {
             b"\xe2\x3e\x0c\x0a\x01s\x12\x01d\x18\x02\x20\x3c\x28\x01",
             Upstream::Settle {
                 settle: settle(Outcome::Abandon, Some(60)),
+                ack_id: Some(1),
+            },
+        ),
+        (
+            r#""settle","delivery":"d","outcome":"deadLetter","reason":"r""#,
+            b"\xe2\x3e\x0d\x0a\x01s\x12\x01d\x18\x03\x28\x01\x32\x01r",
+            Upstream::Settle {
+                settle: Settle {
+                    reason: Some("r".into()),
+                    ..settle(Outcome::DeadLetter, None)
+                },
                 ack_id: Some(1),
             },
         ),
@@ -312,31 +325,32 @@ fn a_large_response_is_fragmented() {
 }
 
 #[test]
-fn a_client_accepts_a_dead_letter_whose_metadata_exceeds_the_limits_of_a_publish() {
-    let TransactionMessage { group, payload, .. } = item(PayloadKind::Text, "x");
-    let metadata = Metadata::delivered([("source-group", "v".repeat(9_216))]).unwrap();
-    let message = Message::new(
-        Sender::Group {
-            group,
-            user_id: None,
-        },
-        payload,
-        metadata,
-    );
-    for (encoding, kind) in [
-        (Encoding::Json, FrameKind::Text),
-        (Encoding::Protobuf, FrameKind::Binary),
+fn a_reason_that_was_cut_inside_a_surrogate_pair_is_decoded() {
+    let frame = r#"{"type":"settle","subscription":"s","delivery":"d","outcome":"abandon","reason":"a\ud83d"}"#;
+    let Ok(Upstream::Settle { settle, .. }) = decode(Encoding::Json, frame) else {
+        panic!()
+    };
+    assert_eq!(settle.reason.as_deref(), Some("a\u{fffd}"));
+}
+
+#[test]
+fn the_notice_to_a_former_worker_has_the_documented_form() {
+    let notice = Downstream::Unsubscribed {
+        subscription: "s".into(),
+        error: AckError::new(ErrorName::NotFound, "m"),
+    };
+    let json = br#"{"type":"system","event":"unsubscribed","subscription":"s","error":{"name":"NotFound","message":"m"}}"#;
+    let protobuf = b"\x1a\x15\xca\x3e\x12\x0a\x01s\x12\x0d\x0a\x08NotFound\x12\x01m";
+    for (encoding, kind, expected) in [
+        (Encoding::Json, FrameKind::Text, &json[..]),
+        (Encoding::Protobuf, FrameKind::Binary, &protobuf[..]),
     ] {
         let mut frame = BytesMut::new();
-        encode_message(encoding, &message).write_message(None, &mut frame);
-        let expected = ServerMessage::Message {
-            message: message.clone(),
-            sequence_id: None,
-        };
-        // The header of a frame of this size has 4 bytes.
+        encode_downstream(encoding, &notice, &mut frame);
+        assert_eq!(&frame[2..], expected);
         assert_eq!(
-            decode_downstream(encoding, kind, &frame.freeze().slice(4..)),
-            Ok(expected)
+            decode_downstream(encoding, kind, &Bytes::copy_from_slice(expected)),
+            Ok(ServerMessage::Control(notice.clone()))
         );
     }
 }

@@ -4,8 +4,10 @@ use axum::Json;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use oncewire_protocol::log::SubscriptionError;
 
 use super::responses::ErrorBody;
+use crate::engine::{BacklogError, CommandError};
 
 /// An error of the admin API. Its text becomes the `message` of the response.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +32,10 @@ pub(super) enum AdminError {
     NoSuchConnection,
     #[error("This hub has no such subscription. It may have been deleted.")]
     NoSuchSubscription,
+    #[error("Some of these messages are lost. Restore a backup, or give the lost messages up.")]
+    MessagesLost,
+    #[error("{0}")]
+    Conflict(String),
     #[error("Too many admin requests are in progress. Try again in a moment.")]
     Busy,
     #[error("The hub is currently unavailable. Check /api/health and the log, and try again.")]
@@ -49,9 +55,30 @@ impl AdminError {
             Self::NoSuchOperation | Self::NoSuchConnection | Self::NoSuchSubscription => {
                 (StatusCode::NOT_FOUND, "not_found")
             }
+            Self::MessagesLost => (StatusCode::CONFLICT, "messages_lost"),
+            Self::Conflict(_) => (StatusCode::CONFLICT, "conflict"),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
             Self::BackupFailed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "backup_failed"),
+        }
+    }
+}
+
+impl From<CommandError> for AdminError {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Subscription(SubscriptionError::NotFound) => Self::NoSuchSubscription,
+            CommandError::Unavailable => Self::Unavailable,
+            error => Self::Conflict(format!("The change is refused: {error}.")),
+        }
+    }
+}
+
+impl From<BacklogError> for AdminError {
+    fn from(error: BacklogError) -> Self {
+        match error {
+            BacklogError::Lost => Self::MessagesLost,
+            BacklogError::Command(error) => error.into(),
         }
     }
 }

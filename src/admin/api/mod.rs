@@ -1,9 +1,9 @@
 //! The admin API and the admin page, served on the admin listener. Operators use them to inspect sessions,
-//! groups and subscriptions, to close sessions, and to replace a hub's stored rules with those in the
-//! configuration.
+//! groups and subscriptions, to close sessions, to change subscriptions and replay or purge their messages, and
+//! to replace a hub's stored rules with those in the configuration.
 //!
-//! This module checks the admin key and limits the cost of each request. Its responses never contain message
-//! payloads.
+//! This module checks the admin key and limits the cost of each request. Only the list of a subscription's
+//! messages contains payloads.
 
 mod access;
 mod backup;
@@ -40,7 +40,6 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
     let sampler = Arc::new(Sampler::new(health));
-    let subscription_route = get(subscription::show).with_state(engine.clone());
     let connection_route = get(connection::show)
         .delete(connection::close)
         .with_state(engine.clone());
@@ -55,10 +54,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
-        .route(
-            "/admin/api/hubs/{hub}/subscriptions/{name}",
-            subscription_route,
-        )
+        .merge(subscription_router(engine.clone()))
         .merge(rules_router(engine))
         .route(
             "/admin/api/{*other}",
@@ -80,6 +76,16 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
 /// does not allow.
 pub(super) fn control_router(engine: Engine, store: Arc<EmbeddedStore>) -> Router {
     rules_router(engine).route("/admin/api/backups", post(backup::create).with_state(store))
+}
+
+fn subscription_router<S>(engine: Engine) -> Router<S> {
+    const PATH: &str = "/admin/api/hubs/{hub}/subscriptions/{name}";
+    Router::new()
+        .route(PATH, get(subscription::show).patch(subscription::patch))
+        .route(&format!("{PATH}/messages"), get(subscription::messages))
+        .route(&format!("{PATH}/replay"), post(subscription::replay))
+        .route(&format!("{PATH}/purge"), post(subscription::purge))
+        .with_state(engine)
 }
 
 fn rules_router<S>(engine: Engine) -> Router<S> {

@@ -1,10 +1,10 @@
-//! The JSON response bodies of the admin API. Clients choose user ids and group names, so these must be
-//! escaped before they are displayed.
+//! The JSON response bodies of the admin API. Clients choose user ids, group names, data and reasons, so
+//! these must be escaped before they are displayed.
 
 use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::DeliveryAudit;
+use crate::engine::{DeliveryAudit, SubscriptionReport};
 use crate::store::HubBackupOutcome;
 
 /// The response to `GET /admin/api/overview`.
@@ -155,75 +155,60 @@ pub struct Group {
     pub members: usize,
 }
 
-/// A durable subscription. The fields that are described as totals count from its creation.
+/// A durable subscription.
 #[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "camelCase")]
 pub struct Subscription {
     /// The hub's name.
     pub hub: String,
-    /// The subscription's name.
-    pub name: String,
-    /// The patterns of the groups whose messages it queues.
-    pub groups: Vec<String>,
-    /// The group that its dead letters are published to.
-    pub dead_letter_group: Option<String>,
-    /// The number of workers: the sessions that take messages from the subscription, and the pulls over HTTP
-    /// that are waiting for one.
-    pub workers: u64,
-    /// The number of messages that have not been delivered yet.
-    pub waiting: u64,
-    /// The number of outstanding messages: those that have been delivered, and are now leased, waiting for
-    /// their next attempt, or about to become dead letters.
-    pub outstanding: u64,
-    /// The number of outstanding messages that a worker has a lease on.
-    pub leased: u64,
-    /// The number of outstanding messages that wait for their next attempt.
-    pub in_backoff: u64,
-    /// The total of messages that a worker completed.
-    pub completed: u64,
-    /// The total of repeated deliveries. The first delivery of each message is not counted.
-    pub redelivered: u64,
-    /// The total of messages that were published to the dead-letter group.
-    pub dead_lettered: u64,
-    /// The total of messages that were dropped, and so were neither completed nor published as dead letters.
-    pub skipped: u64,
-    /// The size of the log that is kept for the subscription, in bytes. It includes other groups' messages.
-    pub backlog_bytes: u64,
-    /// The value of `backlog_bytes` at which the backlog is full and `on_backlog_full` applies.
-    pub backlog_bytes_max: u64,
-    /// The policy for a full backlog: `refuse` (the hub refuses publishes) or `skip` (the oldest messages are
-    /// dropped).
-    pub on_backlog_full: String,
-}
-
-/// A subscription with its outstanding messages.
-#[derive(Debug, Clone, Serialize)]
-pub struct SubscriptionDetails {
-    /// The subscription.
+    /// The settings and counters, with the same JSON properties as in the REST API.
     #[serde(flatten)]
-    pub subscription: Subscription,
-    /// Its outstanding messages, oldest first. There are at most 1,000.
-    pub messages: Vec<OutstandingMessage>,
+    pub report: SubscriptionReport,
 }
 
-/// An outstanding message of a subscription, without its contents.
+/// Some of the messages of a subscription that are in one state.
+#[derive(Debug, Clone, Serialize)]
+pub struct MessagePage {
+    /// The messages, oldest first.
+    pub rows: Vec<Message>,
+    /// The query parameters of the next page, if there is one.
+    pub next: Option<PageStart>,
+}
+
+/// The place in a hub's log at which a page of messages starts.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct PageStart {
+    /// The offset of a record.
+    pub offset: u64,
+    /// The index of a message in that record.
+    pub part: u32,
+}
+
+/// A message of a subscription.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct OutstandingMessage {
-    /// An id that is the same in all deliveries of the message: `EPOCH.REVISION.PART`. It consists of the
-    /// upper 64 bits of the log's epoch, the offset of the message's record, and the message's index in that
-    /// record.
-    pub id: String,
-    /// `leased`, `backoff` (waiting for its next attempt), or `dead` (about to become a dead letter).
-    pub state: String,
-    /// The number of times that it has been delivered.
-    pub attempts: u32,
+pub struct Message {
+    /// The key, which is the same in all deliveries. Unlike a delivery id, it does not allow a settlement.
+    pub key: String,
+    /// The group that it was published to.
+    pub group: String,
+    /// The publisher's user id, truncated like [`Connection::user`].
+    pub user: Option<String>,
+    /// The data as text, or in base64 if it is binary. Beyond 1 KiB, it is truncated and ends with `…`.
+    pub data: String,
     /// The time since it was published, in seconds.
     pub age_seconds: u64,
-    /// The time until the lease or the backoff ends, in seconds. `None` if it is dead.
-    pub seconds_left: Option<u64>,
-    /// The session that it was last delivered to. `None` if it was pulled over HTTP.
+    /// The number of times that it has been delivered.
+    pub attempts: u8,
+    /// The last reason that a worker has given.
+    pub reason: Option<String>,
+    /// Why it is dead, if it is: `deadLetter`, `deliveriesMax` or `retention`.
+    pub cause: Option<&'static str>,
+    /// The name of the worker that has a lease on it, if that has given one.
+    pub worker: Option<String>,
+    /// The session that has a lease on it. `None` for a pull over HTTP.
     pub connection_id: Option<String>,
+    /// The time until its lease or its delay ends, in seconds.
+    pub seconds_left: Option<u64>,
 }
 
 /// The delivery audit of a hub.

@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use crate::admin::backlog_fill_ratio;
-use crate::engine::Engine;
+use crate::engine::{Engine, wall_clock};
 
 /// Maximum number of subscriptions, of all hubs together, that have their own series.
 const LABELLED_SUBSCRIPTIONS_MAX: usize = 1000;
@@ -45,17 +45,18 @@ impl SubscriptionMetrics {
     }
 
     /// Keeps up to `LABELLED_SUBSCRIPTIONS_MAX` subscriptions, preferring those that alerts are most likely
-    /// to be about: the fullest backlogs, then those that have dropped (skipped) messages, then those with
-    /// dead letters. Fill levels are compared in steps of 5% and the sort is stable, so that small changes of
-    /// a backlog do not make series come and go between scrapes.
+    /// to be about. Fill levels are compared in steps of 5%, ages in steps of ten minutes, and the sort is
+    /// stable, so that small changes of a backlog do not make series come and go between scrapes.
     fn select(mut labelled: Vec<(HubName, SubscriptionStatus)>) -> Self {
         let total = labelled.len();
-        labelled.sort_by_key(|(_, status)| {
+        labelled.sort_by_cached_key(|(_, status)| {
             let twentieths = (backlog_fill_ratio(status) * 20.0) as u64;
             Reverse((
+                status.lost > 0 || status.is_stalled,
                 twentieths,
+                status.dead > 0,
+                oldest_waiting_seconds(status) / 600,
                 status.counts.skipped > 0,
-                status.counts.dead_lettered > 0,
             ))
         });
         labelled.truncate(LABELLED_SUBSCRIPTIONS_MAX);
@@ -89,14 +90,33 @@ impl SubscriptionMetrics {
             "Messages that have not been delivered yet",
             |status| status.waiting as f64,
         );
-        let help = "Messages that are leased, in backoff, or about to become dead letters";
-        gauge("outstanding_messages", help, |status| {
-            status.outstanding as f64
-        });
+        gauge(
+            "oldest_waiting_seconds",
+            "Age of the oldest message that has not been delivered yet, or 0",
+            |status| oldest_waiting_seconds(status) as f64,
+        );
+        gauge(
+            "outstanding_messages",
+            "Messages that are leased, or wait for their next attempt",
+            |status| status.outstanding() as f64,
+        );
         gauge(
             "leased_messages",
             "Messages that a worker has a lease on",
             |status| status.leased as f64,
+        );
+        gauge("dead_messages", "Dead letters that are kept", |status| {
+            status.dead as f64
+        });
+        gauge(
+            "lost_messages",
+            "Messages that are known to be missing or damaged in the store",
+            |status| status.lost as f64,
+        );
+        gauge(
+            "stalled",
+            "1 if no further message is started, because too many are delayed or dead",
+            |status| f64::from(status.is_stalled),
         );
         gauge(
             "workers",
@@ -105,10 +125,10 @@ impl SubscriptionMetrics {
         );
         gauge(
             "backlog_bytes",
-            "Size of the log that is kept for the subscription",
+            "Size of the messages that the subscription keeps, including dead letters",
             |status| status.backlog_bytes as f64,
         );
-        let help = "Backlog as a share of its byte limit. At 1, publishes are refused or messages are skipped";
+        let help = "Backlog as a share of its byte limit. At 1, publishes to the subscription's groups are refused";
         gauge("backlog_fill_ratio", help, backlog_fill_ratio);
 
         let mut counter = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> u64| {
@@ -131,20 +151,26 @@ impl SubscriptionMetrics {
         });
         counter(
             "dead_lettered",
-            "Messages published to the dead-letter group",
+            "Messages that became dead letters",
             |status| status.counts.dead_lettered,
         );
         counter(
             "skipped",
-            "Messages dropped without a completion or a dead letter",
+            "Messages that were purged, given up as lost, or dead for longer than the retention",
             |status| status.counts.skipped,
         );
     }
 }
 
+fn oldest_waiting_seconds(status: &SubscriptionStatus) -> u64 {
+    status
+        .oldest_waiting
+        .map_or(0, |time| wall_clock().0.saturating_sub(time.0) / 1000)
+}
+
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings};
+    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings, Time};
     use oncewire_protocol::wire::SubscriptionName;
     use prometheus_client::encoding::text::encode;
 
@@ -161,30 +187,39 @@ mod tests {
             created: Offset(1),
             position: Position::new(LogEpoch(1), Offset(1)),
             waiting: 0,
-            outstanding: 0,
+            oldest_waiting: None,
             leased: 0,
+            delayed: 0,
             dead: 0,
+            lost: 0,
+            is_stalled: false,
             workers: 0,
             counts: Default::default(),
             backlog_bytes: number as u64 % 50,
         };
         let hub = HubName::new("shop").unwrap();
-        let mut all: Vec<_> = (0..1004)
+        let mut all: Vec<_> = (0..1007)
             .map(|number| (hub.clone(), status(number)))
             .collect();
-        all[1001].1.counts.dead_lettered = 2;
+        all[1001].1.dead = 2;
         all[1002].1.counts.skipped = 3;
         all[1003].1.backlog_bytes = 60;
+        all[1004].1.lost = 4;
+        all[1005].1.is_stalled = true;
+        all[1006].1.oldest_waiting = Some(Time(0));
         let mut registry = Registry::default();
         let mut text = String::new();
         SubscriptionMetrics::select(all).register(&mut registry);
         encode(&mut text, &registry).unwrap();
         for line in [
-            "subscriptions 1004",
+            "subscriptions 1007",
             r#"subscription_workers{hub="shop",subscription="s0"} 0.0"#,
-            r#"subscription_dead_lettered_total{hub="shop",subscription="s1001"} 2"#,
+            r#"subscription_dead_messages{hub="shop",subscription="s1001"} 2.0"#,
             r#"subscription_skipped_total{hub="shop",subscription="s1002"} 3"#,
             r#"subscription_backlog_fill_ratio{hub="shop",subscription="s1003"} 0.06"#,
+            r#"subscription_lost_messages{hub="shop",subscription="s1004"} 4.0"#,
+            r#"subscription_stalled{hub="shop",subscription="s1005"} 1.0"#,
+            r#"subscription_workers{hub="shop",subscription="s1006"} 0.0"#,
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}");
         }

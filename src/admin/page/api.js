@@ -26,22 +26,27 @@ export function setKey(key) {
   else sessionStorage.removeItem(STORAGE_KEY);
 }
 
-/** Sends a request and returns the response's JSON body. Throws an error with the API's `code` and message. */
-export async function request(path, { method = "GET", signal } = {}) {
+/** Sends a request, with `body` as JSON, and returns the response's JSON body. Throws an error with the API's `code` and message. */
+export async function request(path, { method = "GET", body, signal } = {}) {
+  const headers = body ? { "content-type": "application/json" } : {};
+  if (hasKey()) headers.authorization = `Bearer ${sessionStorage.getItem(STORAGE_KEY)}`;
+  // A replay or a purge takes as long as the backlog needs, and stops halfway if its request is aborted.
+  const timeout = method !== "POST" && AbortSignal.timeout(RESPONSE_TIMEOUT_MS);
   let response, text;
   try {
     response = await fetch(`api/${path}`, {
       method,
-      headers: hasKey() ? { authorization: `Bearer ${sessionStorage.getItem(STORAGE_KEY)}` } : {},
-      signal: AbortSignal.any([AbortSignal.timeout(RESPONSE_TIMEOUT_MS), signal].filter(Boolean)),
+      headers,
+      body: JSON.stringify(body),
+      signal: AbortSignal.any([timeout, signal].filter(Boolean)),
     });
     text = await response.text();
   } catch {
     throw new Error("The gateway is not responding.");
   }
-  const body = response.headers.get("content-type") === "application/json" ? JSON.parse(text) : {};
-  if (response.ok) return body;
-  throw Object.assign(new Error(body.message ?? `The gateway responded with status ${response.status}.`), { code: body.code });
+  const json = response.headers.get("content-type") === "application/json" ? JSON.parse(text) : {};
+  if (response.ok) return json;
+  throw Object.assign(new Error(json.message ?? `The gateway responded with status ${response.status}.`), { code: json.code });
 }
 
 /**
@@ -57,7 +62,7 @@ export async function poll(path, onResponse, { signal, intervalMs = 2000, onPerm
       const { body, error } = await request(path, { signal }).then((body) => ({ body }), (error) => ({ error }));
       if (signal.aborted) return;
       if (["unauthorized", "disabled", "forbidden"].includes(error?.code)) return dispatch("denied", error);
-      const isPermanent = onPermanentError && ["not_found", "bad_request"].includes(error?.code);
+      const isPermanent = onPermanentError && ["not_found", "bad_request", "messages_lost"].includes(error?.code);
       setPollError(id, isPermanent ? undefined : error?.message);
       if (isPermanent) return onPermanentError(error);
       if (body) onResponse(body);

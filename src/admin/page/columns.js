@@ -32,17 +32,23 @@ export const SUBSCRIPTIONS = [
   HUB,
   ["Workers", workers, "wide number"],
   ["Waiting", (row) => count(row.waiting), "number"],
+  ["Oldest", (row) => row.waiting > 0 && duration(row.oldestWaitingSeconds), "wide number"],
   ["Leased", (row) => count(row.leased), "wide number"],
-  ["In backoff", (row) => count(row.inBackoff), "wide number"],
-  ["Completed", (row) => count(row.completed), "wide number"],
-  ["Dead letters", (row) => problemCount(row.deadLettered, "warn"), "wide number"],
+  ["Delayed", (row) => count(row.delayed), "wide number"],
+  ["Dead letters", (row) => problemCount(row.dead, "warn"), "wide number"],
   ["Skipped", (row) => problemCount(row.skipped, "bad"), "wide number"],
-  ["Backlog", (row) => usageBar((100 * row.backlogBytes) / row.backlogBytesMax), "number outbox"],
+  ["Backlog", backlog, "number outbox"],
 ];
 
 /** Highlights a subscription that has messages and nobody to work on them. */
 function workers(row) {
   return row.workers + row.leased === 0 && row.waiting > 0 ? badge("none", "warn") : count(row.workers);
+}
+
+function backlog(row) {
+  if (row.lost > 0) return badge(`${count(row.lost)} lost`, "bad");
+  if (row.stalled) return badge("stalled", "bad");
+  return usageBar((100 * row.backlogBytes) / row.backlogBytesMax);
 }
 
 function problemCount(number, tone) {

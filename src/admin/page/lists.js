@@ -33,7 +33,7 @@ export const subscriptions = listView({
   view: "subscriptions",
   noun: "subscription",
   title: "Subscriptions",
-  description: "Fullest backlog first. At 100%, the hub refuses publishes or messages are skipped. Select one to see its leases.",
+  description: "Fullest backlog first. At 100%, publishes to its groups are refused. Select one to see its messages.",
   placeholder: "Subscription name",
   columns: SUBSCRIPTIONS,
   emptyText: "No hub has a subscription. Create one with oncewire subscription create.",

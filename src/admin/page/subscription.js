@@ -1,56 +1,188 @@
-/** The dialog that shows one subscription and its outstanding messages. */
-import { poll } from "./api.js";
+/** The dialog that shows one subscription, lists its messages, replays or purges them, and changes its settings. */
+import { poll, request } from "./api.js";
 import { h, setChildren } from "./dom.js";
-import { badge, bytes, count, duration, name } from "./format.js";
+import { badge, bytes, count, duration, name, plural, user } from "./format.js";
 import { Table } from "./table.js";
 
-const ROWS_MAX = 100;
+const STATES = ["waiting", "leased", "delayed", "dead"];
 
 const FIELDS = {
   Hub: (subscription) => subscription.hub,
   Groups: ({ groups }) => groups.map((group) => h("div", {}, name(group))),
-  Backlog: ({ backlogBytes, backlogBytesMax, onBacklogFull }) =>
-    `${bytes(backlogBytes)}. At ${bytes(backlogBytesMax)}, ${onBacklogFull === "skip" ? "the oldest messages are skipped" : "the hub refuses publishes"}.`,
-  Messages: ({ waiting, outstanding, completed, skipped }) =>
-    `${count(waiting)} waiting, ${count(outstanding)} outstanding, ${count(completed)} completed, ${count(skipped)} skipped`,
-  "Dead letters": ({ deadLettered, deadLetterGroup }) =>
-    deadLetterGroup ? [`${count(deadLettered)}, published to `, name(deadLetterGroup)] : "No group is set, so they are skipped.",
+  Backlog: ({ backlogBytes, backlogBytesMax }) => `${bytes(backlogBytes)}. At ${bytes(backlogBytesMax)}, publishes to its groups are refused.`,
+  Messages: (subscription) => [...STATES, "completed", "replayed", "skipped"].map((field) => `${count(subscription[field])} ${field}`).join(", "),
+  "Oldest waiting": ({ waiting, oldestWaitingSeconds }) => waiting > 0 && duration(oldestWaitingSeconds),
+  Lost: ({ lost }) => lost > 0 && [badge(count(lost), "bad"), " The store no longer has them. Restore a backup, or give them up."],
+  Stalled: ({ stalled }) => stalled && [badge("stalled", "bad"), " Too many messages are delayed or dead, so no further one is started."],
 };
 
-const MESSAGE_COLUMNS = [
-  // The id starts with the log's epoch, which is the same in all rows.
-  ["Message", ({ id }) => h("code", { title: id }, id.replace(/^\w+/, "…")), "first"],
-  ["State", ({ state }) => badge(state, { leased: "good", backoff: "warn" }[state] ?? "bad")],
-  ["Last worker", ({ connectionId, attempts }) => (connectionId ? h("code", { title: connectionId }, connectionId) : attempts > 0 && "HTTP"), "wide muted"],
-  ["Attempts", ({ attempts }) => count(attempts), "number"],
-  ["Age", ({ ageSeconds }) => duration(ageSeconds), "wide number"],
-  ["Ends in", ({ secondsLeft }) => secondsLeft !== null && duration(secondsLeft), "wide number"],
-];
+const MESSAGE_FIELDS = {
+  Key: ({ key }) => h("code", {}, key),
+  Group: ({ group }) => name(group),
+  User: (message) => user(message.user),
+  Data: ({ data }) => name(data),
+  Cause: ({ cause }) => cause,
+  Reason: ({ reason }) => reason && name(reason),
+  Worker: ({ worker }) => worker && name(worker),
+  Connection: ({ connectionId }) => connectionId && h("code", {}, connectionId),
+  "Ends in": ({ secondsLeft }) => secondsLeft !== null && duration(secondsLeft),
+};
+
+/** The pattern of each setting's text, and the function that parses it. */
+const NUMBER = { pattern: "\\d+", required: true, parse: Number };
+const SETTINGS = {
+  ackWaitSeconds: NUMBER,
+  deliveriesMax: NUMBER,
+  backoffSeconds: { pattern: "\\d+(, *\\d+)*", parse: (text) => (text ? text.split(",").map(Number) : []) },
+  outstandingMax: NUMBER,
+  retentionSeconds: NUMBER,
+  backlogMax: { pattern: "\\d+", parse: (text) => (text ? Number(text) : null) },
+  backlogBytesMax: NUMBER,
+};
 
 export function openSubscription(subscription) {
   const path = `hubs/${encodeURIComponent(subscription.hub)}/subscriptions/${encodeURIComponent(subscription.name)}`;
   const polling = new AbortController();
-  const [fields, table, note] = [h("dl"), new Table("Outstanding messages", MESSAGE_COLUMNS), h("p", { role: "status" })];
+  let listing;
+  let state = STATES.findLast((state) => subscription[state] > 0) ?? "waiting";
+  /** The query parameters of each page up to the one that is shown. */
+  let pages = [{}];
+  let nextPage;
+
+  const fields = h("dl");
+  const note = h("p", { role: "status" });
+  /** Holds one thing at a time: a message's details, a question, or the settings. */
+  const drawer = h("div", { class: "drawer" });
+  const table = new Table("Messages", [
+    ["Data", (message) => h("button", { class: "link", click: () => showMessage(message.key) }, message.data ? name(message.data) : h("i", {}, "empty")), "first"],
+    // A key starts with the log's epoch, which is the same in all rows.
+    ["Key", ({ key }) => h("code", { title: key }, key.replace(/^\w+/, "…")), "wide muted"],
+    ["Age", ({ ageSeconds }) => duration(ageSeconds), "wide number"],
+    ["Attempts", ({ attempts }) => count(attempts), "number"],
+    ["Reason", ({ reason, cause }) => (reason ? name(reason) : cause), "wide"],
+    ["Worker", ({ worker, connectionId }) => (worker ? name(worker) : connectionId), "wide muted"],
+  ]);
+  let messages = [];
+  const options = STATES.map((value) => h("option", { value, selected: value === state }, value));
+  const select = h("select", { "aria-label": "State", change: () => list(select.value, [{}]) }, options);
+  const previous = h("button", { click: () => list(state, pages.slice(0, -1)) }, "Previous");
+  const next = h("button", { click: () => list(state, [...pages, nextPage]) }, "Next");
+  const replayAll = h("button", { click: askToReplay }, "Replay all…");
+  const giveUp = h("button", { class: "danger", click: () => askToPurge("lost") }, "Give up lost messages…");
+  const controls = h(
+    "div",
+    {},
+    h("div", { class: "filters" }, select, previous, next, replayAll, h("button", { class: "danger", click: () => askToPurge(state) }, "Purge…"), giveUp),
+    table.element,
+    drawer,
+  );
+  const settingsButton = h("button", { click: showSettings }, "Settings…");
+  const backButton = h("button", { click: () => dialog.close() }, "Back");
   const dialog = h(
     "dialog",
     { class: "panel large", "aria-labelledby": "dialog-title", close: dispose },
     h("h2", { id: "dialog-title", tabindex: -1, autofocus: true }, name(subscription.name)),
     fields,
-    table.element,
+    controls,
     note,
-    h("div", { class: "actions" }, h("button", { click: () => dialog.close() }, "Back")),
+    h("div", { class: "actions" }, backButton, settingsButton),
   );
 
-  function show({ messages, ...current }) {
-    setChildren(fields, Object.entries(FIELDS).flatMap(([title, value]) => [h("dt", {}, title), h("dd", {}, value(current))]));
-    if (!messages) return;
-    table.show(messages.slice(0, ROWS_MAX), "No message is leased or in backoff.");
-    setChildren(note, messages.length > ROWS_MAX && `The oldest ${ROWS_MAX} of ${count(messages.length)} outstanding messages.`);
+  function show(current) {
+    subscription = current;
+    setChildren(fields, describe(FIELDS, subscription));
+    giveUp.hidden = subscription.lost === 0;
+  }
+
+  /** Polls the last of `newPages` of the messages in `newState`. */
+  function list(newState, newPages) {
+    state = newState;
+    pages = newPages;
+    listing?.abort();
+    listing = new AbortController();
+    drawer.replaceChildren();
+    replayAll.hidden = state !== "dead";
+    showPage({ rows: [] }, "Loading…");
+    const query = new URLSearchParams({ state, ...pages.at(-1) });
+    const signal = AbortSignal.any([polling.signal, listing.signal]);
+    poll(`${path}/messages?${query}`, showPage, { signal, onPermanentError: (error) => showPage({ rows: [] }, error.message) });
+  }
+
+  function showPage(page, emptyText = `No message is ${state}.`) {
+    messages = page.rows;
+    nextPage = page.next;
+    table.show(messages, emptyText);
+    previous.disabled = pages.length === 1;
+    next.disabled = !nextPage;
+  }
+
+  function showMessage(key) {
+    const details = h("dl", {}, describe(MESSAGE_FIELDS, messages.find((message) => message.key === key)));
+    openDrawer(details, state === "dead" && h("button", { click: () => replay({ keys: [key] }) }, "Replay this message"));
+  }
+
+  function askToReplay() {
+    const question = h("p", {}, "This puts all dead letters at the end of the queue, with new attempts and new keys.");
+    openDrawer(question, h("button", { class: "solid", click: () => replay({}) }, "Yes, replay them"));
+  }
+
+  function replay(body) {
+    change(`${path}/replay`, "POST", body, ({ replayed }) => `Replayed ${plural(replayed, "message")}.`);
+  }
+
+  function askToPurge(state) {
+    const click = () => change(`${path}/purge`, "POST", { state }, ({ purged }) => `Purged ${plural(purged, "message")}.`);
+    const question = h("p", {}, `This drops all ${state} messages permanently.`);
+    openDrawer(question, h("button", { class: "danger solid", click }, "Yes, drop them"));
+  }
+
+  function showSettings() {
+    const inputs = Object.entries(SETTINGS).map(([id, { pattern, required }]) => h("input", { id, pattern, required, value: String(subscription[id] ?? "") }));
+    function submit(event) {
+      event.preventDefault();
+      // Send only what was edited, so that another operator's change of the rest is kept.
+      const edited = inputs.filter((input) => input.value !== input.defaultValue);
+      const body = Object.fromEntries(edited.map(({ id, value }) => [id, SETTINGS[id].parse(value)]));
+      change(path, "PATCH", body, (current) => {
+        show(current);
+        return "The settings are saved.";
+      });
+    }
+    const form = h("form", { id: "settings", submit }, inputs.flatMap((input) => [h("label", { for: input.id }, input.id), input]));
+    openDrawer(form, h("button", { class: "solid", form: "settings" }, "Save"));
+    inputs[0].focus();
+  }
+
+  /** The focus goes to "Close", so that a second key press confirms nothing. */
+  function openDrawer(content, action) {
+    const close = h("button", { click: closeDrawer }, "Close");
+    drawer.replaceChildren(content, h("div", { class: "actions" }, close, action));
+    setChildren(note);
+    close.focus();
+  }
+
+  function closeDrawer() {
+    drawer.replaceChildren();
+    select.focus();
+  }
+
+  /** Sends a change, and shows the text that `onResponse` returns. Until then, no other change can be started. */
+  async function change(target, method, body, onResponse) {
+    controls.inert = true;
+    setChildren(note, "Working…");
+    const { response, error } = await request(target, { method, body }).then((response) => ({ response }), (error) => ({ error }));
+    controls.inert = false;
+    select.focus();
+    if (error) return setChildren(note, error.message);
+    setChildren(note, onResponse(response));
+    list(state, [{}]);
   }
 
   function showDeleted() {
-    table.show([], "");
+    polling.abort();
+    controls.hidden = settingsButton.hidden = true;
     setChildren(note, "This subscription has been deleted.");
+    backButton.focus();
   }
 
   function dispose() {
@@ -61,5 +193,12 @@ export function openSubscription(subscription) {
   show(subscription);
   document.body.append(dialog);
   dialog.showModal();
+  list(state, pages);
   poll(path, show, { signal: polling.signal, intervalMs: 1000, onPermanentError: showDeleted });
+}
+
+/** Returns the terms and descriptions of the fields that have a value. */
+function describe(fields, item) {
+  const entries = Object.entries(fields).map(([title, value]) => [title, value(item)]);
+  return entries.filter(([, value]) => value).flatMap(([title, value]) => [h("dt", {}, title), h("dd", {}, value)]);
 }

@@ -33,7 +33,7 @@ export class Table {
 
   /** Creates or updates a row's element. Returns `[key, element]`. */
   #update(row) {
-    const key = `${row.hub}/${row.id ?? row.name}`;
+    const key = `${row.hub}/${row.id ?? row.key ?? row.name}`;
     const element = this.#rows.get(key) ?? h("tr", {}, this.#columns.map(([, , classes]) => h("td", { class: classes })));
     this.#columns.forEach(([, cell], index) => setChildren(element.cells[index], cell(row)));
     return [key, element];

@@ -90,8 +90,9 @@ config_tables! {
         /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is
         /// unset. It must have at least 32 bytes and differ from the access keys.
         ///
-        /// Danger: it reveals user and group names, allows closing connections and confirming changes of
-        /// rules, and it travels over plain HTTP.
+        /// Danger: it reveals user and group names and the messages of subscriptions. It allows closing
+        /// connections, changing and purging subscriptions, and confirming changes of rules. It travels over
+        /// plain HTTP.
         admin_key: Option<Secret> = None, example: "{file:/etc/oncewire/admin-key}", reloadable: true;
 
         /// PEM file with the TLS certificate, followed by its intermediate certificates. Setting it turns TLS
@@ -412,8 +413,7 @@ config_tables! {
         /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
         /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
         /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
-        /// `oncewire rules apply`. The backlog of a durable subscription may be twice the value that this
-        /// limit had when the subscription was created or last updated.
+        /// `oncewire rules apply`.
         ///
         /// Cost: a log in memory does not count against `message_memory_bytes_max`.
         #[schemars(extend("x-hub-override" = true))]

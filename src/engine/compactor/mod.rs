@@ -99,7 +99,7 @@ impl Compactor {
         }
     }
 
-    /// Reports a failed append or checkpoint write, so that a lack of space leads to a trim.
+    /// Reports a failed write of records, checkpoints or pages, so that a lack of space leads to a trim.
     pub(super) fn on_write_error(&self, error: &StoreError) {
         self.storage.on_write_error(&self.pressure, error);
     }
@@ -163,8 +163,8 @@ impl Compactor {
         })
     }
 
-    /// Handles the outcome of `write_checkpoint`. If the write allows more of the log to be trimmed, the next
-    /// `step` starts that trim.
+    /// Handles the outcome of `write_checkpoint`. If the write completes a round, returns the offset before
+    /// which the log may be trimmed. The next `step` starts that trim.
     ///
     /// A failure is logged. A lack of space also triggers early trims, and a fatal store error ends the
     /// process.
@@ -173,7 +173,7 @@ impl Compactor {
         now: Time,
         term: Offset,
         outcome: Result<(), StoreError>,
-    ) {
+    ) -> Option<Offset> {
         if let Err(error) = &outcome {
             self.on_write_error(error);
             if self.write_failure_throttle.should_log(Instant::now()) {
@@ -181,12 +181,13 @@ impl Compactor {
             }
             self.fatal_errors.report_if_fatal(error);
         }
-        if let Some(checkpointer) = &mut self.checkpointer
-            && let Some(before) = checkpointer.on_write_done(now, outcome.is_ok())
-        {
-            self.checkpointed_before = Some(before);
-            self.term = term;
-        }
+        let before = self
+            .checkpointer
+            .as_mut()?
+            .on_write_done(now, outcome.is_ok())?;
+        self.checkpointed_before = Some(before);
+        self.term = term;
+        Some(before)
     }
 
     /// Returns the time at which `step` must be called again if nothing else happens, or `None` if no

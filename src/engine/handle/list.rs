@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::hub::{
-    CommandError, Hub, LIST_PAGE_MAX, Page, SessionSummary, SubscriptionDetails,
-};
-use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
+use oncewire_protocol::hub::{CommandError, Hub, LIST_PAGE_MAX, Page, SessionSummary};
+use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
 
@@ -98,18 +96,5 @@ impl HubHandle {
     ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
         self.query(move |hub| hub.describe_session(&connection_id))
             .await
-    }
-
-    /// Returns a subscription with its open messages, or `None` if there is no such subscription. In a
-    /// cluster it does not first catch up with the end of the shared log, so it may miss the latest changes
-    /// made through other gateways.
-    ///
-    /// # Errors
-    /// Fails if the hub is unavailable.
-    pub async fn subscription_details(
-        &self,
-        name: SubscriptionName,
-    ) -> Result<Option<SubscriptionDetails>, CommandError> {
-        self.query(move |hub| hub.subscription_details(&name)).await
     }
 }

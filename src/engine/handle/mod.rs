@@ -15,10 +15,11 @@ use std::time::Duration;
 use oncewire_protocol::hub::{
     Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
 };
-use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
+use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, Time};
 use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
+use super::scanner::Scanner;
 use super::stats::LiveCounts;
 use super::task::{AttachReply, HubMessage, Inbox, Query};
 use super::{CommandError, HubClock, NewSession, Principal};
@@ -45,6 +46,7 @@ pub(super) struct HandleState {
     /// True if the hub's log survives a restart of the process.
     pub is_persistent: bool,
     pub log: Arc<dyn Log>,
+    pub scanner: Arc<Scanner>,
     /// The inbox of the hub's task.
     pub inbox: Inbox,
     /// The next `OpenId` or `CommandId`, which matches a hub's reply to its request.
@@ -64,6 +66,11 @@ impl HubHandle {
     /// Returns the epoch of the hub's log. Reconnection tokens are tied to it.
     pub fn epoch(&self) -> LogEpoch {
         self.0.epoch
+    }
+
+    /// Returns the hub's time, on which the timestamps of its messages are based.
+    pub fn now(&self) -> Time {
+        self.0.clock.now()
     }
 
     /// Starts a session with a socket attached. Returns once the session is in the log. If its user has

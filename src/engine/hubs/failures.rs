@@ -1,8 +1,9 @@
 //! Hubs that are out of service: those whose stored data is damaged, and those whose log has lost history.
+//! Also the subscriptions that are degraded.
 
 use std::sync::Arc;
 
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::wire::{HubName, SubscriptionName};
 
 use super::{Entry, Phase};
 use crate::engine::stats::LiveCounts;
@@ -19,6 +20,22 @@ impl Engine {
         self.failed_hubs(|error| {
             (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent()
         })
+    }
+
+    /// Returns the sorted names of the subscriptions that have lost messages or are stalled, each with its hub.
+    /// Waits for no hub.
+    pub fn degraded_subscriptions(&self) -> Vec<(HubName, SubscriptionName)> {
+        let mut degraded = Vec::new();
+        for (hub, entry) in &self.0.hubs.lock().entries {
+            let Some(handle) = entry.live_handle() else {
+                continue;
+            };
+            for name in handle.0.counts.degraded_subscriptions.lock().iter() {
+                degraded.push((hub.clone(), name.clone()));
+            }
+        }
+        degraded.sort_unstable();
+        degraded
     }
 
     /// Returns true if the gateway is in a cluster and has damaged hubs, and no gateway can resume the

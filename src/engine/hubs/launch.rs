@@ -12,6 +12,7 @@ use oncewire_protocol::wire::HubName;
 
 use crate::engine::cluster::Node;
 use crate::engine::handle::HandleState;
+use crate::engine::scanner::Scanner;
 use crate::engine::task::{HubMessage, HubTask, SpawnedTask, StartEvent};
 use crate::engine::{Engine, HubClock, HubHandle, HubUnavailable, hub_config, restore};
 use crate::store::{Log, StoreError, StoreErrorCause};
@@ -28,6 +29,7 @@ struct ReplayedHub {
     log: Arc<dyn Log>,
     clock: HubClock,
     task: SpawnedTask,
+    scanner: Arc<Scanner>,
     /// The end of the log when the replay began.
     end: Offset,
     /// The latest timestamp in the log.
@@ -107,9 +109,16 @@ impl Engine {
         if log.is_shared() {
             limits.log_bytes_max = self.0.config.hub_log_bytes_max.min(log.bytes_max());
         }
+        // The soak tests need many trims, which no setting can cause.
+        if std::env::var("ONCEWIRE_TEST_TRIMMED_HUB").is_ok_and(|hub| hub == name.as_str()) {
+            limits.log_bytes_min = 4 << 10;
+            limits.log_bytes_per_state_byte = 0;
+            limits.shared_pause_ms = 10_000;
+        }
         let budget = self.0.budget.for_hub(HubId::of(name));
         let config = HubConfig {
             is_log_in_memory: !log.is_persistent(),
+            backlogs_bytes_max: self.store_bytes(&**log) / 2,
             ..hub_config(&self.0.config, name)
         };
         let restored = restore(log, &config, boot, &budget, limits).await?;
@@ -136,6 +145,7 @@ impl Engine {
             log: Arc::clone(log),
             clock: clock.clone(),
             task,
+            scanner: Arc::clone(&self.0.scanner),
             end,
             last_log_time: summary.time,
             nodes: summary.nodes,
@@ -246,6 +256,7 @@ impl ReplayedHub {
             clock: self.clock,
             is_persistent: self.log.is_persistent(),
             log: self.log,
+            scanner: self.scanner,
             inbox: self.task.inbox,
             next_id: AtomicU64::new(1),
             costly_command_lock: Arc::default(),

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use oncewire_protocol::hub::HolderCounts;
 use oncewire_protocol::log::NodeName;
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::wire::{HubName, SubscriptionName};
 use parking_lot::Mutex;
 
 /// A snapshot of a hub's statistics.
@@ -78,6 +78,8 @@ pub(super) struct LiveCounts {
     pub totals: Arc<HubTotals>,
     pub retained_bytes: AtomicU64,
     pub has_subscriptions: AtomicBool,
+    /// The subscriptions that have lost messages or are stalled.
+    pub degraded_subscriptions: Mutex<Vec<SubscriptionName>>,
     sessions: AtomicUsize,
     sockets: AtomicUsize,
     messages_in: AtomicU64,

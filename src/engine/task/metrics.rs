@@ -117,9 +117,13 @@ impl HubMetrics {
         counts
             .retained_bytes
             .store(hub.retained_bytes(), Ordering::Relaxed);
-        counts
-            .has_subscriptions
-            .store(hub.subscription_count() > 0, Ordering::Relaxed);
+        if hub.subscription_count() > 0 || counts.has_subscriptions.load(Ordering::Relaxed) {
+            let degraded = hub.degraded_subscriptions();
+            *counts.degraded_subscriptions.lock() = degraded;
+            counts
+                .has_subscriptions
+                .store(hub.subscription_count() > 0, Ordering::Relaxed);
+        }
     }
 
     /// Sets this hub's shares of the gauges of pending presence events and of open streams.
@@ -227,7 +231,9 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
-        ErrorName::BadRequest | ErrorName::StreamNotFound => AckResult::BadRequest,
+        ErrorName::BadRequest | ErrorName::NotFound | ErrorName::StreamNotFound => {
+            AckResult::BadRequest
+        }
         ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
         // Of these errors, only `InternalServerError` occurs in an ack. The others are for invocations and

@@ -10,6 +10,7 @@
 //! A turn is one iteration of the task's loop. If an append completes without waiting, and the hub is
 //! ready for more records, the appended records are folded in the same turn.
 
+mod backlog_io;
 pub(super) mod handler_calls;
 mod metrics;
 
@@ -25,8 +26,8 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use oncewire_protocol::driver::HubDriver;
 use oncewire_protocol::hub::{
-    self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, LogScan,
-    OpenError, OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
+    self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, OpenError,
+    OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -37,13 +38,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::compactor::Compactor;
 use super::fatal::FatalErrors;
-use super::scanner::Scanner;
 use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
 use super::{Engine, FatalError, HubClock, HubUnavailable};
 use crate::config::Config;
-use crate::store::{Log, RecordPage, StoreError, Tail};
+use crate::store::{Log, RecordPage, StoreError, StoreErrorCause, Tail};
 use crate::telemetry::LogThrottle;
 use crate::traces::{self, MessageTracer, SpanIds};
+use backlog_io::BacklogIo;
 use handler_calls::HandlerCalls;
 use metrics::{HubMetrics, TimedAppend};
 
@@ -85,6 +86,8 @@ pub(super) enum HubMessage {
     /// A request for messages of a subscription.
     Pull(Box<PullRequest>, oneshot::Sender<PullResult>),
     Query(Query),
+    /// A write or a sweep of pages has failed.
+    PagesFailed(Box<StoreError>),
     /// Asks if the hub has no sessions and no work in flight, including checkpoints and trims. Also starts
     /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
@@ -176,9 +179,7 @@ pub(super) struct HubTask {
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<HubMessage>,
-    /// The inbox, to which finished scans are sent. It is weak, so that it does not keep this task running.
-    own_inbox: mpsc::WeakSender<HubMessage>,
-    scanner: Arc<Scanner>,
+    backlog_io: BacklogIo,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, Result<(), StoreError>>>,
     /// Starts a turn when the storage pressure or the event handler configuration changes. Both are rare, so
@@ -187,6 +188,7 @@ pub(super) struct HubTask {
     fatal_errors: FatalErrors,
     metrics: HubMetrics,
     append_failure_throttle: LogThrottle,
+    page_failure_throttle: LogThrottle,
     evicted_ids_throttle: LogThrottle,
     dropped_presence_throttle: LogThrottle,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
@@ -251,8 +253,13 @@ impl HubTask {
             config,
             tail: log.tail(replay.start),
             inbox: inbox_rx,
-            own_inbox: inbox.downgrade(),
-            scanner: Arc::clone(&engine.0.scanner),
+            backlog_io: BacklogIo {
+                log: Arc::clone(log),
+                inbox: inbox.downgrade(),
+                scanner: Arc::clone(&engine.0.hub_scanner),
+                page_writes: engine.0.counters.metrics.page_writes.clone(),
+                fatal_errors: engine.0.fatal_errors.clone(),
+            },
             checkpoint_write: None,
             wakeups: stream::select_all([
                 pressure_changes,
@@ -261,6 +268,7 @@ impl HubTask {
             fatal_errors: engine.0.fatal_errors.clone(),
             metrics: HubMetrics::new(Arc::clone(engine.counters()), Arc::clone(&counts), traces),
             append_failure_throttle: throttle("appends to the log failed"),
+            page_failure_throttle: throttle("pages could not be written or deleted"),
             evicted_ids_throttle: throttle("message ids were forgotten early"),
             dropped_presence_throttle: throttle("presence events were dropped"),
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
@@ -358,6 +366,7 @@ impl HubTask {
             for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
                 self.driver.handle(now, input);
             }
+            self.poll_checkpoint_write();
             self.driver.run_due_work(now);
             self.execute_outputs()?;
             self.run_ready_queries();
@@ -447,15 +456,17 @@ impl HubTask {
         }
     }
 
-    /// Takes the next step of checkpointing the hub, if a checkpoint is in progress or due.
-    fn step_checkpoint(&mut self) {
-        // Poll the checkpoint write here as well as in `drive`, or a log that always has new records would
-        // starve it.
+    /// Polls the checkpoint write in every turn, or a log that always has new records would starve it.
+    fn poll_checkpoint_write(&mut self) {
         if let Some(write) = &mut self.checkpoint_write
             && let Some(outcome) = write.now_or_never()
         {
             self.on_checkpoint_written(outcome);
         }
+    }
+
+    /// Takes the next step of checkpointing the hub, if a checkpoint is in progress or due.
+    fn step_checkpoint(&mut self) {
         let step = |hub: &Hub| self.compactor.step(&self.clock, hub);
         if let Some(changes) = self.driver.checkpoint_step(step) {
             let term = self.driver.hub().term();
@@ -466,9 +477,13 @@ impl HubTask {
     fn on_checkpoint_written(&mut self, outcome: Result<(), StoreError>) {
         self.checkpoint_write = None;
         let term = self.driver.hub().term();
-        self.compactor
+        let trimmable = self
+            .compactor
             .on_checkpoint_written(self.clock.now(), term, outcome);
         self.driver.on_checkpoint_written();
+        if let Some(before) = trimmable {
+            self.handle(Input::SetTrimmable(before));
+        }
     }
 
     /// Runs the queries whose required offset has been applied.
@@ -501,6 +516,7 @@ impl HubTask {
                 self.driver.handle(now, Input::Pull(request));
             }
             HubMessage::Query(query) => self.queries.push(query),
+            HubMessage::PagesFailed(error) => self.report_page_failure(&error),
             HubMessage::IsIdle(reply) => {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
                 let is_idle = self.driver.is_idle() && self.compactor.is_idle(self.driver.hub());
@@ -556,36 +572,28 @@ impl HubTask {
                         let _ = reply.send(outcome);
                     }
                 }
-                Output::Scan(scan) => self.spawn_scan(scan),
+                Output::Read(read) => self.backlog_io.read(read),
+                Output::WritePages(pages) => self.backlog_io.write(pages),
+                Output::Sweep(sweep) => self.backlog_io.sweep(sweep),
                 Output::StartRecordStale => self.on_stale_start(),
                 Output::DeclaredGone => self.on_declared_gone(),
             }
         }
     }
 
-    /// Reads old records for a subscription in a new task. `scan` says where to start and collects what is
-    /// read. The task then sends `scan` back to the hub's inbox, even after an error: the hub uses what
-    /// was read, and asks for the rest later.
-    fn spawn_scan(&self, mut scan: Box<LogScan>) {
-        let scanner = Arc::clone(&self.scanner);
-        let log = Arc::clone(&self.log);
-        let inbox = self.own_inbox.clone();
-        let fatal_errors = self.fatal_errors.clone();
-        tokio::spawn(async move {
-            // A panic is fatal, because the subscription would wait for this scan forever.
-            let _guard = fatal_errors.panic_guard();
-            let permit = scanner.acquire().await;
-            let outcome = permit
-                .scan(&*log, scan.start(), |offset, record| {
-                    scan.read(offset, record)
-                })
-                .await;
-            drop((permit, log));
-            if let Some(inbox) = inbox.upgrade() {
-                outcome.unwrap_or_else(|error| scanner.report(&error));
-                let _ = inbox.send(HubMessage::Input(Input::Scanned(scan))).await;
-            }
-        });
+    /// Logs a failure to write or delete pages, and reports it like a failed append.
+    fn report_page_failure(&self, error: &StoreError) {
+        self.fatal_errors.report_if_fatal(error);
+        self.compactor.on_write_error(error);
+        if error.cause != StoreErrorCause::Closed
+            && self.page_failure_throttle.should_log(Instant::now())
+        {
+            tracing::warn!(
+                hub = %self.name,
+                %error,
+                "the pages of a hub's subscriptions can't be written or deleted, so its storage may grow"
+            );
+        }
     }
 
     /// Asks the task that launches the hub to replace a `NodeStarted` record that the fold has ignored.

@@ -24,6 +24,7 @@ use super::task::INBOX_INPUTS_MAX;
 use super::*;
 use crate::store::{Interceptor, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
+mod backlog;
 mod commands;
 mod handler_calls;
 mod hubs;

@@ -12,7 +12,7 @@ use crate::store::conformance::CheckpointLookup;
 use crate::store::{CheckpointChange, EmbeddedStore};
 
 /// Writes checkpoints after every few records.
-const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
+pub(super) const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     log_bytes_min: 2_000,
     log_bytes_per_state_byte: 0,
     idle_log_bytes_min: u64::MAX,
@@ -26,7 +26,7 @@ const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
 };
 
 /// Long enough for any step on a busy machine.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn store(directory: &Path) -> EmbeddedStore {
     let opened = async {

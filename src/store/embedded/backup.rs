@@ -1,7 +1,7 @@
 //! Backs up a data directory, even while its hubs are being written.
 //!
-//! Each hub's backup is crash-consistent: it has the checkpoints from one point in time and the log up to a
-//! later one. Different hubs are captured at different times.
+//! Each hub's backup is crash-consistent: it has the checkpoints from one point in time, the log up to a
+//! later one, and every page that these refer to. Different hubs are captured at different times.
 //!
 //! A gateway that starts from a backup must not continue the sessions in it. They may have received further
 //! messages after the backup was made, and the gateway would assign those sequence ids again (R1). So in each
@@ -12,7 +12,7 @@
 //! Files are written in this order:
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
-//! 2. For each hub, `meta.redb` with the backup flag, and then the segments.
+//! 2. For each hub, `meta.redb` with the backup flag, then the segments, and then the pages.
 //! 3. The self-signed certificate's files, if there are any.
 //! 4. `format`, which holds the directory's version, after which `copying` is removed.
 //!
@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use oncewire_protocol::log::Offset;
@@ -30,16 +30,16 @@ use oncewire_protocol::wire::HubName;
 
 use super::CHECK_CACHE_BYTES;
 use super::directory::{
-    DataDirectory, HUBS_DIRECTORY, abort_backup, create_directory, finish_backup, list_entries,
-    segment_bases, start_backup,
+    DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, segment_bases, start_backup,
 };
 use super::disk::redb_file::open_overlay;
-use super::disk::{Disk, sync_file, write_atomically};
+use super::disk::{Disk, create_directory, list_entries, sync_file, write_atomically};
 use super::errors::{IoResultExt, damaged};
 use super::log::EmbeddedLog;
 use super::log::files::LogFiles;
 use super::log::high_water::{HighWaterMark, LogState};
 use super::meta::{META_FILE, MetaContents};
+use super::pages::PageFiles;
 use super::segments::segment::{EncodedBatches, SealedSegment};
 use super::segments::{record_batch, segment};
 use crate::store::StoreErrorCause;
@@ -48,6 +48,8 @@ use crate::store::error::{Result, definite};
 /// The size at which one read from a segment stops, in bytes. A read returns whole record batches, so it may
 /// exceed this size by part of a batch.
 const READ_BYTES_MAX: usize = 1024 * 1024;
+/// The number of pages that are copied at a time.
+const PAGES_PER_WRITE: usize = 16;
 
 /// The result of backing up one hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,18 +149,28 @@ impl Backup<'_> {
 
     /// Copies a hub whose log is open. Returns the number of records copied.
     pub fn copy_open_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<u64> {
+        let segments_pin = log.files.segments.pin();
+        let pages_pin = log.files.pages.pin();
+        let result = self.copy_pinned_hub(hub, log);
+        drop(pages_pin);
+        drop(segments_pin);
+        log.retry_trim();
+        result
+    }
+
+    /// Copies an open hub from which no segment or page is removed meanwhile.
+    fn copy_pinned_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<u64> {
         let LogFiles { meta, segments, .. } = &log.files;
-        let pin_guard = segments.pin();
         let directory = self.create_hub(hub)?;
         meta.read(|contents| contents.back_up(self.disk, &directory, true))?;
         // Read the log's end offset after copying the checkpoints, so that the copy has every record that
         // they cover.
         let end = log.end();
         let read_batches = |base, from, until| segments.encoded_batches(base, from, until);
-        let result = self.copy_segments(&directory, &segments.bases(), end, read_batches);
-        drop(pin_guard);
-        log.retry_trim();
-        result
+        let records = self.copy_segments(&directory, &segments.bases(), end, read_batches)?;
+        // A page is written before the record that commits it, so all that the copy refers to exist by now.
+        self.copy_pages(&log.files.pages, &directory)?;
+        Ok(records)
     }
 
     /// Copies a hub whose log no gateway has open. Returns the number of records copied.
@@ -215,8 +227,25 @@ impl Backup<'_> {
                 .contents()
                 .encoded_batches(from, until, READ_BYTES_MAX)
         };
-        self.copy_segments(&directory, &bases, end, read_batches)
-            .map(Some)
+        let records = self.copy_segments(&directory, &bases, end, read_batches)?;
+        self.copy_pages(&self.source.pages(hub), &directory)?;
+        Ok(Some(records))
+    }
+
+    /// Copies all pages durably to `directory`, the hub's directory in the backup.
+    fn copy_pages(&self, source: &PageFiles, directory: &Path) -> Result<()> {
+        let target = PageFiles::new(Arc::clone(self.source.disk()), directory);
+        for ids in source.list()?.chunks(PAGES_PER_WRITE) {
+            self.check_not_cancelled()?;
+            let mut pages = Vec::new();
+            for &id in ids {
+                if let Some(bytes) = source.read(id)? {
+                    pages.push((id, bytes));
+                }
+            }
+            target.write(&pages)?;
+        }
+        Ok(())
     }
 
     /// Copies the log's records before `end` to `directory`, the hub's directory in the backup. Then syncs

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,9 +11,10 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest as _, Sha256};
 
-use super::disk::{Disk, TEMP_SUFFIX, temp_path, write_atomically};
+use super::disk::{Disk, TEMP_SUFFIX, create_directory, list_entries, temp_path, write_atomically};
 use super::errors::{IoResultExt, damaged, io_error};
 use super::meta::META_FILE;
+use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments::segment;
 use super::space::BALLAST_FILE;
 use crate::store::StoreErrorCause;
@@ -45,7 +46,7 @@ const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
 /// and checkpoints have separate format versions, which are meaningful only within one directory version.
-pub const DIRECTORY_VERSION: u64 = 4;
+pub const DIRECTORY_VERSION: u64 = 5;
 
 const SECRET_BYTES: usize = 32;
 
@@ -274,7 +275,7 @@ impl DataDirectory {
                 continue;
             }
             for (name, path) in list_entries(&path)? {
-                if !is_hub_file(&name) && !is_temp_file(&name) {
+                if !is_hub_file(&name) && !is_temp_file(&name) && name != PAGES_DIRECTORY {
                     warn(&path);
                 }
             }
@@ -310,7 +311,7 @@ impl DataDirectory {
         }
     }
 
-    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged.
+    /// Removes a hub's log, checkpoints, pages and high-water mark, even if they are damaged.
     ///
     /// It first renames `meta.redb` to `removed.redb`, after which the hub counts as removed, and then
     /// deletes the files. That needs no space, so it normally works on a full disk. Only if `meta.redb` is
@@ -321,11 +322,11 @@ impl DataDirectory {
     pub fn remove_hub(&self, hub: &HubName) -> Result<()> {
         let path = self.hub_path(hub);
         if !(path.is_dir() && is_hub_directory(&path)?) {
-            return if path.join(REMOVED_FILE).exists() {
-                self.finish_removal(hub)
-            } else {
-                self.remove_high_water_mark(hub)
-            };
+            if path.join(REMOVED_FILE).exists() {
+                return self.finish_removal(hub);
+            }
+            self.pages(hub).remove_all()?;
+            return self.remove_high_water_mark(hub);
         }
         let meta_path = path.join(META_FILE);
         let removed_path = path.join(REMOVED_FILE);
@@ -387,6 +388,7 @@ impl DataDirectory {
     /// removal is resumed.
     fn finish_removal(&self, hub: &HubName) -> Result<()> {
         self.remove_high_water_mark(hub)?;
+        self.pages(hub).remove_all()?;
         let path = &self.hub_path(hub);
 
         for (name, file) in list_entries(path)? {
@@ -411,6 +413,11 @@ impl DataDirectory {
     /// names, and no two differ only in case.
     pub fn hub_path(&self, hub: &HubName) -> PathBuf {
         self.path.join(HUBS_DIRECTORY).join(hub.as_str())
+    }
+
+    /// Returns the files of a hub's pages. An open log has its own in `LogFiles`, which a backup can pin.
+    pub fn pages(&self, hub: &HubName) -> PageFiles {
+        PageFiles::new(Arc::clone(&self.disk), &self.hub_path(hub))
     }
 
     /// Returns a hub's directory, creating it if necessary. First completes an interrupted removal of the
@@ -512,25 +519,6 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
         }
     }
     Ok(bases)
-}
-
-/// Returns the name and path of each entry of a directory.
-pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let mut entries = Vec::new();
-    for entry in fs::read_dir(directory).with_path(directory)? {
-        let entry = entry.with_path(directory)?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        entries.push((name, entry.path()));
-    }
-    Ok(entries)
-}
-
-/// Creates a directory and its missing parents, accessible only to the Unix user that creates them.
-pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
 }
 
 /// Takes the exclusive lock on `file`, the lock file of `directory`, without waiting.

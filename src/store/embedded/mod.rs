@@ -3,14 +3,14 @@
 //!
 //! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`. On disk,
 //! durability `sync` syncs each commit, whereas `os` only hands it to the operating system. Logs and
-//! checkpoints are kept in files of redb, an embedded database.
+//! checkpoints are kept in files of redb, an embedded database, and the pages of subscriptions in plain files.
 //!
 //! # Layout
 //!
 //! ```text
 //! DATA-DIR/
 //!   lock                          empty; locked by the process that uses the directory
-//!   format                        text: the version of this layout, now `3`, and a line feed
+//!   format                        text: the version of this layout, now `5`, and a line feed
 //!   copying                       marks a backup in progress, which is unusable until `format` exists
 //!   control                       the control socket of a running gateway
 //!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
@@ -22,6 +22,7 @@
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
 //!     00000000000000000000.redb   the segment that starts at offset 0
 //!     00000000000000070000.redb   the segment that starts at offset 70,000
+//!     pages/ID                    one page of a subscription, exactly as the core encoded it; see `pages.rs`
 //! ```
 //!
 //! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed. Only
@@ -54,7 +55,9 @@
 //! | the log ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
-//! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
+//! | a page can't be written or synced | that write fails, and nothing else |
+//! | an older segment is missing or damaged | reads of its records fail with `Trimmed` or `Damaged`; the other segments can be read, and all can be trimmed |
+//! | another sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backup;
 mod boot_id;
@@ -65,6 +68,7 @@ mod log;
 mod meta;
 mod offline;
 mod offline_log;
+mod pages;
 mod segments;
 mod space;
 

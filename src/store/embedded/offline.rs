@@ -31,8 +31,8 @@ use crate::store::{Checkpoint, StoreErrorCause};
 /// cannot be resumed (R12). Returns the affected hubs. Use this after restoring a backup that this store did
 /// not create, such as a disk snapshot.
 ///
-/// If `keep_data` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept,
-/// and the next start begins the new epoch and ends the sessions.
+/// If `keep_data` is false, the logs, checkpoints and pages are discarded. If it is true, they are kept, and
+/// the next start begins the new epoch and ends the sessions.
 ///
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
@@ -99,6 +99,10 @@ pub struct HubReport {
     pub checkpoint_bytes: u64,
     /// The size of `meta.redb`, the file that holds the hub's epoch and checkpoint, in bytes.
     pub meta_file_bytes: u64,
+    /// The number of pages. The store does not verify their content.
+    pub pages: u64,
+    /// The total size of the pages, in bytes.
+    pub page_bytes: u64,
     /// All problems found, each with its file and location.
     pub problems: Vec<StoreErrorCause>,
 }
@@ -183,7 +187,7 @@ impl OfflineStore {
         backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
     }
 
-    /// Returns the total size of a hub's files, in bytes.
+    /// Returns the total size of the files that [`Self::scan`] reads for a hub, in bytes.
     ///
     /// # Errors
     /// Fails if the hub's directory cannot be read.
@@ -207,7 +211,7 @@ impl OfflineStore {
     }
 
     /// Returns a hub's log, from which the hub can be restored. `report` is the result of [`Self::scan`], and
-    /// must list no problems.
+    /// must have an epoch. If it lists problems, reads may fail.
     pub fn log(&self, hub: &HubName, report: &HubReport) -> OfflineLog {
         let segments = report
             .segments
@@ -239,6 +243,11 @@ impl OfflineStore {
                 LogRequirements::default()
             });
         visit(ScanItem::Progress(report.meta_file_bytes));
+        let pages = self.directory.pages(hub);
+        for id in pages.list()? {
+            report.pages += 1;
+            report.page_bytes += file_bytes(&pages.path(id));
+        }
         let bases = segment_bases(&path)?;
         if bases.is_empty() && requirements.has_segments {
             return Err(damaged(&path, "all segments of the log are missing"));

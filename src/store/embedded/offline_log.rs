@@ -2,15 +2,18 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::Offset;
+use oncewire_protocol::log::{Offset, PageId};
 
 use super::CHECK_CACHE_BYTES;
 use super::disk::SystemDisk;
 use super::disk::redb_file::open_overlay;
 use super::meta::{META_FILE, MetaContents};
+use super::pages::PageFiles;
 use super::segments::segment::SealedSegment;
 use crate::store::error::{Result, definite};
 use crate::store::{Checkpoint, CheckpointStream, LogReader, RecordPage, StoreErrorCause, Tail};
@@ -22,7 +25,7 @@ const PAGE_BYTES: usize = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct OfflineLog {
     directory: PathBuf,
-    /// The offsets of each segment, in order and without gaps.
+    /// The offsets of each segment, in order. A damaged hub may have gaps.
     segments: Vec<Range<Offset>>,
 }
 
@@ -59,6 +62,10 @@ impl LogReader for OfflineLog {
             segment: None,
         };
         stream::iter(std::iter::from_fn(move || pages.read().transpose())).boxed()
+    }
+
+    fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        ready(PageFiles::new(Arc::new(SystemDisk), &self.directory).read(id)).boxed()
     }
 
     fn end_offset(&self) -> BoxFuture<'static, Result<Offset>> {

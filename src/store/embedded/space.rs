@@ -11,13 +11,14 @@
 //! |---|---|
 //! | 3 reserves | Logs are trimmed early. |
 //! | 1 reserve | Publishes and other ordinary records are refused. |
+//! | 3/4 reserve | The messages of subscriptions can no longer be copied into pages. |
 //! | 1/2 reserve | The workers of subscriptions can no longer get or settle messages. |
 //! | 1/4 reserve | Checkpoints can no longer copy messages from the log. |
 //! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
 //!
 //! Another process may take all free space. For that case a ballast file occupies some space in advance,
-//! and is deleted when a checkpoint or an essential record needs it. Publishes, workers and message copies
-//! never get that space.
+//! and is deleted when a checkpoint or an essential record needs it. Publishes, pages, workers and message
+//! copies never get that space.
 
 use std::fs::{self, File};
 use std::io;
@@ -48,6 +49,8 @@ const BALLAST_DIVISOR: u64 = 16;
 const BALLAST_BYTES_MAX: u64 = 4 * MIB;
 /// The bytes added to each claim for the bookkeeping of redb, the database library that the store uses.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
+/// A page's file is assumed to take up to this many bytes more than its content: one block of the file system.
+pub const PAGE_OVERHEAD_BYTES: u64 = 4096;
 /// The free space is measured again after at most this many bytes have been claimed, so most writes need no
 /// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
@@ -55,7 +58,7 @@ const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
 /// which is slow with many hubs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of directory levels, including the data directory itself, whose files count as the store's.
-const DEPTH_MAX: usize = 3;
+const DEPTH_MAX: usize = 4;
 /// Space counts as low for this long after a write found none, because a disk quota can be exhausted while
 /// the volume still reports free space.
 const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
@@ -65,6 +68,8 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other ordinary records.
     Publish,
+    /// The pages that hold the backlog of a subscription, so that the log can be trimmed past it.
+    Page,
     /// The records with which workers drain the backlog of a subscription.
     Worker,
     /// Unacknowledged messages that a checkpoint copies from the log, so that the log can be trimmed past
@@ -150,8 +155,11 @@ impl SpaceTracker {
     /// be left, unless the write is essential. Deletes the ballast if a checkpoint or an essential write
     /// needs its space.
     pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
-        // Claim twice the size, because redb rounds the space for a value up to a power of two.
-        let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
+        let bytes = match priority {
+            Priority::Page => data_bytes,
+            // Claim twice the size, because redb rounds the space for a value up to a power of two.
+            _ => 2 * data_bytes + COMMIT_OVERHEAD_BYTES,
+        };
         let mut state = self.state.lock();
         if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX
             || !state.fits(Priority::Publish, bytes)
@@ -286,6 +294,7 @@ impl State {
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
             Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
+            Priority::Page => self.reserve_bytes() / 4 * 3 + self.missing_ballast_bytes(),
             Priority::Worker => self.reserve_bytes() / 2 + self.missing_ballast_bytes(),
             Priority::MessageCopy => self.reserve_bytes() / 4 + self.missing_ballast_bytes(),
             Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
@@ -323,7 +332,7 @@ pub fn disk_usage(data_dir: &Path) -> u64 {
 }
 
 /// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.
-pub fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
+fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
     let Some(remaining_depth) = depth.checked_sub(1) else {
         return 0;
     };

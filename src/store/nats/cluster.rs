@@ -178,6 +178,7 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
         StreamKind::Heartbeats,
         StreamKind::Keys,
         StreamKind::Checkpoints,
+        StreamKind::Pages,
     ]
     .into_iter()
     .chain(hubs.into_iter().map(StreamKind::Hub))
@@ -193,6 +194,8 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     {
         match info {
             Ok(Some(info)) => add_stream(&mut report, &stream, kind, info),
+            // The stream is created on demand. If it was deleted, the subscriptions report what they have lost.
+            Ok(None) if matches!(kind, StreamKind::Pages) => {}
             Ok(None) => report.problems.push(format!(
                 "stream {} is gone: restart one gateway, then run `oncewire log verify`",
                 stream.name

@@ -18,7 +18,7 @@ use super::settings::{NatsSettings, hub_token, key_stream_of, set_subject};
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
-pub const NATS_LAYOUT_VERSION: u64 = 2;
+pub const NATS_LAYOUT_VERSION: u64 = 3;
 /// The age at which NATS deletes a heartbeat.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
@@ -105,6 +105,8 @@ pub enum StreamKind {
     Heartbeats,
     /// The checkpoints of all logs.
     Checkpoints,
+    /// The pages of all logs. It exists only once a hub has had a subscription.
+    Pages,
     /// The key-value stream. It holds the secret that signs reconnection tokens, the logs' high-water marks,
     /// and the entries that mark hubs as lost.
     Keys,
@@ -123,6 +125,7 @@ impl StreamKind {
             Self::Hub(hub) => settings.hub_stream(hub),
             Self::Heartbeats => settings.stream("CLUSTER"),
             Self::Checkpoints => settings.checkpoint_stream(),
+            Self::Pages => settings.stream("PAGES"),
             Self::Keys => key_stream_of(&settings.prefix),
         }
     }
@@ -134,6 +137,7 @@ impl StreamKind {
             Self::Hub(hub) => format!("log.{}.{epoch:032x}", hub_token(hub)),
             Self::Heartbeats => format!("cluster.{epoch:032x}"),
             Self::Checkpoints => "cp.>".to_owned(),
+            Self::Pages => "page.>".to_owned(),
             Self::Keys => "keys.>".to_owned(),
         })
     }
@@ -179,15 +183,24 @@ impl StreamKind {
         }
     }
 
-    /// Returns the subject prefix of the checkpoints of this stream's log. The prefix ends with the hub's
-    /// name, or with `_` for the heartbeat log. The two can't collide, because no hub name starts with `_`.
+    /// Returns the subject prefix of the checkpoints of this stream's log, in all epochs.
     pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
-        let token = if let Self::Hub(hub) = self {
+        settings.subject(&format!("cp.{}", self.log_token()))
+    }
+
+    /// Returns the subject prefix of the pages of this stream's log, in all epochs.
+    pub fn page_subject(&self, settings: &NatsSettings) -> String {
+        settings.subject(&format!("page.{}", self.log_token()))
+    }
+
+    /// Returns the hub's name as a part of a subject, or `_` for the heartbeat log. The two can't collide,
+    /// because no hub name starts with `_`.
+    fn log_token(&self) -> String {
+        if let Self::Hub(hub) = self {
             hub_token(hub)
         } else {
             "_".to_owned()
-        };
-        settings.subject(&format!("cp.{token}"))
+        }
     }
 
     /// Returns the configured size in bytes at which the stream counts as full. Only hub streams have one.
@@ -245,10 +258,11 @@ impl StreamKind {
             Self::Hub(_) => hub_stream_size(settings, budget),
             Self::Heartbeats => storage_fraction(budget, 16, 2 * MIB, 256 * MIB),
             // A quarter of the assumed capacity could be all that a server has, and leave none for the hubs.
-            Self::Checkpoints if budget.capacity.is_none() => {
+            Self::Checkpoints | Self::Pages if budget.capacity.is_none() => {
                 storage_fraction(budget, 4, 4 * MIB, 256 * MIB)
             }
             Self::Checkpoints => storage_fraction(budget, 4, 4 * MIB, 16_384 * MIB),
+            Self::Pages => storage_fraction(budget, 8, 4 * MIB, 16_384 * MIB),
             Self::Keys => storage_fraction(budget, 256, MIB, 16 * MIB),
         };
         // Make a full stream refuse new messages instead of deleting old ones. The heartbeat stream is the

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use async_nats::Subscriber;
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, join, ready};
 use futures_util::stream::StreamExt;
-use oncewire_protocol::log::{LogEpoch, Offset, Record};
+use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
@@ -17,6 +18,7 @@ use super::client::stream::StreamInfo;
 use super::errors::transient;
 use super::layout::{StreamKind, epoch_of, live_subject};
 use super::losses::LossTracker;
+use super::pages::Pages;
 use super::records::batcher::Batcher;
 use super::records::fetcher::Fetcher;
 use super::records::record_batch::{offset_of, sequence_of};
@@ -35,6 +37,7 @@ pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
     checkpoint_sets: Arc<CheckpointSets>,
+    pub pages: Arc<Pages>,
     /// The time at which `fetch_end` last asked the stream's leader for the last sequence, and the sequence
     /// that the leader reported. Locked while a request is in flight.
     last_end_query: Arc<Mutex<Option<(Instant, u64)>>>,
@@ -73,10 +76,12 @@ impl NatsLog {
             StreamKind::Checkpoints.stream(connection),
             checkpoint_subject,
         ));
+        let page_subject = format!("{}.{:032x}", kind.page_subject(settings), epoch.0);
         Ok(Arc::new(Self {
             fetcher,
             batcher,
             checkpoint_sets,
+            pages: Arc::new(Pages::new(connection, page_subject)),
             last_end_query: Arc::default(),
         }))
     }
@@ -265,6 +270,38 @@ impl Log for NatsLog {
                 .map(Ok))
         };
         load.try_flatten_stream().boxed()
+    }
+
+    fn prepare_pages(&self) -> BoxFuture<'static, Result<u64>> {
+        let pages = Arc::clone(&self.pages);
+        async move { Ok(pages.ensure_stream().await?.bytes_max()) }.boxed()
+    }
+
+    fn write_pages(&self, written: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
+        if let Some(failure) = self.fetcher.state.lock().failure.clone() {
+            return ready(Err(failure)).boxed();
+        }
+        // Spawn a task, so that a caller that stops polling does not keep space claimed.
+        let pages = Arc::clone(&self.pages);
+        let task = tokio::spawn(async move { pages.write(written).await });
+        async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()
+    }
+
+    fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        // A read may take a lock. Spawn a task, so that a caller that stops polling does not keep it.
+        let pages = Arc::clone(&self.pages);
+        let task = tokio::spawn(async move { pages.read(id).await });
+        async move { task.await.map_err(transient)? }.boxed()
+    }
+
+    fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
+        let pages = Arc::clone(&self.pages);
+        async move { pages.list().await }.boxed()
+    }
+
+    fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        let pages = Arc::clone(&self.pages);
+        async move { pages.delete(ids).await }.boxed()
     }
 
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {

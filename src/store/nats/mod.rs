@@ -1,14 +1,15 @@
 //! Logs on NATS JetStream, shared by several gateways.
 //!
 //! This module maps logs to streams and subjects. `client` talks to NATS, `records` writes and reads logs,
-//! and `checkpoints` stores their checkpoints. In these modules, leader means the NATS server that leads a
-//! stream, not the gateway that leads a hub.
+//! `checkpoints` stores their checkpoints, and `pages` their subscriptions' backlogs. In these modules, leader
+//! means the NATS server that leads a stream, not the gateway that leads a hub.
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
 //! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`records/record_batch.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
+//! | `OW_PAGES` | `ow.page.<hub>.<epoch>.<bucket>.<id>` | pages (`pages.rs`) |
 //! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
 //! `OW` and `ow` stand for the configured `nats_prefix`. After storing a message of a log, NATS sends a copy
@@ -22,6 +23,7 @@ mod key_value;
 mod layout;
 mod log;
 mod losses;
+mod pages;
 mod placement;
 mod records;
 mod settings;
@@ -335,6 +337,11 @@ impl Store for NatsStore {
             StreamKind::Checkpoints
                 .stream(connection)
                 .purge(Some(&checkpoint_subjects), None)
+                .await?;
+            let page_subjects = format!("{}.>", kind.page_subject(&connection.settings));
+            StreamKind::Pages
+                .stream(connection)
+                .purge(Some(&page_subjects), None)
                 .await?;
             // As the last step, delete the hub's high-water mark and any record of lost history. While those
             // exist, gateways treat the hub as lost and do not recreate it, even if this removal is

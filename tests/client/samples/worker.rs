@@ -7,7 +7,7 @@ async fn main() -> anyhow::Result<()> {
     loop {
         let job = jobs.next().await?;
         let Some(task) = job.message().text() else {
-            job.dead_letter().await?;
+            job.with_reason("the task is not text").dead_letter().await?;
             continue;
         };
         let result = tokio::select! {

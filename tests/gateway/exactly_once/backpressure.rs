@@ -1,23 +1,11 @@
 //! The limits on a subscription's backlog, as publishers see them.
 
-use std::time::Duration;
-
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::client::{Client, outcome};
 use super::deployment::Deployment;
 use super::workers::{commit, create, settle, subscribe, wait_for, worker_token};
 use crate::support::*;
-
-/// Sends a request until it succeeds, for a gateway that may not have seen the last settlement yet.
-async fn retry(client: &mut Client, request: Value) {
-    with_timeout(async {
-        while outcome(&client.request(request.clone()).await) != "ok" {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
-}
 
 /// Sends a text to `group` over REST, once every gateway has applied the log.
 async fn send(deployment: &Deployment, group: &str) -> HttpResponse {
@@ -135,41 +123,55 @@ on_every_store!(
 );
 
 async fn reach_the_byte_limit(deployment: &mut Deployment) {
-    create(deployment, json!({})).await;
+    create(deployment, json!({"backlogBytesMax": 25_000})).await;
     let mut client = deployment.open(&worker_token()).await;
-    client.expect(publish("in", 0, "forgotten"), "ok").await;
-    let large = |ack_id| publish("elsewhere", ack_id, &"x".repeat(200_000));
-    let mut ack_id = 1;
-    let refusal = loop {
-        match client.request(large(ack_id)).await {
-            ack if outcome(&ack) == "ok" && ack_id < 20 => ack_id += 1,
-            ack => break ack,
-        }
-    };
-    assert_eq!(
-        (outcome(&refusal), ack_id),
-        ("InternalServerError", 12),
-        "the limit is 2 MiB"
-    );
-    let refused = send(deployment, "elsewhere").await;
-    assert_eq!(refused.status, 503);
+    let large = |group, ack_id| publish(group, ack_id, &"x".repeat(10_000));
+    for ack_id in 1..=4 {
+        client.send(large("in", ack_id)).await;
+    }
+    for _ in 1..=3 {
+        assert_eq!(outcome(&client.response().await), "ok");
+    }
+    let refusal = client.response().await;
+    assert_eq!(outcome(&refusal), "TooManyRequests");
+    let refused = send(deployment, "in").await;
+    assert_eq!(refused.status, 429);
     for message in [&refusal["error"]["message"], &refused.json()["message"]] {
-        assert!(message.as_str().unwrap().contains("'jobs'"), "{message}");
+        let text = message.as_str().unwrap();
+        assert!(
+            text.contains("'jobs'") && text.contains("backlogBytesMax"),
+            "{text}"
+        );
     }
     let client = client.cut();
     deployment.site.crash().await;
 
     let mut client = deployment.resume(&client).await;
-    client.expect(large(ack_id), "InternalServerError").await;
-    client.expect(subscribe(100, 1), "ok").await;
-    let message = client.message().await;
-    client.expect(commit(101, &message, "out"), "ok").await;
-    retry(&mut client, large(ack_id)).await;
+    client.expect(large("in", 4), "TooManyRequests").await;
+    let without_ack_id =
+        json!({"type": "sendToGroup", "group": "in", "dataType": "text", "data": "x"});
+    client.send(without_ack_id).await;
+    client.expect(large("elsewhere", 5), "ok").await;
     assert_eq!(send(deployment, "elsewhere").await.status, 202);
+
+    // A worker may replace its job with another. A dead letter frees no space, but a completion does.
+    client.expect(subscribe(6, 1), "ok").await;
+    let first = client.message().await;
+    client.expect(commit(7, &first, "in"), "ok").await;
+    let second = client.message().await;
+    client.expect(settle(8, &second, "deadLetter"), "ok").await;
+    let third = client.message().await;
+    client.expect(large("in", 4), "TooManyRequests").await;
+    client.expect(settle(9, &third, "complete"), "ok").await;
+    let fourth = client.message().await;
+    assert_eq!(
+        fourth["data"], first["data"],
+        "the publish without an ack id was refused"
+    );
+    client.expect(large("in", 4), "ok").await;
 }
 
 on_every_store!(
-    a_forgotten_subscription_stops_all_publishes_and_is_named,
-    reach_the_byte_limit,
-    "log_retention_bytes_max = 1048576"
+    a_backlog_at_its_byte_limit_refuses_only_publishes_that_would_enlarge_it,
+    reach_the_byte_limit
 );

@@ -12,6 +12,7 @@ const SETTLE: &[(u8, &str)] = &[
     (3, "outcome"),
     (4, "delaySeconds"),
     (5, "ackId"),
+    (6, "reason"),
 ];
 
 /// Encodes a request.
@@ -55,7 +56,15 @@ pub fn encode(request: &Value) -> Vec<u8> {
                 (4, "settle"),
             ],
         ),
-        "subscribe" => (1002, &[(1, "subscription"), (2, "ackId"), (3, "credit")]),
+        "subscribe" => (
+            1002,
+            &[
+                (1, "subscription"),
+                (2, "ackId"),
+                (3, "credit"),
+                (4, "worker"),
+            ],
+        ),
         "unsubscribe" => (1003, &[(1, "subscription"), (2, "ackId")]),
         "settle" => (1004, SETTLE),
         other => panic!("cannot encode {other}"),
@@ -154,13 +163,26 @@ pub fn decode(bytes: &[u8]) -> Value {
             })),
         }),
         Downstream {
-            system: Some(System {
-                connected: Some(connected),
-            }),
+            system:
+                Some(System {
+                    connected: Some(connected),
+                    ..
+                }),
             ..
         } => json!({
             "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
             "position": connected.position, "rewound": connected.rewound, "complete": connected.complete,
+        }),
+        Downstream {
+            system:
+                Some(System {
+                    unsubscribed: Some(notice),
+                    ..
+                }),
+            ..
+        } => json!({
+            "type": "system", "event": "unsubscribed", "subscription": notice.subscription,
+            "error": error(notice.error),
         }),
         Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
         Downstream {
@@ -263,6 +285,16 @@ struct Delivery {
 struct System {
     #[prost(message, optional, tag = "1")]
     connected: Option<Connected>,
+    #[prost(message, optional, tag = "1001")]
+    unsubscribed: Option<Unsubscribed>,
+}
+
+#[derive(Message)]
+struct Unsubscribed {
+    #[prost(string, tag = "1")]
+    subscription: String,
+    #[prost(message, optional, tag = "2")]
+    error: Option<Error>,
 }
 
 #[derive(Message)]

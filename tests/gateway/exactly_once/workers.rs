@@ -201,7 +201,7 @@ async fn leave_and_get_overtaken(deployment: &mut Deployment) {
         stranger.expect(request, "Forbidden").await;
     }
     stranger
-        .expect(with(subscribe(1, 1), "subscription", "other"), "BadRequest")
+        .expect(with(subscribe(1, 1), "subscription", "other"), "NotFound")
         .await;
     let mut unreliable = deployment
         .open_as(deployment.encoding.unreliable(), &worker_token())
@@ -221,6 +221,15 @@ async fn leave_and_get_overtaken(deployment: &mut Deployment) {
         ),
         (with(subscribe(6, 1), "subscription", ""), "BadRequest"),
         (subscribe(6, 0), "BadRequest"),
+        (with(subscribe(6, 1), "worker", ""), "BadRequest"),
+        (
+            with(subscribe(6, 1), "worker", "w".repeat(129)),
+            "BadRequest",
+        ),
+        (
+            with(settle(6, &current, "abandon"), "reason", "r".repeat(1025)),
+            "BadRequest",
+        ),
     ] {
         first.expect(request, error).await;
     }
@@ -237,4 +246,108 @@ async fn leave_and_get_overtaken(deployment: &mut Deployment) {
 on_every_store!(
     a_worker_ends_with_its_socket_and_a_refused_request_changes_nothing,
     leave_and_get_overtaken
+);
+
+/// Returns the only message of `jobs` that is in `state`.
+async fn only_message(deployment: &Deployment, state: &str) -> Value {
+    let path = format!("subscriptions/jobs/messages?state={state}");
+    let response = deployment.rest("GET", &path, |request| request).await;
+    let page = response.json();
+    assert_eq!(page["value"].as_array().unwrap().len(), 1, "{page}");
+    page["value"][0].clone()
+}
+
+async fn give_a_name_and_reasons(deployment: &mut Deployment) {
+    create(deployment, json!({"backoffSeconds": [0]})).await;
+    let name = "w".repeat(128);
+    let mut worker = deployment.open(&worker_token()).await;
+    worker
+        .expect(with(subscribe(1, 1), "worker", name.as_str()), "ok")
+        .await;
+    worker.expect(publish("in", 2, "task"), "ok").await;
+    let first = worker.message().await;
+    assert_eq!(only_message(deployment, "leased").await["worker"], name);
+
+    let abandon = |reason: &str| with(settle(3, &first, "abandon"), "reason", reason);
+    worker.expect(abandon("timeout"), "ok").await;
+    worker.expect(abandon("timeout"), "Duplicate").await;
+    worker.expect(abandon("other"), "PayloadMismatch").await;
+
+    let second = worker.message().await;
+    let reason = "r".repeat(1024);
+    let entry = json!({
+        "subscription": "jobs", "delivery": second["delivery"]["id"], "outcome": "deadLetter", "reason": reason,
+    });
+    let transaction = json!({"type": "transaction", "ackId": 4, "settle": [entry]});
+    worker.expect(transaction, "ok").await;
+    assert_eq!(only_message(deployment, "dead").await["reason"], reason);
+}
+
+on_every_store!(
+    operators_see_the_name_of_a_worker_and_its_last_reason,
+    give_a_name_and_reasons
+);
+
+/// Asserts that the next frame ends the worker with the error `name`.
+async fn expect_unsubscribed(worker: &mut Client, name: &str) {
+    let notice = worker.read().await;
+    assert_eq!(notice["type"], "system", "{notice}");
+    assert_eq!(notice["event"], "unsubscribed", "{notice}");
+    assert_eq!(notice["subscription"], "jobs", "{notice}");
+    assert_eq!(notice["error"]["name"], name, "{notice}");
+}
+
+/// Starts a new epoch of the producer `p`, and opens a worker's session that has it.
+async fn open_new_instance(deployment: &Deployment) -> Client {
+    let response = deployment
+        .rest("POST", "producers/p/:fence", |request| request)
+        .await;
+    let body = response.json();
+    let role = format!("oncewire.producer.{}", body["producer"].as_str().unwrap());
+    deployment.open(&worker_token().role(&role)).await
+}
+
+async fn stay_connected_after_a_fence(deployment: &mut Deployment) {
+    create(deployment, json!({})).await;
+    let mut old = open_new_instance(deployment).await;
+    old.expect(subscribe(1, 5), "ok").await;
+
+    let mut new = open_new_instance(deployment).await;
+    new.expect(publish("in", 1, "task"), "ok").await;
+    expect_unsubscribed(&mut old, "Stale").await;
+    old.expect(subscribe(2, 5), "Stale").await;
+
+    new.expect(subscribe(2, 5), "ok").await;
+    let message = new.message().await;
+    assert_eq!(message["delivery"]["attempt"], 1);
+    new.expect(settle(3, &message, "complete"), "ok").await;
+    assert!(old.texts().await.is_empty());
+}
+
+on_every_store!(
+    a_fenced_worker_that_stays_connected_gets_no_jobs_and_is_told,
+    stay_connected_after_a_fence
+);
+
+async fn delete_and_create_again(deployment: &mut Deployment) {
+    create(deployment, json!({})).await;
+    let mut worker = deployment.open(&worker_token()).await;
+    worker.expect(subscribe(1, 5), "ok").await;
+
+    deployment
+        .rest("DELETE", "subscriptions/jobs", |request| request)
+        .await;
+    create(deployment, json!({})).await;
+    expect_unsubscribed(&mut worker, "NotFound").await;
+    worker.expect(publish("in", 2, "task"), "ok").await;
+    wait_for(deployment, "waiting", 1).await;
+    assert!(worker.texts().await.is_empty());
+
+    worker.expect(subscribe(3, 5), "ok").await;
+    assert_eq!(worker.message().await["data"], "task");
+}
+
+on_every_store!(
+    a_worker_is_told_when_its_subscription_is_deleted_and_created_again,
+    delete_and_create_again
 );

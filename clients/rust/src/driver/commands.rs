@@ -42,10 +42,12 @@ impl Driver {
             Command::Subscribe {
                 name,
                 credit,
+                worker_name,
                 jobs,
                 reply,
             } => {
-                self.workers.subscribe(session, name, credit, jobs, reply);
+                self.workers
+                    .subscribe(session, name, credit, worker_name, jobs, reply);
             }
             Command::AbandonJob(delivery) => self.workers.abandon(session, &delivery),
             Command::Watch(group, roster, reply) => {

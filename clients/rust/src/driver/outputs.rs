@@ -396,7 +396,7 @@ impl Driver {
         }
     }
 
-    /// Handles the gateway's response to an invocation or to a request of a stream.
+    /// Handles the gateway's response to an invocation or to a request of a stream, or its notice to a worker.
     fn on_response(&mut self, response: Downstream) {
         let session = &mut self.session;
         match response {
@@ -424,6 +424,13 @@ impl Driver {
             }
             Downstream::StreamClosed { stream_id, error } => {
                 self.streams.on_closed(session, &stream_id, error)
+            }
+            Downstream::Unsubscribed {
+                subscription,
+                error,
+            } => {
+                self.workers
+                    .on_unsubscribed(session, &subscription, Error::refused(error));
             }
             _ => {}
         }

@@ -17,6 +17,8 @@ const RENEWALS_PER_LEASE: u64 = 3;
 struct Worker {
     /// The number of leases that the worker asks to have at a time.
     credit: u32,
+    /// The name by which operators recognize the worker.
+    name: Option<String>,
     jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
     /// The reply to `Client::subscribe`. Taken when the gateway first accepts or refuses a `subscribe`.
     reply: Option<Reply<()>>,
@@ -73,6 +75,7 @@ impl Workers {
                 delivery,
                 outcome: Outcome::Abandon,
                 delay_seconds: None,
+                reason: None,
             };
             session.submit(
                 Upstream::Settle {
@@ -103,6 +106,7 @@ impl Workers {
         session: &mut Session,
         name: String,
         credit: u32,
+        worker_name: Option<String>,
         jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
         reply: Reply<()>,
     ) {
@@ -126,6 +130,7 @@ impl Workers {
         }
         let mut worker = Worker {
             credit,
+            name: worker_name,
             jobs,
             reply: Some(reply),
             ack_id: None,
@@ -182,13 +187,27 @@ impl Workers {
             Err(_) => return,
         };
         worker.is_subscribed = true;
-        if let Some(reply) = worker.reply.take() {
-            session.reply(reply, result.clone());
+        let reply = worker.reply.take();
+        if let Err(error) = &result {
+            // The gateway has accepted this same request before, so the subscription, the role or the
+            // producer epoch is gone, and the leases with it.
+            if reply.is_none() && error.name() != Some(ErrorName::InternalServerError) {
+                self.cancel_jobs(session, name);
+            }
+            self.end_worker(session, name, error.clone());
         }
-        if let Err(error) = result
-            && let Some(Worker { jobs, .. }) = self.workers.remove(name)
-        {
-            session.notify(move || drop(jobs.send(Err(error))));
+        if let Some(reply) = reply {
+            session.reply(reply, result);
+        }
+    }
+
+    /// Handles the gateway's notice that the session is no longer a worker of the subscription `name`.
+    pub fn on_unsubscribed(&mut self, session: &mut Session, name: &str, error: Error) {
+        self.cancel_jobs(session, name);
+        // A notice that precedes the ack of a worker's `subscribe` is about an earlier `subscribe`.
+        let worker = self.workers.get(name);
+        if worker.is_some_and(|worker| worker.is_subscribed) {
+            self.end_worker(session, name, error);
         }
     }
 
@@ -369,6 +388,20 @@ impl Workers {
             .min();
     }
 
+    /// Cancels the jobs of the subscription `name`, whose leases can no longer be renewed or settled.
+    fn cancel_jobs(&mut self, session: &mut Session, name: &str) {
+        self.leases
+            .retain(|_, lease| lease.delivery.subscription != name);
+        session.is_dirty = true;
+    }
+
+    /// Removes the worker of the subscription `name`, and passes `error` to the application.
+    fn end_worker(&mut self, session: &mut Session, name: &str, error: Error) {
+        if let Some(Worker { jobs, .. }) = self.workers.remove(name) {
+            session.notify(move || drop(jobs.send(Err(error))));
+        }
+    }
+
     /// Moves `next_deadline` to the timer's deadline, if that is earlier.
     fn schedule(&mut self, timer: Timer) {
         self.next_deadline = self.next_deadline.into_iter().chain(timer.deadline()).min();
@@ -388,6 +421,7 @@ fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
     let request = Upstream::Subscribe {
         subscription: name.to_owned(),
         credit: worker.credit,
+        worker: worker.name.clone(),
         ack_id: None,
     };
     worker.ack_id = Some(session.submit(request, Origin::Subscribe));
@@ -430,6 +464,7 @@ fn settle_request(delivery: &Delivery, outcome: Outcome) -> Upstream {
             delivery: id,
             outcome,
             delay_seconds: None,
+            reason: None,
         },
         ack_id: None,
     }

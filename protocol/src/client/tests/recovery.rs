@@ -258,3 +258,14 @@ fn a_client_can_be_stopped_during_and_between_connection_attempts() {
     harness.wait_ms(100_000);
     harness.expect(&[]);
 }
+
+#[test]
+fn the_notice_to_a_former_worker_is_forwarded() {
+    let mut harness = Harness::connected();
+    harness.receive(
+        r#"{"type":"system","event":"unsubscribed","subscription":"q","error":{"name":"Stale","message":"m"}}"#,
+    );
+    harness.expect(&[
+        r#"Unsubscribed { subscription: "q", error: AckError { name: Stale, message: "m" } }"#,
+    ]);
+}

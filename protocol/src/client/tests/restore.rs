@@ -121,6 +121,7 @@ fn a_full_backlog_is_retried_with_backoff_and_does_not_hold_up_settlements() {
         delivery,
         outcome: wire::Outcome::Complete,
         delay_seconds: None,
+        reason: None,
     };
     harness.request(Upstream::Settle {
         settle,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::log::{
     Assigned, Audience, Body, HandlerReply, MessageRecord, MessageRef, PresenceMessage, Published,
-    QueuedMessage, Selection, Sent, Streamed, Time, Transaction,
+    Selection, Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -160,33 +160,6 @@ impl<'a> MessageSource<'a> {
     pub fn queued_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
         self.group_parts()
             .take_while(move |_| !matches!(self, Self::Streamed(_)))
-    }
-
-    /// Returns a group message of the record with timestamp `time`, as a subscription first delivers it.
-    /// `origin` holds the record's offset and the message's index in it. Returns `None` if there is no such
-    /// message, or it is not sent to a group.
-    pub fn queued_message(self, origin: MessageRef, time: Time) -> Option<QueuedMessage> {
-        let (
-            Message {
-                sender,
-                payload,
-                metadata,
-                ..
-            },
-            _,
-        ) = self.message(origin.part, time)?;
-        let Sender::Group { group, user_id } = sender else {
-            return None;
-        };
-        Some(QueuedMessage {
-            origin,
-            published_at: time,
-            attempt: 1,
-            group,
-            user_id,
-            payload,
-            metadata,
-        })
     }
 }
 

@@ -22,6 +22,7 @@ pub mod reports;
 pub mod retention;
 pub mod retry_guard;
 pub mod rules;
+pub mod starts;
 pub mod state;
 pub mod streams;
 pub mod subscriptions;
@@ -92,6 +93,7 @@ macro_rules! features {
 // * `rules` and `subscriptions` precede `retention`, because they decide whether the log is retained.
 features! {
     rules { state: HubRules, }
+    starts { state: Starts, }
     dedup { state: RequestWindow, live: PendingRequests, }
     ack_floor { live: AckFloors, }
     webhooks { live: Notifications, }

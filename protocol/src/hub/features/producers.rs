@@ -1,7 +1,7 @@
 //! Producer fencing: once a producer has a new epoch, records that carry an older epoch of that producer are
 //! ignored.
 //!
-//! A producer's epoch is the offset of the `Producer` record that started it.
+//! A producer's epoch is the serial number of the `Producer` record that started it: see `starts`.
 //!
 //! The epoch is checked only by the fold, and not before the append, because a gateway may lag behind the
 //! log. A lagging gateway could refuse a request wrongly in two ways:
@@ -36,16 +36,16 @@ impl Producers {
     /// Returns true if `epoch` is its producer's current one. An unknown producer has no current epoch, so
     /// removing a producer fences all its instances.
     fn is_current(&self, epoch: ProducerEpoch) -> bool {
-        self.0.get(&epoch.name_hash) == Some(&epoch.offset)
+        self.0.get(&epoch.name_hash) == Some(&epoch.serial)
     }
 }
 
 impl State for Producers {
     fn save(&self, checkpoint: &mut HubCheckpoint) {
-        for (&name_hash, &offset) in &self.0 {
+        for (&name_hash, &serial) in &self.0 {
             checkpoint
                 .producers
-                .push(ProducerEpoch { name_hash, offset });
+                .push(ProducerEpoch { name_hash, serial });
         }
     }
 
@@ -53,17 +53,17 @@ impl State for Producers {
         let epochs = stored.hub.producers.iter();
         Some(Self(
             epochs
-                .map(|epoch| (epoch.name_hash, epoch.offset))
+                .map(|epoch| (epoch.name_hash, epoch.serial))
                 .collect(),
         ))
     }
 
-    /// A publish must present the current epoch, if any. A new producer must fit within `PRODUCERS_MAX`.
+    /// A publish or a worker must present the current epoch, if any. A new producer must fit within `PRODUCERS_MAX`.
     #[inline]
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
         let producers = &state.producers;
         if let Some(epoch) = entry.record.producer
-            && matches!(entry.record.body, Body::Message(_))
+            && entry.record.body.is_fenceable()
             && !producers.is_current(epoch)
         {
             return Err(IgnoreReason::Rejected(Rejection::Fenced));
@@ -86,7 +86,8 @@ impl State for Producers {
         if producer.is_removed {
             state.producers.0.remove(&producer.name_hash);
         } else {
-            state.producers.0.insert(producer.name_hash, entry.offset.0);
+            let serial = state.starts.serial_of(entry.offset);
+            state.producers.0.insert(producer.name_hash, serial);
         }
     }
 

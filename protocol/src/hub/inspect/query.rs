@@ -5,8 +5,8 @@ use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandId, HistorySize, HistoryView, HolderCounts, Hub, PageError, PageReader, Purpose,
-    RulesStatus, SessionHandle, SubscriptionDetails, SubscriptionStatus,
+    Backlogs, CommandId, CommandResult, HistorySize, HistoryView, HolderCounts, Hub, PageError,
+    PageReader, Purpose, RulesStatus, SessionHandle, SubscriptionDetails, SubscriptionStatus,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
@@ -113,14 +113,32 @@ impl Hub {
 
     /// Returns the number of subscriptions.
     pub fn subscription_count(&self) -> usize {
-        self.state
-            .subscriptions()
-            .map_or(0, |subscriptions| subscriptions.len())
+        self.state.subscriptions.len()
+    }
+
+    /// Returns the means to list, replay and check the subscriptions' messages.
+    pub fn backlogs(&self) -> Backlogs<'_> {
+        Backlogs {
+            state: &self.state,
+            config: &self.config,
+            epoch: self.epoch,
+        }
     }
 
     /// Returns a subscription's settings and counts.
     pub fn subscription(&self, name: &SubscriptionName) -> Option<SubscriptionStatus> {
         Some(self.status_of(self.state.subscriptions()?.get(name)?))
+    }
+
+    /// Returns the subscriptions that need an operator: they have lost messages, or are stalled.
+    pub fn degraded_subscriptions(&self) -> Vec<SubscriptionName> {
+        let mut names = Vec::new();
+        for subscription in self.state.subscriptions.iter() {
+            if subscription.is_degraded(&self.budget) {
+                names.push(subscription.name().clone());
+            }
+        }
+        names
     }
 
     /// Returns the name of the subscription that the record at `created` has created, if it still exists.
@@ -134,18 +152,15 @@ impl Hub {
         after: Option<&SubscriptionName>,
         count_max: usize,
     ) -> Vec<SubscriptionStatus> {
-        let subscriptions = self
-            .state
-            .subscriptions()
-            .into_iter()
-            .flat_map(|all| all.named_after(after));
-        subscriptions
+        self.state
+            .subscriptions
+            .named_after(after)
             .take(count_max)
             .map(|subscription| self.status_of(subscription))
             .collect()
     }
 
-    /// Returns the same as [`Hub::subscription`], together with the open messages and the workers.
+    /// Returns the same as [`Hub::subscription`], together with the leases and the workers.
     pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
         let subscription = self.state.subscriptions()?.get(name)?;
         Some(SubscriptionDetails::new(
@@ -155,12 +170,7 @@ impl Hub {
     }
 
     fn status_of(&self, subscription: &Subscription) -> SubscriptionStatus {
-        SubscriptionStatus::new(
-            subscription,
-            &self.state,
-            self.epoch,
-            self.config.is_log_in_memory,
-        )
+        SubscriptionStatus::new(subscription, &self.state, self.epoch, &self.budget)
     }
 
     /// Returns the number of open streams in the whole hub.
@@ -261,6 +271,14 @@ impl Hub {
     /// again.
     pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
         matches!(self.state.dedup.look_up(key, now), Lookup::Duplicate(_))
+    }
+
+    /// Returns the outcome that a command with this key would get at `now` without being executed, or `None` if
+    /// it would be executed.
+    pub fn known_outcome(&self, key: &IdempotencyKey, now: Time) -> Option<CommandResult> {
+        self.features
+            .dedup
+            .known_outcome(key, self.state.dedup.look_up(key, now))
     }
 
     /// Returns the `AppendKey` that identifies the record which the hub has proposed for the command `id`.

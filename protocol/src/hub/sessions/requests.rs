@@ -4,7 +4,6 @@
 //! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
-use crate::hub::features::subscriptions::backpressure::BacklogLimit;
 use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
@@ -147,10 +146,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             || join.outbox.lock().free_capacity(),
         )
     };
-    let admission =
-        ctx.backpressure
-            .admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory);
-    let oversized = admission.as_ref().and_then(|admission| admission.oversized);
+    let admission = ctx
+        .backpressure
+        .admission(ctx.state, ctx.proposer, ctx.config);
     let mut check_backlog = admission.map(|mut admission| {
         move |body: &Body, has_ack_id: bool| {
             admission
@@ -163,8 +161,6 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         check_backlog: check_backlog
             .as_mut()
             .map(|check| check as &mut BacklogCheck),
-        stream_refusal: oversized
-            .map(|subscription| BacklogLimit::Bytes.to_ack_error(subscription.name())),
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)

@@ -2,12 +2,16 @@
 
 use super::harness::*;
 use super::workers::{put, settle, settling, status, subscribe, world_with};
-use crate::hub::{Action, BacklogFull, BacklogLimit, CommandError};
-use crate::log::{BacklogPolicy, FailureCertainty, Permission, ReserveClass, SubscriptionSettings};
+use crate::hub::{Action, BacklogFull, BacklogLimit, CommandError, HubConfig};
+use crate::log::{
+    FailureCertainty, MessageState, Permission, PurgeTarget, ReserveClass, SubscriptionSettings,
+};
 use crate::session::STRICT_RETRY_WAIT_MS;
 use crate::wire::{Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream};
 
 const BYTES_MAX: u64 = 100_000;
+/// The size with which an empty message to a group with a name of two bytes counts.
+const MESSAGE_BYTES: usize = 50;
 
 fn with_backlog_max(backlog_max: u64) -> (World, Client) {
     world_with(
@@ -19,23 +23,25 @@ fn with_backlog_max(backlog_max: u64) -> (World, Client) {
     )
 }
 
-/// Returns a world whose subscription has one message, and behind it more log than it may keep.
-fn at_the_byte_limit() -> (World, Client) {
-    let settings_of_jobs = SubscriptionSettings {
-        backlog_bytes_max: BYTES_MAX,
+fn byte_limit(backlog_bytes_max: u64) -> SubscriptionSettings {
+    SubscriptionSettings {
+        backlog_bytes_max,
         ..Default::default()
-    };
-    let (mut world, client) = world_with(settings(), settings_of_jobs);
-    world.round_trip(&client, publish(1, "in", "a"));
-    assert_eq!(
-        acks(
-            &mut world,
-            &client,
-            [publish(2, "other", &"x".repeat(BYTES_MAX as usize))]
-        ),
-        ["ack 2"]
-    );
+    }
+}
+
+/// Returns a world whose subscription has two messages, which together are exactly at its limit.
+fn at_the_byte_limit() -> (World, Client) {
+    let (mut world, client) = world_with(settings(), byte_limit(BYTES_MAX));
+    let text = "x".repeat(BYTES_MAX as usize / 2 - MESSAGE_BYTES);
+    let requests = [publish(1, "in", &text), publish(2, "in", &text)];
+    assert_eq!(acks(&mut world, &client, requests), ["ack 1", "ack 2"]);
+    assert_eq!(status(&world).backlog_bytes, BYTES_MAX);
     (world, client)
+}
+
+fn jobs() -> SubscriptionName {
+    SubscriptionName::new("jobs").unwrap()
 }
 
 /// Sends requests in one read, and returns their acks.
@@ -168,7 +174,7 @@ fn a_publish_without_ack_id_and_the_output_of_a_completion_are_exempt() {
         acks(&mut world, &ann, [renewing, completing]),
         ["ack 3 TooManyRequests", "ack 3"]
     );
-    assert_eq!(status(&world).waiting + status(&world).outstanding, 3);
+    assert_eq!(status(&world).waiting + status(&world).outstanding(), 3);
 }
 
 #[test]
@@ -254,62 +260,132 @@ fn the_order_after_a_failure_holds_if_the_retry_finds_the_backlog_full() {
 }
 
 #[test]
-fn the_byte_limit_refuses_all_publishes_until_a_worker_catches_up() {
-    let (mut world, ann) = at_the_byte_limit();
-    let log_len = world.log.len();
-    let requests = [
-        publish(3, "other", "b"),
-        publish(None, "other", "c"),
-        transaction(4, &[("other", "d")], None),
-    ];
-    assert_eq!(
-        acks(&mut world, &ann, requests),
-        ["ack 3 InternalServerError", "ack 4 InternalServerError"]
-    );
-    let start = StreamAction::Start(Box::new(StreamOptions::new(group("other"))));
-    let stream = Upstream::Stream {
-        stream_id: StreamId::new("s"),
-        action: start,
-        ack_id: Some(5),
-    };
-    assert_eq!(
-        acks(&mut world, &ann, [stream]),
-        ["ack 5 InternalServerError"]
-    );
-    let refused = world.execute(send_action(to_group("other"), "e"));
-    assert_eq!(
-        (refused, world.log.len()),
-        (Err(refusal(&world, BacklogLimit::Bytes)), log_len)
-    );
-
-    assert_eq!(acks(&mut world, &ann, [subscribe(6, 1)]), ["ack 6"]);
-    let commit = settling(
-        &world,
-        transaction(7, &[("out", "result")], None),
-        Outcome::Complete,
-    );
-    assert_eq!(acks(&mut world, &ann, [commit]), ["ack 7"]);
-    let retries = [publish(8, "other", "overtakes"), publish(3, "other", "b")];
-    assert_eq!(
-        acks(&mut world, &ann, retries),
-        ["ack 8 InternalServerError", "ack 3"]
-    );
+fn the_traffic_of_other_groups_does_not_count_against_the_byte_limit() {
+    let (mut world, ann) = world_with(settings(), byte_limit(BYTES_MAX));
+    world.round_trip(&ann, publish(1, "in", "a"));
+    let bob = world.open("bob");
+    for _ in 0..209 {
+        world.send_from_app(to_group("chat"), &"x".repeat(10_000));
+        world.send(&bob, [join(None, "room"), leave(None, "room")]);
+    }
+    assert_eq!(status(&world).backlog_bytes, MESSAGE_BYTES as u64 + 1);
+    assert_eq!(acks(&mut world, &ann, [publish(2, "in", "b")]), ["ack 2"]);
 }
 
 #[test]
-fn the_byte_limit_holds_after_a_restart_and_ends_with_a_change_of_the_subscription() {
-    let skipping = SubscriptionSettings {
-        backlog_bytes_max: BYTES_MAX,
-        on_backlog_full: BacklogPolicy::Skip,
+fn the_byte_limit_refuses_publishes_to_the_own_groups_only_also_without_an_ack_id() {
+    let (mut world, ann) = at_the_byte_limit();
+    let log_len = world.log.len();
+    let requests = [
+        publish(3, "in", "b"),
+        publish(None, "in", "c"),
+        transaction(4, &[("other", "d"), ("in", "d")], None),
+    ];
+    assert_eq!(
+        acks(&mut world, &ann, requests),
+        ["ack 3 TooManyRequests", "ack 4 TooManyRequests"]
+    );
+    let refused = world.execute(send_action(to_group("in"), "e"));
+    assert_eq!(refused, Err(refusal(&world, BacklogLimit::Bytes)));
+    assert_eq!(world.log.len(), log_len);
+
+    let start = StreamAction::Start(Box::new(StreamOptions::new(group("in"))));
+    let stream = Upstream::Stream {
+        stream_id: StreamId::new("s"),
+        action: start,
+        ack_id: Some(6),
+    };
+    assert_eq!(
+        acks(&mut world, &ann, [publish(5, "other", "f")]),
+        ["ack 5"]
+    );
+    assert_eq!(acks(&mut world, &ann, [stream]), ["ack 6"]);
+    world.send_from_app(to_group("other"), "g");
+}
+
+#[test]
+fn the_worker_of_a_full_queue_sends_its_results_and_its_follow_up_work() {
+    let (mut world, ann) = at_the_byte_limit();
+    let requests = [subscribe(3, 1), publish(4, "out", "result")];
+    assert_eq!(acks(&mut world, &ann, requests), ["ack 3", "ack 4"]);
+    let follow_up = |outcome| settling(&world, transaction(5, &[("in", "c")], None), outcome);
+    let requests = [follow_up(Outcome::Abandon), follow_up(Outcome::Complete)];
+    assert_eq!(
+        acks(&mut world, &ann, requests),
+        ["ack 5 TooManyRequests", "ack 5"]
+    );
+    assert_eq!(acks(&mut world, &ann, [publish(6, "in", "d")]), ["ack 6"]);
+}
+
+#[test]
+fn appends_in_flight_count_against_the_byte_limit() {
+    for (bytes_max, second) in [(51, "ack 2 TooManyRequests"), (52, "ack 2")] {
+        let (mut world, ann) = world_with(settings(), byte_limit(bytes_max));
+        let requests = [publish(1, "in", "a"), publish(2, "in", "b")];
+        assert_eq!(acks(&mut world, &ann, requests), ["ack 1", second]);
+    }
+}
+
+#[test]
+fn a_dead_letter_counts_against_the_byte_limit_but_not_against_the_number() {
+    let limits = SubscriptionSettings {
+        backlog_max: Some(1),
+        ..byte_limit(102)
+    };
+    let (mut world, ann) = world_with(settings(), limits);
+    acks(&mut world, &ann, [subscribe(1, 1)]);
+    for ack_id in [2, 3] {
+        world.send_from_app(to_group("in"), "a");
+        world.round_trip(&ann, settle(&world, ack_id, Outcome::DeadLetter));
+    }
+    let refused = world.execute(send_action(to_group("in"), "b"));
+    assert_eq!(refused, Err(refusal(&world, BacklogLimit::Bytes)));
+}
+
+#[test]
+fn when_all_backlogs_fill_their_share_of_the_store_only_the_larger_ones_refuse() {
+    let config = HubConfig {
+        backlogs_bytes_max: 1_000,
+        ..settings()
+    };
+    let (mut world, _) = world_with(config, SubscriptionSettings::default());
+    let small = SubscriptionSettings {
+        groups: vec!["sm".to_owned()],
         ..Default::default()
     };
-    let delete = Action::delete_subscription(SubscriptionName::new("jobs").unwrap());
-    for change in [put(SubscriptionSettings::default()), put(skipping), delete] {
+    let name = SubscriptionName::new("small").unwrap();
+    world
+        .execute(Action::put_subscription(name, small, Default::default()))
+        .unwrap();
+    let text = "x".repeat(100 - MESSAGE_BYTES);
+    for _ in 0..10 {
+        world.send_from_app(to_group("in"), &text);
+    }
+    let refused = world.execute(send_action(to_group("in"), &text));
+    assert_eq!(refused, Err(refusal(&world, BacklogLimit::Store)));
+
+    world.restart_from_checkpoint();
+    for _ in 0..5 {
+        world.send_from_app(to_group("sm"), &text);
+    }
+    assert!(world.execute(send_action(to_group("sm"), &text)).is_err());
+    world.execute(Action::delete_subscription(jobs())).unwrap();
+    world.send_from_app(to_group("sm"), &text);
+}
+
+#[test]
+fn the_byte_limit_holds_after_a_trim_and_a_restart_until_the_operator_acts() {
+    for change in [
+        put(byte_limit(BYTES_MAX + 1)),
+        Action::purge(jobs(), PurgeTarget::State(MessageState::Waiting)),
+        Action::delete_subscription(jobs()),
+    ] {
         let (mut world, _) = at_the_byte_limit();
+        world.trim();
         world.restart_from_checkpoint();
-        assert!(world.execute(send_action(to_group("other"), "b")).is_err());
+        assert!(world.execute(send_action(to_group("in"), "b")).is_err());
         world.execute(change).unwrap();
-        world.execute(send_action(to_group("other"), "b")).unwrap();
+        world.send_from_app(to_group("in"), "b");
     }
 }
 

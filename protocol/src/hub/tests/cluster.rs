@@ -1,6 +1,7 @@
 //! A test harness for several gateways that share one log.
 
 use std::ops::{Index, IndexMut};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use super::harness::*;
@@ -43,7 +44,12 @@ impl Cluster {
     }
 
     pub fn with_budget(nodes: usize, settings: HubConfig, budget_bytes: usize) -> Self {
-        let node = |_| World::before_first_start(settings.clone(), budget_bytes);
+        let store = Rc::default();
+        let node = |_| {
+            let mut node = World::before_first_start(settings.clone(), budget_bytes);
+            node.store = Rc::clone(&store);
+            node
+        };
         let mut cluster = Self {
             nodes: (0..nodes).map(node).collect(),
             log: Vec::new(),
@@ -124,14 +130,19 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.catch_up(node));
     }
 
-    /// Stores and applies appends until none is pending, then checks that all nodes have the same state.
+    /// Stores and applies appends, and serves I/O, until none is pending. Then checks that all nodes have the
+    /// same state.
     pub fn commit_all(&mut self) {
-        self.catch_up_all();
-        while let Some(node) = (0..self.nodes.len()).find(|node| !self[*node].appends.is_empty()) {
-            self.store_next_append(node);
+        loop {
             self.catch_up_all();
+            if let Some(node) = self.nodes.iter().position(|node| !node.appends.is_empty()) {
+                self.store_next_append(node);
+            } else if let Some(node) = self.nodes.iter_mut().find(|node| !node.io.is_empty()) {
+                node.serve_io();
+            } else {
+                return self.expect_equal_folds();
+            }
         }
-        self.expect_equal_folds();
     }
 
     /// Asserts that all unfenced nodes have the same state, ignoring sequence acks that are not in the log.

@@ -13,7 +13,7 @@ use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, st
 use crate::log::{
     AckRecord, AppendKey, Audience, Body, CHUNKS, ClusterRecord, CommandRecord, Configured,
     HandlerState, HistoryRecord, Key, MessageRecord, Permission, Published, RequestDigest, Rules,
-    Selection, Sent, SessionRecord, SubscriptionRecord, WebhookRecord,
+    Selection, Sent, SessionRecord, WebhookRecord,
 };
 use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
@@ -229,6 +229,8 @@ struct ModelHub {
     /// The id, payload and time of each remembered message.
     ids: Vec<(String, String, Time)>,
     epochs: BTreeMap<u64, u64>,
+    /// The difference between a serial number and its offset.
+    shift: u64,
     published: u64,
     suppressed: u64,
     owed: u64,
@@ -265,7 +267,7 @@ impl ModelHub {
         }
         if record
             .producer
-            .is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.offset))
+            .is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.serial))
         {
             return false;
         }
@@ -346,6 +348,10 @@ fn model_fold(log: &Log) -> Outcome {
         }
         seen.push(*boot);
         hub.time = hub.time.max(record.time);
+        if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
+            let shift = (hub.time.0 * 1_000).saturating_sub(offset_of(index).0);
+            hub.shift = hub.shift.max(shift);
+        }
         if let Some(request) = request.filter(|request| requests.contains(&request.digest)) {
             hub.suppressed += u64::from(!refused.contains(&request.digest));
             continue;
@@ -483,12 +489,7 @@ fn model_fold(log: &Log) -> Outcome {
             ) => {}
             Body::Command(CommandRecord::Refused(_))
             | Body::History(HistoryRecord::HistoryDeleted(_) | HistoryRecord::LogStart(_)) => {}
-            Body::Subscription(
-                SubscriptionRecord::Changed(_)
-                | SubscriptionRecord::Worker(_)
-                | SubscriptionRecord::Assigned(_)
-                | SubscriptionRecord::Advanced(_),
-            ) => {}
+            Body::Subscription(_) => {}
             Body::Configured(Configured { previous, .. }) if *previous != hub.configured_offset => {
             }
             Body::Configured(Configured { rules, .. }) => {
@@ -500,7 +501,9 @@ fn model_fold(log: &Log) -> Outcome {
                 _ = hub.epochs.remove(&producer.name_hash)
             }
             Body::Producer(producer) => {
-                _ = hub.epochs.insert(producer.name_hash, offset_of(index).0)
+                _ = hub
+                    .epochs
+                    .insert(producer.name_hash, offset_of(index).0 + hub.shift)
             }
             Body::Ack(AckRecord::Report(report)) => {
                 hub.suppressed += report.suppressed;

@@ -3,19 +3,22 @@
 //! Nothing runs in the background. The test decides when an append is stored or fails, and when stored
 //! records are applied.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::super::*;
+use super::store::Store;
+use super::subscriptions::subscription_summary;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     AckRecord, Audience, Body, CheckpointChange, ClusterRecord, CommandRecord, DeliveryCounts,
     Disconnected, EndReason, FailureCertainty, HandlerReply, HistoryRecord, IdempotencyKey,
     LogEpoch, MessageIdRules, MessageRecord, Permission, PresenceNotification, ProducerEpoch,
-    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
-    SubscriptionRecord, WebhookRecord, WorkerChange,
+    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, WebhookRecord,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
@@ -71,8 +74,10 @@ pub(super) struct World {
     pub open_results: BTreeMap<OpenId, Result<Attachment, OpenError>>,
     pub command_results: BTreeMap<CommandId, Result<CommandOutcome, CommandError>>,
     pub pull_results: BTreeMap<CommandId, PullResult>,
-    /// Scans that the test has not carried out, oldest first.
-    pub scans: VecDeque<Box<LogScan>>,
+    /// The reads, page writes and sweeps that the test has not served, oldest first.
+    pub io: VecDeque<Output>,
+    /// The gateways of a cluster share it.
+    pub store: Rc<RefCell<Store>>,
     /// Event handler calls that await a response, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
     pub aborted_calls: Vec<CallId>,
@@ -134,7 +139,8 @@ impl World {
             open_results: BTreeMap::new(),
             command_results: BTreeMap::new(),
             pull_results: BTreeMap::new(),
-            scans: VecDeque::new(),
+            io: VecDeque::new(),
+            store: Rc::default(),
             calls: VecDeque::new(),
             aborted_calls: Vec::new(),
             checkpoint: BTreeMap::new(),
@@ -215,7 +221,7 @@ impl World {
         self.boots = boot;
         self.appends.clear();
         self.calls.clear();
-        self.scans.clear();
+        self.io.clear();
         self.disconnected.clear();
         self.presence_events.clear();
         self.ended.clear();
@@ -262,7 +268,9 @@ impl World {
                 Output::Pulled { pull, outcome } => {
                     assert!(self.pull_results.insert(pull, outcome).is_none())
                 }
-                Output::Scan(scan) => self.scans.push_back(scan),
+                Output::Read(_) | Output::WritePages(_) | Output::Sweep(_) => {
+                    self.io.push_back(output)
+                }
                 Output::Call { call, event } => self.calls.push_back((call, *event)),
                 Output::Connected(connected) => self.connected.push(*connected),
                 Output::Disconnected(disconnected) => self.disconnected.push(*disconnected),
@@ -306,34 +314,21 @@ impl World {
         self.handle(Input::Records(batch));
     }
 
-    /// Stores and applies appends, and carries out scans, until none is pending.
-    pub fn commit_all(&mut self) {
-        while !self.appends.is_empty() || !self.scans.is_empty() {
-            if self.appends.is_empty() {
-                self.scan_at_most(usize::MAX);
-            } else {
-                self.store();
-                self.apply();
-            }
+    /// Stores and applies appends until none is pending.
+    pub fn commit_appends(&mut self) {
+        while !self.appends.is_empty() {
+            self.store();
+            self.apply();
         }
     }
 
-    /// Carries out the oldest scan. The read fails after `count_max` records, and at once if it begins before
-    /// the log start.
-    pub fn scan_at_most(&mut self, count_max: usize) {
-        let mut scan = self.scans.pop_front().expect("no scan is pending");
-        if self
-            .hub
-            .log_start()
-            .is_some_and(|start| start <= scan.start())
-        {
-            let mut records = (0..)
-                .zip(&self.log)
-                .skip(scan.start().0 as usize)
-                .take(count_max);
-            records.all(|(offset, record)| scan.read(Offset(offset), record));
+    /// Like `commit_appends`, and also serves reads, page writes and sweeps.
+    pub fn commit_all(&mut self) {
+        self.commit_appends();
+        while !self.io.is_empty() {
+            self.serve_io();
+            self.commit_appends();
         }
-        self.handle(Input::Scanned(scan));
     }
 
     /// Like `commit_all`, but also waits out the one pause that bulk joins cause.
@@ -951,19 +946,7 @@ pub(super) fn record_summary(record: &Record) -> String {
             streamed.stream.id,
             streamed.message_count()
         ),
-        Body::Subscription(SubscriptionRecord::Changed(change)) => {
-            format!("subscription {}", change.name)
-        }
-        Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join { .. })) => {
-            "worker joined".to_owned()
-        }
-        Body::Subscription(SubscriptionRecord::Worker(_)) => "worker left".to_owned(),
-        Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
-            format!("assigned {}", assigned.messages.len())
-        }
-        Body::Subscription(SubscriptionRecord::Advanced(advanced)) => {
-            format!("advanced {}", advanced.ended.len())
-        }
+        Body::Subscription(record) => subscription_summary(record),
     };
     match record.body.connection_id() {
         Some(id) => format!("{id} {summary}"),

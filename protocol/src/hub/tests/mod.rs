@@ -40,6 +40,7 @@ mod scheduler;
 mod session_ends;
 mod shared_checkpoints;
 mod sockets;
+mod store;
 mod streams;
 mod subscriptions;
 mod takeovers;

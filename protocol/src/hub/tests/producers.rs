@@ -23,12 +23,12 @@ fn remove(name_hash: u64) -> Action {
 }
 
 fn epoch_of(result: CommandResult) -> Option<ProducerEpoch> {
-    let Ok(CommandOutcome::NewEpoch { offset, .. }) = result else {
+    let Ok(CommandOutcome::NewEpoch { serial, .. }) = result else {
         panic!("{result:?}")
     };
     Some(ProducerEpoch {
         name_hash: FEED,
-        offset: offset.0,
+        serial,
     })
 }
 
@@ -205,9 +205,9 @@ fn a_repeated_fence_gets_its_own_epoch_and_not_that_of_its_successor() {
     let (mut world, ..) = world();
     let [first, waiting] = [(); 2].map(|()| world.request(fence(FEED), request_key(1), false));
     let successor = epoch_of(world.execute(fence(FEED)));
-    let offset = Offset(epoch_of(world.command_results[&first]).unwrap().offset);
+    let serial = epoch_of(world.command_results[&first]).unwrap().serial;
     let repeated = Ok(CommandOutcome::NewEpoch {
-        offset,
+        serial,
         is_duplicate: true,
     });
     assert_eq!(world.command_results[&waiting], repeated);
@@ -267,7 +267,7 @@ fn a_role_that_is_malformed_ambiguous_or_from_another_log_is_fenced() {
         from_roles(&[valid, valid]),
         Some(ProducerEpoch {
             name_hash,
-            offset: 17
+            serial: 17
         })
     );
     assert_eq!(from_roles(&[]), None);

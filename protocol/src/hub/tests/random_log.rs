@@ -230,6 +230,8 @@ pub(super) struct LogWriter {
     configured_offset: Option<Offset>,
     /// All epochs so far, whether current or not.
     epochs: Vec<ProducerEpoch>,
+    /// The difference between a serial number and its offset.
+    shift: u64,
     first_of_boot: usize,
     steps: u64,
 }
@@ -255,6 +257,7 @@ impl LogWriter {
             opened: BTreeMap::new(),
             configured_offset: None,
             epochs: vec![ProducerEpoch::FENCED],
+            shift: 0,
             first_of_boot: 0,
             steps: 0,
         }
@@ -452,6 +455,7 @@ impl LogWriter {
                 self.first_of_boot = self.log.len();
                 self.proposer = Proposer::new(self.boot);
                 let time = Time(n * STEP_MS);
+                self.shift = time.0 * 1_000 - offset_of(self.log.len()).0;
                 let backup = n.is_multiple_of(7).then_some(crate::log::LogEpoch(0));
                 let booted =
                     Hub::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
@@ -554,7 +558,7 @@ impl LogWriter {
             &ExactlyOnceStep::Producer(name_hash, is_removed) => {
                 self.epochs.push(ProducerEpoch {
                     name_hash,
-                    offset: offset.0,
+                    serial: offset.0 + self.shift,
                 });
                 Body::Producer(Producer {
                     name_hash,
@@ -610,7 +614,6 @@ impl LogWriter {
                 let sequence_id = *sequence_id;
                 Body::Message(MessageRecord::Transaction(Transaction {
                     settlements: Vec::new(),
-                    advanced: None,
                     publisher,
                     user_id: None,
                     items: items.collect(),

@@ -244,6 +244,7 @@ fn a_malformed_transaction_is_a_bad_request_and_leaves_its_ack_id_unused() {
             delivery,
             outcome,
             delay_seconds: None,
+            reason: None,
         });
     }
     for request in [

@@ -2,6 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
+use super::subscriptions::fence;
 use crate::hub::{Action, HubConfig, Input, NewSession, SocketEnd, SubscriptionStatus};
 use crate::log::{FailureCertainty, SubscriptionSettings, SubscriptionStart};
 use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
@@ -59,24 +60,26 @@ pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
     Upstream::Subscribe {
         subscription: "jobs".to_owned(),
         credit,
+        worker: None,
         ack_id: Some(ack_id),
     }
 }
 
-/// Returns the settlement of the subscription's oldest open message.
+/// Returns the settlement of the subscription's oldest lease.
 fn settlement(world: &World, outcome: Outcome) -> Settle {
-    let delivery = world.hub.subscription_details(&jobs()).unwrap().open[0]
-        .delivery
+    let delivery = world.hub.subscription_details(&jobs()).unwrap().leases[0]
+        .0
         .to_string();
     Settle {
         subscription: "jobs".to_owned(),
         delivery,
         outcome,
         delay_seconds: None,
+        reason: None,
     }
 }
 
-/// Returns a request that settles the oldest open message.
+/// Returns a request that settles the oldest lease.
 pub(super) fn settle(world: &World, ack_id: u64, outcome: Outcome) -> Upstream {
     Upstream::Settle {
         settle: settlement(world, outcome),
@@ -84,7 +87,7 @@ pub(super) fn settle(world: &World, ack_id: u64, outcome: Outcome) -> Upstream {
     }
 }
 
-/// Returns `transaction`, extended to settle the oldest open message.
+/// Returns `transaction`, extended to settle the oldest lease.
 pub(super) fn settling(world: &World, mut transaction: Upstream, outcome: Outcome) -> Upstream {
     if let Upstream::Transaction { settlements, .. } = &mut transaction {
         settlements.push(settlement(world, outcome));
@@ -120,8 +123,9 @@ fn credit_limits_the_leases_and_outlasts_a_resume() {
 
 #[test]
 fn leases_take_at_most_half_of_the_outbox_but_the_first_always_fits() {
+    // Each message counts as 54 bytes.
     for (messages_max, bytes_max, leases) in
-        [(6, 1_000, 3), (1, 1_000, 1), (100, 16, 2), (100, 4, 1)]
+        [(6, 1_000, 3), (1, 1_000, 1), (100, 216, 2), (100, 4, 1)]
     {
         let config = HubConfig {
             outbox: OutboxLimits {
@@ -382,4 +386,85 @@ fn a_gateway_that_has_not_seen_a_lease_yet_does_not_refuse_its_settlement() {
     cluster[C].send(&colleague, [complete]);
     cluster.commit_all();
     assert_eq!(cluster[C].read_frames(&colleague), ["ack 1"]);
+}
+
+#[test]
+fn a_worker_is_told_that_its_subscription_is_deleted_and_can_subscribe_to_a_new_one() {
+    let (mut cluster, worker) = cluster();
+    cluster
+        .execute(A, Action::delete_subscription(jobs()))
+        .unwrap();
+    cluster
+        .execute(A, put(SubscriptionSettings::default()))
+        .unwrap();
+    cluster
+        .execute(A, send_action(to_group("in"), "a"))
+        .unwrap();
+    assert_eq!(
+        cluster[B].read_frames(&worker),
+        ["unsubscribed jobs NotFound"]
+    );
+    assert_eq!(status(&cluster[B]).workers, 0);
+
+    cluster[B].send(&worker, [subscribe(2, 1)]);
+    cluster.commit_all();
+    assert_eq!(cluster[B].outbox_of("worker"), ["a"]);
+}
+
+#[test]
+fn a_fenced_worker_is_told_and_takes_no_attempt_while_other_workers_go_on() {
+    let (mut world, plain) = world();
+    let producer = fence(&mut world);
+    let zombie = world.open_with(NewSession {
+        producer,
+        ..worker_session("zombie")
+    });
+    assert_eq!(
+        world.round_trip(&zombie, subscribe(1, 9)),
+        ["connected", "ack 1"]
+    );
+    world.round_trip(&plain, subscribe(1, 9));
+
+    fence(&mut world);
+    assert_eq!(world.read_frames(&zombie), ["unsubscribed jobs Stale"]);
+    assert_eq!(world.read_frames(&plain), NOTHING);
+    assert_eq!(world.round_trip(&zombie, subscribe(2, 9)), ["ack 2 Stale"]);
+    send(&mut world, &["a", "b"]);
+    assert_eq!(world.outbox_of("zombie"), NOTHING);
+    assert_eq!(world.outbox_of("worker"), ["a", "b"]);
+}
+
+#[test]
+fn a_workers_name_and_a_reason_are_accepted_up_to_their_limits() {
+    let (mut world, worker) = world();
+    send(&mut world, &["a"]);
+    let named = |bytes| Upstream::Subscribe {
+        subscription: "jobs".to_owned(),
+        credit: 1,
+        worker: Some("w".repeat(bytes)),
+        ack_id: Some(1),
+    };
+    for bytes in [0, 129] {
+        assert_eq!(
+            world.round_trip(&worker, named(bytes)),
+            ["ack 1 BadRequest"]
+        );
+    }
+    assert_eq!(world.round_trip(&worker, named(128))[0], "ack 1");
+    let details = world.hub.subscription_details(&jobs()).unwrap();
+    let name = details.leases[0].1.worker.as_ref().unwrap();
+    assert_eq!(name.as_str(), "w".repeat(128));
+
+    for (bytes, ack) in [(1_025, "ack 2 BadRequest"), (1_024, "ack 2")] {
+        let settle = Settle {
+            reason: Some("r".repeat(bytes)),
+            ..settlement(&world, Outcome::DeadLetter)
+        };
+        let ack_id = Some(2);
+        assert_eq!(
+            world.round_trip(&worker, Upstream::Settle { settle, ack_id }),
+            [ack]
+        );
+    }
+    assert_eq!(status(&world).dead, 1);
 }

@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 
 use super::{
     CHUNKS, CheckpointError, HistoryCheckpoint, PublishCounts, RequestsCheckpoint,
-    RetainedLogCheckpoint, SubscriptionCheckpoint, decode_part, encode_part,
+    RetainedLogCheckpoint, Start, SubscriptionsCheckpoint, decode_part, encode_part,
 };
 use crate::cbor;
 use crate::log::records::decode_record_version;
@@ -61,9 +61,12 @@ pub struct HubCheckpoint {
     /// The open streams, sorted by session and id.
     #[n(12)]
     pub open_streams: Vec<OpenStream>,
-    /// The subscriptions, in the order of their creation.
-    #[n(13)]
-    pub subscriptions: Vec<SubscriptionCheckpoint>,
+    /// The subscriptions. `None` if the hub has never had one.
+    #[cbor(n(13), decode_with = "cbor::strict")]
+    pub subscriptions: Option<SubscriptionsCheckpoint>,
+    /// The latest starts of gateways, oldest first.
+    #[n(14)]
+    pub starts: Vec<Start>,
 }
 
 impl HubCheckpoint {

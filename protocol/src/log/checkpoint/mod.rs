@@ -27,6 +27,7 @@ mod message;
 mod receipts;
 mod requests;
 mod retained_log;
+mod starts;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -45,9 +46,11 @@ pub use requests::{
     REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange,
     RequestsCheckpoint, decode_requests, encode_requests,
 };
-pub use retained_log::{Downtime, LogSpan, OffsetRange, RetainedLogCheckpoint};
+pub use retained_log::{LogSpan, OffsetRange, RetainedLogCheckpoint};
+pub use starts::Start;
 pub use subscriptions::{
-    DeadReason, OpenMessage, OpenState, SubscriptionCheckpoint, SubscriptionCounts, Worker,
+    BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, ReasonRef,
+    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 
 use bytes::Bytes;
@@ -91,6 +94,14 @@ impl MessageRef {
     /// Returns the lowest reference that follows all messages of the record at `offset`.
     pub fn after(offset: Offset) -> Self {
         Self::at(Offset(offset.0.saturating_add(1)))
+    }
+
+    /// Returns the highest reference that precedes the record at `offset`, which must not be 0.
+    pub fn before(offset: Offset) -> Self {
+        Self {
+            offset: Offset(offset.0.saturating_sub(1)),
+            part: u32::MAX,
+        }
     }
 
     /// Returns the reference to the next index in the same record, whether or not such a message exists.

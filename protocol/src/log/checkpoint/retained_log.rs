@@ -25,12 +25,6 @@ pub struct RetainedLogCheckpoint {
     /// The groups of earlier deletions of history that a subscription may still need, by offset.
     #[n(5)]
     pub earlier_deletions: BTreeMap<u64, String>,
-    /// The upper 64 bits of each epoch that a restore has ended, by the offset of the first record after it.
-    #[n(6)]
-    pub ended_epochs: BTreeMap<u64, u64>,
-    /// The downtimes since `start`, oldest first.
-    #[n(7)]
-    pub downtimes: Vec<Downtime>,
 }
 
 /// Consecutive records of the log.
@@ -56,18 +50,4 @@ pub struct OffsetRange {
     /// The last offset, plus one.
     #[n(1)]
     pub end: u64,
-}
-
-/// A period before a start of the gateway, which does not count towards the age of a subscription's messages.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Downtime {
-    /// The offset of the `Booted` record.
-    #[n(0)]
-    pub offset: u64,
-    /// The hub's time at that record, in milliseconds since 1970.
-    #[n(1)]
-    pub end: u64,
-    /// The length of the period, in milliseconds.
-    #[n(2)]
-    pub duration_ms: u64,
 }

@@ -1,10 +1,30 @@
-//! The state of a subscription, as the hub part of a checkpoint stores it. It has no payloads: those stay in
-//! the log.
+//! The state of subscriptions, as the hub part of a checkpoint stores it. It has no payloads or reasons: those
+//! stay in the log or in pages.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 
 use minicbor::{Decode, Encode};
 
-use crate::log::{BootId, DeliveryId, MessageRef, Offset, SubscriptionSettings, Time};
-use crate::wire::{ConnectionId, SubscriptionName};
+use crate::cbor;
+use crate::log::{
+    BootId, DeliveryId, Extent, MessageRef, Offset, ProducerEpoch, SubscriptionSettings, Time,
+};
+use crate::wire::{ConnectionId, SubscriptionName, WorkerName};
+
+/// The state of a hub that has, or once had, a subscription.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct SubscriptionsCheckpoint {
+    /// The subscriptions, in the order of their creation.
+    #[n(0)]
+    pub all: Vec<SubscriptionCheckpoint>,
+    /// The extents that begin at or before this offset take no further items.
+    #[n(1)]
+    pub sealed_at: Offset,
+    /// No page that was planned before this offset can still be committed.
+    #[n(2)]
+    pub page_barrier: Offset,
+}
 
 /// The state of one subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -18,96 +38,140 @@ pub struct SubscriptionCheckpoint {
     /// The offset of the record that created the subscription.
     #[n(2)]
     pub created: Offset,
-    /// The offset of the leader's last record for the subscription, or `created` if there is none. The
-    /// leader's next record is ignored unless it names this offset (R14).
+    /// The offset of the last `Assigned`, `Advanced` or `Purged` record for the subscription, or `created` if
+    /// there is none. The leader's next record is ignored unless it names this offset (R14).
     #[n(3)]
     pub previous: Offset,
-    /// The place in the log from which the subscription's messages are waiting, that is, have not been
-    /// delivered to any worker. Its messages before this place are in `open` or have ended.
+    /// The retention of the messages from before the last change of the settings.
     #[n(4)]
-    pub cursor: MessageRef,
-    /// The place of the newest message published to the subscription since its creation. If there is none,
-    /// the place of the record that created the subscription.
+    pub earlier_retention: EarlierRetention,
+    /// The totals since the subscription was created.
     #[n(5)]
-    pub newest: MessageRef,
-    /// The number of waiting messages. A subscription may start from a place in the log before its own
-    /// creation. The messages that were published before it was created are not counted here.
-    #[n(6)]
-    pub waiting: u64,
-    /// The numbers of messages received, delivered, completed and so on since the subscription was created.
-    #[n(7)]
     pub counts: SubscriptionCounts,
-    /// The open messages, oldest first.
+    /// Where the unfinished messages are stored.
+    #[n(6)]
+    pub backlog: BacklogCheckpoint,
+    /// The leased messages.
+    #[n(7)]
+    pub leases: BTreeMap<DeliveryId, Lease>,
+    /// The messages that wait for their next attempt, by their places.
     #[n(8)]
-    pub open: Vec<OpenMessage>,
-    /// The workers, starting with the one that has waited longest.
+    pub delayed: BTreeMap<MessageRef, OpenMessage>,
+    /// The dead letters, by their places.
     #[n(9)]
+    pub dead: BTreeMap<MessageRef, OpenMessage>,
+    /// The workers, starting with the one that has waited longest.
+    #[n(10)]
     pub workers: Vec<Worker>,
 }
 
-/// A message that has been delivered to a worker, and has not ended: it has not been completed, published
-/// as a dead letter, or skipped (dropped without a dead letter).
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct OpenMessage {
-    /// The id of the latest delivery.
+/// Keeps a lower `retention_seconds` from applying to the messages that were there before it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct EarlierRetention {
+    /// The offset of the last change of the settings.
     #[n(0)]
-    pub delivery: DeliveryId,
-    /// The number of deliveries so far.
+    pub before: Offset,
+    /// The least retention of the messages before that offset, in seconds.
     #[n(1)]
-    pub attempts: u32,
-    /// The time at which the message was published.
+    pub seconds: u32,
+}
+
+/// The index of a subscription's stored items.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct BacklogCheckpoint {
+    /// The subscription's messages from this place on are waiting. Those before it are open, or have ended.
+    #[n(0)]
+    pub cursor: MessageRef,
+    /// The time at which the first waiting message was published. Until the leader has read that message,
+    /// it is the time of the message before it.
+    #[n(1)]
+    pub first_published_at: Time,
+    /// The extents, in the order of their places.
     #[n(2)]
+    pub extents: Vec<Extent>,
+    /// The first place of each extent that could not be read.
+    #[n(3)]
+    pub lost: Vec<MessageRef>,
+}
+
+/// A message that no longer waits, and has not ended: it is leased, delayed or dead. A subscription may
+/// have very many, so the fields are small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct OpenMessage {
+    /// The serial number in the message's key.
+    #[n(0)]
+    pub serial: u64,
+    /// The time at which the message was published.
+    #[n(1)]
     pub published_at: Time,
-    /// The size of the message's payload and metadata, in bytes.
+    /// The time at which its lease or its delay ends, or at which it died.
+    #[n(2)]
+    pub time: Time,
+    /// The size with which it counts against `backlog_bytes_max`.
     #[n(3)]
     pub bytes: u32,
-    /// The session that got the latest delivery, or `None` if a pull did.
+    /// The number of deliveries so far.
     #[n(4)]
-    pub connection_id: Option<ConnectionId>,
-    /// The message's state.
+    pub attempts: u8,
+    /// True if one of its leases has run out.
     #[n(5)]
-    pub state: OpenState,
+    pub has_expired: bool,
+    /// Set if the message is dead.
+    #[cbor(n(6), decode_with = "cbor::strict")]
+    pub cause: Option<DeathCause>,
+    /// The last reason that a worker has given.
+    #[n(7)]
+    pub reason: Option<ReasonRef>,
 }
 
-impl OpenMessage {
-    /// Returns true if a worker has the message.
-    pub fn is_leased(&self) -> bool {
-        matches!(self.state, OpenState::Leased { .. })
-    }
-
-    /// Returns true if the message waits to be published as a dead letter.
-    pub fn is_dead(&self) -> bool {
-        matches!(self.state, OpenState::Dead(_))
-    }
-}
-
-/// The state of an open message.
+/// Refers to the reason of a settlement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-#[cbor(flat)]
-pub enum OpenState {
-    /// A worker has a lease on the message.
+pub struct ReasonRef {
+    /// The offset of the settlement's transaction.
     #[n(0)]
-    Leased {
-        /// The time from which the leader may end the lease.
-        #[n(0)]
-        until: Time,
-    },
-    /// The message waits for its next attempt.
+    pub offset: Offset,
+    /// The number of the transaction's messages, plus the settlement's index.
     #[n(1)]
-    Backoff {
-        /// The time from which it may be delivered again.
-        #[n(0)]
-        until: Time,
-    },
-    /// The message waits to be published as a dead letter.
+    pub part: u16,
+    /// The size with which the reason counts against `backlog_bytes_max`.
     #[n(2)]
-    Dead(#[n(0)] DeadReason),
+    pub bytes: NonZeroU16,
 }
 
-/// The reason why a message becomes a dead letter.
+impl ReasonRef {
+    /// Returns the reason's place.
+    pub fn place(self) -> MessageRef {
+        MessageRef {
+            offset: self.offset,
+            part: self.part.into(),
+        }
+    }
+}
+
+/// A worker's lease on a message.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Lease {
+    /// The message's place.
+    #[n(0)]
+    pub origin: MessageRef,
+    /// The message. The leader may end the lease from its `time` on.
+    #[n(1)]
+    pub message: OpenMessage,
+    /// True if the worker gets no other lease until this one ends.
+    #[n(2)]
+    pub is_exclusive: bool,
+    /// The worker's session, or `None` for a pull.
+    #[n(3)]
+    pub connection_id: Option<ConnectionId>,
+    /// The worker's name, if it has given one.
+    #[n(4)]
+    pub worker: Option<WorkerName>,
+}
+
+/// The way in which a message became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub enum DeadReason {
+pub enum DeathCause {
     /// A worker has settled the message with `deadLetter`.
     #[n(0)]
     Rejected,
@@ -119,8 +183,8 @@ pub enum DeadReason {
     Expired,
 }
 
-impl DeadReason {
-    /// Returns the value of a dead letter's `reason` metadata.
+impl DeathCause {
+    /// Returns the name as it appears in the REST API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rejected => "deadLetter",
@@ -145,16 +209,23 @@ pub struct Worker {
     /// The maximum number of leases that the worker may have at a time.
     #[n(3)]
     pub credit: u32,
-    /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A worker
-    /// without a lease may get a message that exceeds it.
+    /// The maximum total size of the messages that are leased to the worker, in bytes. A worker without a
+    /// lease may get a message that exceeds it.
     #[n(4)]
     pub bytes_max: u64,
+    /// The worker's name, if it has given one.
+    #[n(5)]
+    pub name: Option<WorkerName>,
+    /// The producer epoch under which the worker settles. The worker is removed when that is fenced.
+    #[n(6)]
+    pub producer: Option<ProducerEpoch>,
 }
 
 /// The totals of a subscription since its creation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SubscriptionCounts {
-    /// Messages that it has taken. One that is older than the subscription counts once it is read.
+    /// Messages that it has taken. One that is older than the subscription counts once it is in a page,
+    /// and a replayed one counts again.
     #[n(0)]
     pub received: u64,
     /// Deliveries to workers, including redeliveries.
@@ -166,13 +237,16 @@ pub struct SubscriptionCounts {
     /// Messages that a worker has completed.
     #[n(3)]
     pub completed: u64,
-    /// Messages that were published as dead letters.
+    /// Messages that have become dead letters.
     #[n(4)]
     pub dead_lettered: u64,
-    /// Messages that were dropped: dead letters that nothing would store, and those beyond the backlog limit.
+    /// Messages that were dropped: purged, given up as lost, or dead for longer than the retention.
     #[n(5)]
     pub skipped: u64,
     /// Leases that ran out.
     #[n(6)]
     pub expired_leases: u64,
+    /// Dead letters that were replayed.
+    #[n(7)]
+    pub replayed: u64,
 }

@@ -222,6 +222,9 @@ pub enum HealthStatus {
     /// Storage is full, so publishes are refused.
     #[n(6)]
     Full,
+    /// The gateway serves clients, but a subscription has lost messages or is stalled.
+    #[n(7)]
+    Degraded,
 }
 
 impl HealthStatus {
@@ -235,6 +238,7 @@ impl HealthStatus {
             Self::ClockSkew => "clock-skew",
             Self::Damaged => "damaged",
             Self::Full => "full",
+            Self::Degraded => "degraded",
         }
     }
 }

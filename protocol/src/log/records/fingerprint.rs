@@ -14,8 +14,9 @@
 //!                  number of settlements, each one's fields as in a settle
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
 //! start    10      the stream's id and idle timeout, and the head of a send without the payload kind
-//! settle   11      subscription, delivery id, the outcome's name in JSON, has delay, delay or 0
-//! worker   12      subscription, then the credit for a subscribe, or nothing for an unsubscribe
+//! settle   11      subscription, delivery id, the outcome's name in JSON, has delay, delay or 0,
+//!                  has reason, reason or the empty string
+//! worker   12      subscription, then for a subscribe the credit, and the worker's name if there is one
 //! ```
 //!
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
@@ -107,12 +108,15 @@ impl Fingerprint {
             Upstream::Subscribe {
                 subscription,
                 credit,
+                worker,
                 ack_id: _,
-            } => head
-                .tag(12)
-                .text(subscription)
-                .number((*credit).into())
-                .finish(&[]),
+            } => {
+                head.tag(12).text(subscription).number((*credit).into());
+                if let Some(worker) = worker {
+                    head.text(worker);
+                }
+                head.finish(&[])
+            }
             Upstream::Unsubscribe {
                 subscription,
                 ack_id: _,
@@ -285,13 +289,16 @@ impl Head {
             delivery,
             outcome,
             delay_seconds,
+            reason,
         }: &Settle,
     ) -> &mut Self {
         self.text(subscription)
             .text(delivery)
             .text(outcome.as_str());
         self.number(delay_seconds.is_some().into())
-            .number(delay_seconds.unwrap_or_default().into())
+            .number(delay_seconds.unwrap_or_default().into());
+        self.number(reason.is_some().into())
+            .text(reason.as_deref().unwrap_or_default())
     }
 
     fn selection(&mut self, selection: &Selection) {
@@ -335,7 +342,7 @@ mod tests {
     use super::*;
     use crate::filter::Filter;
     use crate::log::{MessageIdRules, ProducerName, Rules};
-    use crate::wire::{ConnectionId, EventName, GroupName, TransactionMessage, UserId};
+    use crate::wire::{ConnectionId, EventName, GroupName, Outcome, TransactionMessage, UserId};
     use bytes::Bytes;
 
     fn send(group: &str, data: &'static [u8]) -> Upstream {
@@ -369,7 +376,29 @@ mod tests {
                 }
             })
         };
+        let abandon = |reason: Option<&str>| Upstream::Settle {
+            settle: Settle {
+                subscription: "s".into(),
+                delivery: "d".into(),
+                outcome: Outcome::Abandon,
+                delay_seconds: None,
+                reason: reason.map(Into::into),
+            },
+            ack_id: Some(1),
+        };
+        let subscribe = |worker: Option<&str>| Upstream::Subscribe {
+            subscription: "s".into(),
+            credit: 1,
+            worker: worker.map(Into::into),
+            ack_id: Some(1),
+        };
         let variants = vec![
+            abandon(None),
+            abandon(Some("")),
+            abandon(Some("a")),
+            subscribe(None),
+            subscribe(Some("a")),
+            subscribe(Some("b")),
             send("a", b"hi"),
             send("b", b"hi"),
             send("a", b"ho"),

@@ -21,8 +21,6 @@ pub enum MessageRecord {
     /// * It publishes messages.
     /// * It acknowledges the messages that it has received, up to a sequence id. Only a client can do this.
     /// * It settles leases.
-    ///
-    /// The leader also uses this record to publish a subscription's dead letters.
     #[n(2)]
     Transaction(#[n(0)] Transaction),
     /// A session's stream starts, gets parts, or ends.
@@ -53,10 +51,10 @@ impl MessageRecord {
             }
             Self::Sent(_) => BodyInfo::new("application messages", Ordinary),
             Self::Transaction(transaction) => {
-                let info = if transaction.settlements.is_empty() && transaction.advanced.is_none() {
+                let info = if transaction.settlements.is_empty() {
                     BodyInfo::new("transactions", Ordinary)
                 } else {
-                    BodyInfo::new("settlements and dead letters", Worker)
+                    BodyInfo::new("settlements", Worker)
                 };
                 info.of(&transaction.publisher)
             }

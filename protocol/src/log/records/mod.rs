@@ -12,6 +12,7 @@
 //! enum's `info` and `size`.
 
 mod ack;
+mod backlog;
 mod cluster;
 mod command;
 mod fingerprint;
@@ -22,6 +23,7 @@ mod key;
 mod message;
 mod presence;
 mod producer;
+mod queued_message;
 mod report;
 mod rewind;
 mod rules;
@@ -37,6 +39,10 @@ mod transaction;
 mod webhook;
 
 pub use ack::{AckFloor, AckRecord};
+pub use backlog::{
+    Checked, ENCODED_EXTENT_BYTES, Import, MessageState, NewPage, Paged, PurgeTarget, Purged,
+    Replayed,
+};
 pub(super) use cluster::decode_record_version;
 pub use cluster::{
     ClusterRecord, HealthStatus, Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted,
@@ -53,6 +59,8 @@ pub use presence::{
     NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification,
 };
 pub use producer::{Producer, ProducerEpoch, ProducerName};
+pub(super) use queued_message::ITEM_BYTES;
+pub use queued_message::{MessageKey, QueuedMessage};
 pub use report::{Confirmation, Report};
 pub use rewind::{RewindPlan, RewindStart};
 pub use rules::{
@@ -63,9 +71,9 @@ pub use send::{Published, Sent};
 pub use session::{EndReason, Opened, Permission, SessionRecord, TokenExpiry};
 pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
 pub use subscription::{
-    Advanced, Assigned, BacklogPolicy, DELAY_SECONDS_MAX, DeliveryId, QueuedMessage, Settlement,
-    SettlementError, SubscriptionChange, SubscriptionError, SubscriptionRecord,
-    SubscriptionSettings, SubscriptionStart, WorkerChange,
+    Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, Settlement, SettlementError,
+    SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, WorkerChange,
 };
 pub use transaction::{Transaction, TransactionItem};
 pub use webhook::{
@@ -100,7 +108,7 @@ pub struct Record {
     pub sequence_ack: Option<SequenceId>,
     /// The producer epoch that the publisher presents, if it publishes as a producer.
     ///
-    /// * A record that publishes is ignored if this is set and is not the producer's current epoch.
+    /// * A record that publishes, settles or adds a worker is ignored if this is set and is not the producer's current epoch.
     /// * On an `Opened` record, this is the epoch that all of the session's later publishes will present.
     #[n(3)]
     pub producer: Option<ProducerEpoch>,
@@ -181,7 +189,8 @@ pub enum Body {
     /// The hub's rules are replaced.
     #[n(9)]
     Configured(#[n(0)] Configured),
-    /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
+    /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's serial
+    /// number.
     #[n(10)]
     Producer(#[n(0)] Producer),
 }
@@ -223,7 +232,7 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
-    /// worker. Without these records, a backlog that fills the log could never shrink.
+    /// worker. Without these records, a backlog that fills the store could never shrink.
     Worker,
     /// May use all of the reserve. Such a record does one of the following:
     ///
@@ -231,7 +240,7 @@ pub enum ReserveClass {
     /// * It ends or moves sessions, ends a stream, removes a worker, or revokes a permission.
     /// * It changes the hub's rules, producers or subscriptions.
     /// * It reports the requests whose acks have reached their clients.
-    /// * It frees space, as an ack floor or a new log start does.
+    /// * It frees space, as an ack floor, a new log start, a commit of pages or a purge does.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -251,6 +260,16 @@ impl ReserveClass {
 }
 
 impl Body {
+    /// Returns true if the record carries its sender's producer epoch, and is ignored unless that is current.
+    #[inline]
+    pub fn is_fenceable(&self) -> bool {
+        matches!(
+            self,
+            Self::Message(_)
+                | Self::Subscription(SubscriptionRecord::Worker(WorkerChange::Join { .. }))
+        )
+    }
+
     /// Returns the record's name, its treatment when the log is full, and its session.
     #[inline]
     pub fn info(&self) -> BodyInfo<'_> {

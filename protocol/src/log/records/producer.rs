@@ -1,9 +1,9 @@
 //! The names and epochs of producers. A producer is a named publisher of which only the newest instance may
 //! publish.
 //!
-//! Each instance has a producer epoch: the offset of the `Producer` record that started it. Applications
-//! write a producer epoch as `NAME@POSITION`, the producer's name and that record's position. A producer
-//! epoch is unrelated to the epoch of the log.
+//! Each instance has a producer epoch: the serial number of the `Producer` record that started it.
+//! Applications write a producer epoch as `NAME@POSITION`: the producer's name, and that number in the form of
+//! a position. A producer epoch is unrelated to the epoch of the log.
 
 use std::fmt;
 
@@ -56,17 +56,17 @@ pub struct ProducerEpoch {
     /// The XXH3-64 of the producer's name.
     #[n(0)]
     pub name_hash: u64,
-    /// The offset of the `Producer` record that started the epoch.
+    /// The serial number of the `Producer` record that started the epoch.
     #[n(1)]
-    pub offset: u64,
+    pub serial: u64,
 }
 
 impl ProducerEpoch {
-    /// A producer epoch that is never current, so every publish that carries it is refused. Its offset is 0,
-    /// and a log never starts with a `Producer` record.
+    /// A producer epoch that is never current, so every publish that carries it is refused. Its serial number
+    /// is 0, and a log never starts with a `Producer` record.
     pub const FENCED: Self = Self {
         name_hash: 0,
-        offset: 0,
+        serial: 0,
     };
 
     /// The prefix of the role that makes a session publish under a producer epoch. A role is a permission
@@ -86,7 +86,7 @@ impl ProducerEpoch {
         let offset = Position::parse(position)?.offset_in(log_epoch);
         Some(offset.map_or(Self::FENCED, |offset| Self {
             name_hash,
-            offset: offset.0,
+            serial: offset.0,
         }))
     }
 

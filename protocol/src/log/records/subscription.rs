@@ -7,14 +7,15 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 
 use super::BodyInfo;
-use super::ReserveClass::{Essential, Worker};
+use super::ReserveClass::{Essential, Ordinary, Worker};
+use super::backlog::{Checked, Paged, Purged, Replayed, extents_size};
+use super::queued_message::{MessageKey, QueuedMessage, messages_size};
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use crate::cbor;
-use crate::log::{MessageRef, Offset, Position, Time};
-use crate::wire::limits::TRANSACTION_SETTLEMENTS_MAX;
+use crate::log::{MessageRef, Offset, Time};
+use crate::wire::limits::{REASON_BYTES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use crate::wire::{
-    ConnectionId, Delivery, GroupName, Message, MessageDetail, Metadata, Outcome, Payload, Sender,
-    SubscriptionName, UserId,
+    ConnectionId, Delivery, Message, MessageDetail, Outcome, SubscriptionName, WorkerName,
 };
 
 /// A record that concerns only a subscription.
@@ -30,10 +31,24 @@ pub enum SubscriptionRecord {
     /// The leader offers messages to a subscription's workers.
     #[n(2)]
     Assigned(#[n(0)] Box<Assigned>),
-    /// The leader ends a subscription's leases that have run out, removes messages that no worker will get,
-    /// and moves the subscription's cursor.
+    /// The leader ends what has run out in a subscription: leases, and the retention of messages.
     #[n(3)]
     Advanced(#[n(0)] Box<Advanced>),
+    /// The leader closes the newest extent of each subscription, so that it can be copied into a page.
+    #[n(4)]
+    Sealed,
+    /// The leader commits pages.
+    #[n(5)]
+    Paged(#[n(0)] Box<Paged>),
+    /// The leader reports whether extents can be read.
+    #[n(6)]
+    Checked(#[n(0)] Box<Checked>),
+    /// The application replays dead letters.
+    #[n(7)]
+    Replayed(#[n(0)] Box<Replayed>),
+    /// The application drops messages.
+    #[n(8)]
+    Purged(#[n(0)] Box<Purged>),
 }
 
 impl SubscriptionRecord {
@@ -52,6 +67,11 @@ impl SubscriptionRecord {
             }
             Self::Assigned(_) => BodyInfo::new("deliveries to workers", Worker),
             Self::Advanced(_) => BodyInfo::new("advances of subscriptions", Essential),
+            Self::Sealed | Self::Paged(_) | Self::Checked(_) => {
+                BodyInfo::new("upkeep of backlogs", Essential)
+            }
+            Self::Replayed(_) => BodyInfo::new("replays of dead letters", Ordinary),
+            Self::Purged(_) => BodyInfo::new("purges of subscriptions", Essential),
         }
     }
 
@@ -59,8 +79,17 @@ impl SubscriptionRecord {
         match self {
             Self::Changed(change) => change.size(),
             Self::Worker(change) => change.size(),
-            Self::Assigned(assigned) => assigned.size(),
-            Self::Advanced(advanced) => advanced.add_size(Size::default()),
+            Self::Assigned(assigned) => {
+                messages_size(&assigned.messages).add_text(assigned.subscription.as_str())
+            }
+            Self::Advanced(advanced) => advanced.size(),
+            Self::Sealed => Size::default(),
+            Self::Paged(paged) => extents_size(paged.pages.len()),
+            Self::Checked(checked) => {
+                extents_size(checked.extents.len()).add_text(checked.subscription.as_str())
+            }
+            Self::Replayed(replayed) => messages_size(&replayed.messages),
+            Self::Purged(purged) => purged.size(),
         }
     }
 }
@@ -84,27 +113,22 @@ pub struct SubscriptionSettings {
     /// to all later attempts.
     #[n(3)]
     pub backoff_seconds: Vec<u32>,
-    /// The maximum number of open messages: those that are leased, wait for their next attempt, or wait to
-    /// be published as dead letters. With 1, messages are processed in order.
+    /// The maximum number of leases. With 1, a delayed message counts too, so that messages are processed in
+    /// order.
     #[n(4)]
     pub outstanding_max: u32,
-    /// The group that dead letters are published to. Without one they are dropped, and counted as skipped.
+    /// The age at which a message without a lease becomes a dead letter, and the time for which a dead letter
+    /// is kept, in seconds.
     #[n(5)]
-    pub dead_letter_group: Option<GroupName>,
-    /// The age at which a message without a lease becomes a dead letter, in seconds.
-    #[n(6)]
     pub retention_seconds: u32,
-    /// The number of waiting and open messages at which publishes to the groups are refused. `None` means no
-    /// limit.
+    /// The size of the messages in all states, and of their reasons, at which publishes to the groups are
+    /// refused, in bytes.
+    #[n(6)]
+    pub backlog_bytes_max: u64,
+    /// The number of messages, without dead letters, at which publishes to the groups are refused. `None`
+    /// means no limit.
     #[n(7)]
     pub backlog_max: Option<u64>,
-    /// The maximum size of the part of the log that can't be trimmed because the subscription still needs
-    /// messages in it, in bytes.
-    #[n(8)]
-    pub backlog_bytes_max: u64,
-    /// The reaction to reaching `backlog_bytes_max`.
-    #[n(9)]
-    pub on_backlog_full: BacklogPolicy,
 }
 
 impl Default for SubscriptionSettings {
@@ -115,26 +139,11 @@ impl Default for SubscriptionSettings {
             deliveries_max: 10,
             backoff_seconds: vec![1, 5, 30],
             outstanding_max: 100,
-            dead_letter_group: None,
             retention_seconds: 7 * 86_400,
             backlog_max: None,
-            backlog_bytes_max: 2 << 30,
-            on_backlog_full: BacklogPolicy::Refuse,
+            backlog_bytes_max: 1 << 30,
         }
     }
-}
-
-/// The reaction when a subscription reaches its `backlog_bytes_max`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum BacklogPolicy {
-    /// The hub refuses new publishes.
-    #[default]
-    #[n(0)]
-    Refuse,
-    /// The subscription drops its oldest messages, and counts them as skipped.
-    #[n(1)]
-    Skip,
 }
 
 /// The place in the log at which a new subscription starts.
@@ -160,11 +169,14 @@ pub struct SubscriptionChange {
     #[n(0)]
     pub name: SubscriptionName,
     /// The new settings, or `None` to delete the subscription.
-    #[cbor(n(1), decode_with = "cbor::strict")]
+    #[n(1)]
     pub settings: Option<SubscriptionSettings>,
     /// The place at which the subscription starts. Ignored if the subscription exists already.
     #[n(2)]
     pub start: SubscriptionStart,
+    /// If set, the record is ignored unless the subscription exists and has these settings.
+    #[n(3)]
+    pub replaces: Option<SubscriptionSettings>,
 }
 
 /// A worker joins or leaves a subscription. A worker is identified by the offset of its `Join` record.
@@ -186,10 +198,13 @@ pub enum WorkerChange {
         /// from an earlier join count towards it.
         #[n(2)]
         credit: u32,
-        /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A
-        /// worker without a lease may get a message that exceeds it.
+        /// The maximum total size of the messages that are leased to the worker, in bytes. A worker without
+        /// a lease may get a message that exceeds it.
         #[n(3)]
         bytes_max: u64,
+        /// The name by which operators know the worker.
+        #[n(4)]
+        name: Option<WorkerName>,
     },
     /// A session unsubscribes. It keeps its leases.
     #[n(1)]
@@ -223,98 +238,80 @@ pub struct Assigned {
     /// The subscription.
     #[n(0)]
     pub subscription: SubscriptionName,
-    /// The offset of the latest record with which a leader changed the subscription, as this record's
-    /// proposer saw it: an `Assigned`, an `Advanced`, or a transaction with dead letters. If there is none,
-    /// the offset of the record that created the subscription. This record is ignored if another such record
-    /// has taken effect since, because it was then planned from an outdated state (R14).
+    /// The offset of the subscription's latest `Assigned`, `Advanced` or `Purged` record, as this record's
+    /// proposer saw it, or else of the record that created the subscription. This record is ignored if another
+    /// such record has taken effect since, because it was then planned from an outdated state (R14).
     #[n(1)]
     pub previous: Offset,
-    /// The upper 64 bits of the epoch that the log had when the messages were published. Their delivery ids
-    /// start with it.
+    /// The amount that is added to this record's offset to get the last number of its delivery ids.
     #[n(2)]
-    pub epoch_prefix: u64,
+    pub shift: u64,
     /// The duration of the leases, in seconds.
     #[n(3)]
     pub wait_seconds: u32,
-    /// Open messages that are due for another attempt, and then the next waiting messages.
+    /// Delayed messages that are due for another attempt, and then the next waiting messages.
     #[n(4)]
     pub messages: Vec<QueuedMessage>,
-    /// If all of `messages` are leased, the subscription's cursor moves at least to this place. The cursor
-    /// is the place in the log from which messages have yet to be delivered for the first time.
+    /// If true, the session with the fewest leases gets only an exclusive one, because a message waits for a
+    /// worker without any.
     #[n(5)]
-    pub cursor: MessageRef,
-}
-
-/// A message of a subscription.
-#[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub struct QueuedMessage {
-    /// The place at which the message was published.
-    #[n(0)]
-    pub origin: MessageRef,
-    /// The timestamp of the record that published the message.
-    #[n(1)]
-    pub published_at: Time,
-    /// The number of this delivery, starting at 1.
-    #[n(2)]
-    pub attempt: u32,
-    /// The group that the message was published to.
-    #[n(3)]
-    pub group: GroupName,
-    /// The publisher's user.
-    #[n(4)]
-    pub user_id: Option<UserId>,
-    /// The message's payload.
-    #[n(5)]
-    pub payload: Payload,
-    /// The metadata sent with the payload.
+    pub spares_worker: bool,
+    /// The place and the time of the waiting message after `messages`, if the leader knows them.
     #[n(6)]
-    pub metadata: Metadata,
+    pub next_waiting: Option<(MessageRef, Time)>,
 }
 
-/// The leader ends leases that have run out, removes messages that no worker will get, and moves the cursor.
-/// If the `Advanced` is part of a `Transaction`, that transaction publishes the removed messages as dead
-/// letters, and they are counted as dead-lettered. If it is a record of its own, the messages are dropped,
-/// and counted as skipped.
+/// The leader ends what has run out in a subscription.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Advanced {
     /// The subscription.
     #[n(0)]
     pub subscription: SubscriptionName,
-    /// The offset of the leader's last record for the subscription. See [`Assigned::previous`].
+    /// See [`Assigned::previous`].
     #[n(1)]
     pub previous: Offset,
     /// The leases that end at or before this time are treated as failed attempts. The record names a time
     /// rather than the leases, so a lease survives if its renewal reaches the log before this record.
     #[n(2)]
     pub expired_through: Time,
-    /// The messages to remove from the subscription: open ones first, and then the next waiting ones.
+    /// The delayed messages and dead letters whose retention has ended. The former die, and the latter are
+    /// dropped.
     #[n(3)]
-    pub ended: Vec<MessageRef>,
-    /// The subscription's cursor moves at least to this place.
+    pub aged_open: Vec<MessageRef>,
+    /// The next waiting messages, whose retention has ended. They die.
     #[n(4)]
-    pub cursor: MessageRef,
+    pub aged_waiting: Vec<AgedMessage>,
+    /// The place and the time of the waiting message after those, if the leader knows them.
+    #[n(5)]
+    pub next_waiting: Option<(MessageRef, Time)>,
 }
 
-/// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`:
-///
-/// * `EPOCH` is `epoch_prefix`, in hexadecimal.
-/// * `REVISION` and `PART` are the two halves of `message`: the offset of the record that published the
-///   message, and the message's index in that record.
-/// * `LEASE` is `lease`.
-///
-/// The first three are the same in all deliveries of a message, so they can serve as an idempotency key.
-/// `LEASE` is higher in each later delivery, so it can serve as a fencing token.
+/// What a subscription remembers of a waiting message that dies.
+#[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
+pub struct AgedMessage {
+    /// The place at which the message was published.
+    #[n(0)]
+    pub origin: MessageRef,
+    /// The serial number in its key.
+    #[n(1)]
+    pub serial: u64,
+    /// The time at which it was published.
+    #[n(2)]
+    pub published_at: Time,
+    /// Its [`QueuedMessage::backlog_bytes`].
+    #[n(3)]
+    pub bytes: u32,
+}
+
+/// Identifies a lease. Its text is `KEY.LEASE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct DeliveryId {
-    /// The upper 64 bits of the log's epoch when the message was published.
+    /// The message's idempotency key.
     #[n(0)]
-    pub epoch_prefix: u64,
-    /// The place at which the message was published.
+    pub key: MessageKey,
+    /// A number that is higher in each later delivery of the message, and so can serve as a fencing token.
     #[n(1)]
-    pub message: MessageRef,
-    /// The offset of the `Assigned` record that granted the lease.
-    #[n(2)]
-    pub lease: Offset,
+    pub lease: u64,
 }
 
 /// A worker reports the outcome of a delivery.
@@ -333,6 +330,9 @@ pub struct Settlement {
     /// For `Abandon`, the delay before the next attempt in seconds. If `None`, the backoff applies.
     #[n(3)]
     pub delay_seconds: Option<u32>,
+    /// The worker's explanation, for operators. It replaces the message's earlier reason.
+    #[n(4)]
+    pub reason: Option<String>,
 }
 
 /// The reason why a transaction's settlements are invalid.
@@ -347,6 +347,9 @@ pub enum SettlementError {
     /// A delay is above `DELAY_SECONDS_MAX`.
     #[error("'delaySeconds' must be at most {DELAY_SECONDS_MAX}.")]
     DelayTooLong,
+    /// A reason is longer than `REASON_BYTES_MAX`.
+    #[error("'reason' may have at most {REASON_BYTES_MAX} bytes.")]
+    ReasonTooLong,
 }
 
 /// The reason why a request that concerns a subscription has no effect.
@@ -372,39 +375,23 @@ pub enum SubscriptionError {
     /// The position to start from is before the log start, or the log has not reached it.
     #[error("The hub does not have the messages from this position on.")]
     Compacted,
-    /// Dead letters would be lost, because the dead letter group has neither a subscription nor history.
-    #[error("The dead letter group needs a subscription or history of its own. Create that first.")]
-    DeadLettersNotKept,
-    /// The subscription could get its own dead letters back: it takes the messages of its dead letter group,
-    /// or a chain of other subscriptions and their dead letter groups leads to one of its groups.
-    #[error("The dead letters would return to this subscription.")]
-    DeadLetterCycle,
 }
 
 impl DeliveryId {
     /// Parses an id. Returns `None` unless `text` is exactly as `Display` writes it.
     pub fn parse(text: &str) -> Option<Self> {
-        let mut fields = text.split('.');
-        let epoch_prefix = u64::from_str_radix(fields.next()?, 16).ok()?;
-        let offset = Offset(fields.next()?.parse().ok()?);
-        let message = MessageRef {
-            offset,
-            part: fields.next()?.parse().ok()?,
+        let (key, lease_text) = text.rsplit_once('.')?;
+        let id = Self {
+            key: MessageKey::parse(key)?,
+            lease: lease_text.parse().ok()?,
         };
-        let lease = Offset(fields.next()?.parse().ok()?);
-        Some(Self {
-            epoch_prefix,
-            message,
-            lease,
-        })
-        .filter(|id| id.to_string() == text)
+        (itoa::Buffer::new().format(id.lease) == lease_text).then_some(id)
     }
 }
 
 impl fmt::Display for DeliveryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let position = Position::from_prefix(self.epoch_prefix, self.message.offset);
-        write!(f, "{position}.{}.{}", self.message.part, self.lease.0)
+        write!(f, "{}.{}", self.key, self.lease)
     }
 }
 
@@ -412,24 +399,22 @@ impl Settlement {
     /// Runs the checks on one transaction's settlements that need no state of the hub.
     ///
     /// # Errors
-    /// Fails if there are too many, if two name the same lease, or if a delay is too long.
+    /// Fails if there are too many, if two name the same lease, or if a delay or a reason is too long.
     pub fn validate_all(settlements: &[Self]) -> Result<(), SettlementError> {
         if settlements.len() > TRANSACTION_SETTLEMENTS_MAX {
             return Err(SettlementError::TooMany);
         }
-        if settlements
-            .iter()
-            .any(|settlement| settlement.delay_seconds > Some(DELAY_SECONDS_MAX))
-        {
-            return Err(SettlementError::DelayTooLong);
-        }
         let mut seen = BTreeSet::new();
-        if settlements.len() > 1
-            && !settlements
-                .iter()
-                .all(|settlement| seen.insert(settlement.delivery))
-        {
-            return Err(SettlementError::Repeated);
+        for settlement in settlements {
+            if settlement.delay_seconds > Some(DELAY_SECONDS_MAX) {
+                return Err(SettlementError::DelayTooLong);
+            }
+            if settlement.reason.as_ref().map_or(0, String::len) > REASON_BYTES_MAX {
+                return Err(SettlementError::ReasonTooLong);
+            }
+            if settlements.len() > 1 && !seen.insert(settlement.delivery) {
+                return Err(SettlementError::Repeated);
+            }
         }
         Ok(())
     }
@@ -437,6 +422,7 @@ impl Settlement {
     pub(super) fn add_size(&self, size: Size) -> Size {
         let size = size
             .add_text(self.subscription.as_str())
+            .add_text(self.reason.as_deref().unwrap_or_default())
             .add_memory(size_of::<Self>());
         Size {
             encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES,
@@ -447,7 +433,7 @@ impl Settlement {
 
 impl SubscriptionChange {
     pub(super) fn size(&self) -> Size {
-        Size::of(self.name.as_str()).add_field(cbor::to_vec(&self.settings).len())
+        Size::default().add_field(cbor::to_vec(self).len())
     }
 }
 
@@ -470,8 +456,12 @@ impl WorkerChange {
     }
 
     pub(super) fn size(&self) -> Size {
-        Size::of(self.subscription().as_str())
-            .add_text(self.connection_id().map_or("", ConnectionId::as_str))
+        let size = Size::of(self.subscription().as_str())
+            .add_text(self.connection_id().map_or("", ConnectionId::as_str));
+        match self {
+            Self::Join { name, .. } => size.add_text(name.as_ref().map_or("", WorkerName::as_str)),
+            Self::Unsubscribe { .. } | Self::Leave { .. } => size,
+        }
     }
 }
 
@@ -479,9 +469,8 @@ impl Assigned {
     /// Returns the id of the lease that this record grants on `message`. `offset` is this record's offset.
     pub fn delivery_id(&self, message: &QueuedMessage, offset: Offset) -> DeliveryId {
         DeliveryId {
-            epoch_prefix: self.epoch_prefix,
-            message: message.origin,
-            lease: offset,
+            key: message.key,
+            lease: offset.0.saturating_add(self.shift),
         }
     }
 
@@ -489,12 +478,7 @@ impl Assigned {
     /// `place.part` is the index in `messages`. Returns `None` if that index is out of range.
     pub fn delivery(&self, place: MessageRef) -> Option<Message> {
         let queued = self.messages.get(place.part as usize)?;
-        let sender = Sender::Group {
-            group: queued.group.clone(),
-            user_id: queued.user_id.clone(),
-        };
-        let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
-        message.revision = Some(queued.origin.offset.0);
+        let message = queued.to_message();
         Some(message.with_detail(MessageDetail::Delivery(Delivery {
             id: self.delivery_id(queued, place.offset).to_string(),
             subscription: self.subscription.to_string(),
@@ -502,49 +486,13 @@ impl Assigned {
             wait_seconds: self.wait_seconds,
         })))
     }
-
-    pub(super) fn size(&self) -> Size {
-        let size = Size::of(self.subscription.as_str()).add_memory(size_of::<Self>());
-        self.messages
-            .iter()
-            .fold(size, |size, message| message.add_size(size))
-    }
-}
-
-impl QueuedMessage {
-    /// Returns the size of payload and metadata, in bytes.
-    pub fn content_bytes(&self) -> usize {
-        self.payload.content_bytes(&self.metadata)
-    }
-
-    /// Returns the approximate size in a record, in bytes.
-    pub fn encoded_bytes(&self) -> usize {
-        self.add_size(Size::default()).encoded
-    }
-
-    /// Returns the approximate size in memory, in bytes. Shared data is counted in full.
-    pub fn memory_bytes(&self) -> usize {
-        self.add_size(Size::default()).memory
-    }
-
-    fn add_size(&self, size: Size) -> Size {
-        let size = size
-            .add_text(self.group.as_str())
-            .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
-            .add_message(&self.payload, &self.metadata)
-            .add_memory(size_of::<Self>());
-        Size {
-            encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES,
-            ..size
-        }
-    }
 }
 
 impl Advanced {
-    pub(super) fn add_size(&self, size: Size) -> Size {
-        let size = size
-            .add_text(self.subscription.as_str())
-            .add_memory(size_of::<Self>());
-        size.add_field(size_of_val(self.ended.as_slice()))
+    fn size(&self) -> Size {
+        Size::of(self.subscription.as_str())
+            .add_memory(size_of::<Self>())
+            .add_field(size_of_val(self.aged_open.as_slice()))
+            .add_field(size_of_val(self.aged_waiting.as_slice()))
     }
 }

@@ -5,14 +5,14 @@
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Advanced, Sent, Settlement};
+use super::{Sent, Settlement};
 use crate::wire::{ConnectionId, SequenceId, UserId};
 
 /// Messages, settlements and a sequence ack that take effect together or not at all. Each receiver gets its
 /// messages in order, with no other message between them.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct Transaction {
-    /// The publishing session, or `None` if the transaction is from the application or the leader.
+    /// The publishing session, or `None` if the transaction is from the application.
     #[n(0)]
     pub publisher: Option<ConnectionId>,
     /// The publisher's user.
@@ -29,10 +29,6 @@ pub struct Transaction {
     /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
     #[n(4)]
     pub settlements: Vec<Settlement>,
-    /// Set if this is the leader's transaction that publishes dead letters. The `Advanced` removes the
-    /// original messages from their subscription.
-    #[n(5)]
-    pub advanced: Option<Box<Advanced>>,
 }
 
 /// One message of a transaction.
@@ -55,10 +51,6 @@ impl Transaction {
             .settlements
             .iter()
             .fold(size, |size, settlement| settlement.add_size(size));
-        let size = self
-            .advanced
-            .iter()
-            .fold(size, |size, advanced| advanced.add_size(size));
         self.items
             .iter()
             .map(|item| item.message.size())

@@ -146,6 +146,10 @@ impl Reply {
                 stream_id,
                 error: Some(error),
             } => stream_id.as_str().len() + error.message.len(),
+            Downstream::Unsubscribed {
+                subscription,
+                error,
+            } => subscription.len() + error.message.len(),
             Downstream::Disconnected { message } => message.len(),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };

@@ -27,7 +27,7 @@ pub enum Rejection {
     DuplicateMessage,
     /// A different message was already published under this id.
     MessageIdConflict,
-    /// The publisher's producer epoch is not the current one.
+    /// The session's producer epoch is not the current one.
     Fenced,
     /// The record's stream has ended, or expects another part number than the one in the record.
     StreamOutOfStep,
@@ -76,7 +76,7 @@ impl Rejection {
             ),
             Self::Fenced => (
                 ErrorName::Stale,
-                "This producer has been replaced or removed. Nothing was published.",
+                "This producer has been replaced or removed. Nothing was changed or published.",
             ),
             Self::StreamOutOfStep => (ErrorName::StreamNotFound, "The stream has ended."),
             Self::NoMemory => (
@@ -86,6 +86,7 @@ impl Rejection {
             Self::Subscription(error) => {
                 let name = match error {
                     SubscriptionError::Stale => ErrorName::Stale,
+                    SubscriptionError::NotFound => ErrorName::NotFound,
                     SubscriptionError::TooManyWorkers => ErrorName::TooManyRequests,
                     _ => ErrorName::BadRequest,
                 };
@@ -117,9 +118,6 @@ pub struct HubChecks<'a> {
     /// Checks a record against the backlog limits of subscriptions. Call it last, because it counts the
     /// messages of a record that passes towards those limits. `None` if the hub has no subscriptions.
     pub check_backlog: Option<&'a mut BacklogCheck<'a>>,
-    /// Set while the hub refuses publishes because a subscription's backlog has reached its limit in bytes.
-    /// Every new stream and every new part is then refused with this error.
-    pub stream_refusal: Option<AckError>,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
     /// The session's open streams.
@@ -317,10 +315,14 @@ impl RequestValidator<'_> {
             Upstream::Subscribe {
                 subscription,
                 credit,
+                worker: name,
                 ..
-            } => worker
-                .subscribe(subscription, *credit, self.outbox.lock().limits())
-                .map_err(refuse),
+            } => {
+                let limits = self.outbox.lock().limits();
+                worker
+                    .subscribe(subscription, *credit, name.as_deref(), limits)
+                    .map_err(refuse)
+            }
             Upstream::Unsubscribe { subscription, .. } => {
                 worker.unsubscribe(subscription).map_err(refuse)
             }
@@ -356,7 +358,6 @@ impl RequestValidator<'_> {
                     items: messages.iter().cloned().map(into_item).collect(),
                     sequence_id: *sequence_id,
                     settlements,
-                    advanced: None,
                 })))
             }
             // Events and invocations do not get here: they are passed to their handler. Stream requests have

@@ -6,7 +6,7 @@
 
 use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, SubscriptionRecord, WorkerChange};
 use crate::session::{OutboxLimits, Permissions};
-use crate::wire::{AckError, ErrorName, Settle, SubscriptionName};
+use crate::wire::{AckError, ErrorName, Settle, SubscriptionName, WorkerName};
 
 /// The parts of a session that decide what it may do as a worker.
 pub struct WorkerValidator<'a> {
@@ -20,11 +20,16 @@ impl WorkerValidator<'_> {
     /// lease at most half as many messages, and half as many bytes, as the outbox can hold.
     pub fn subscribe(
         &self,
-        name: &str,
+        subscription: &str,
         credit: u32,
+        worker: Option<&str>,
         outbox: OutboxLimits,
     ) -> Result<Body, AckError> {
-        let subscription = parse_name(name)?;
+        let subscription = parse_name(subscription)?;
+        let name = worker
+            .map(WorkerName::new)
+            .transpose()
+            .map_err(|error| bad_request(format!("'worker' is not valid: {error}.")))?;
         if !self.identity.subprotocol.is_reliable() {
             return Err(bad_request("A worker needs a reliable subprotocol."));
         }
@@ -45,6 +50,7 @@ impl WorkerValidator<'_> {
                     .min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX))
                     .max(1),
                 bytes_max: bytes_max as u64 / 2,
+                name,
             },
         )))
     }
@@ -93,6 +99,7 @@ fn parse_settlement(settle: &Settle) -> Result<Settlement, AckError> {
             .ok_or_else(|| bad_request("'delivery' is not the id of a delivery."))?,
         outcome: settle.outcome,
         delay_seconds: settle.delay_seconds,
+        reason: settle.reason.clone(),
     })
 }
 

@@ -45,9 +45,6 @@ pub struct StreamBatch<'a> {
     /// The streams that have records in the batch, each with the next number that it will have once those
     /// records are applied.
     pending: BTreeMap<StreamId, (Arc<Stream>, u64)>,
-    /// Set while the hub refuses publishes because a subscription's backlog has reached its limit in bytes.
-    /// Every new stream and every new part is then refused with this error.
-    refusal: Option<StreamError>,
     /// The socket that the batch's requests came from.
     socket: AttachId,
     now: Time,
@@ -58,17 +55,14 @@ impl<'a> StreamBatch<'a> {
         identity: &'a SessionIdentity,
         permissions: &'a Permissions,
         open: &'a OpenStreamsById,
-        refusal: Option<AckError>,
         socket: AttachId,
         now: Time,
     ) -> Self {
-        let refusal = refusal.map(|AckError { name, message }| StreamError::new(name, message));
         Self {
             identity,
             permissions,
             open,
             pending: BTreeMap::new(),
-            refusal,
             socket,
             now,
         }
@@ -153,10 +147,12 @@ impl<'a> StreamBatch<'a> {
             _ if !self.may_publish(&stream.options.group) => {
                 Err(forbidden_error(&stream.options.group))
             }
-            StreamAction::Part { number, payload } => self.check_accepts_messages().map(|()| {
-                (progress.active_at, progress.owes_ack) = (Some(self.now), true);
-                StreamChange::Parts(collect_parts(id, *number, payload, later))
-            }),
+            StreamAction::Part { number, payload } => {
+                progress.active_at = Some(self.now);
+                progress.owes_ack = true;
+                let parts = collect_parts(id, *number, payload, later);
+                Ok(StreamChange::Parts(parts))
+            }
             StreamAction::KeepAlive => {
                 progress.active_at = Some(self.now);
                 return StreamStep::Respond(Slot::Response(None));
@@ -269,7 +265,6 @@ impl<'a> StreamBatch<'a> {
                 "The connection already has {OPEN_STREAMS_MAX} open streams."
             )));
         }
-        self.check_accepts_messages()?;
         let SessionIdentity {
             connection_id,
             user_id,
@@ -291,10 +286,6 @@ impl<'a> StreamBatch<'a> {
             .map_err(|AckError { name, message }| StreamError::new(name, message))?;
         streams.progress(id).socket = Some(self.socket);
         Ok(self.push(start))
-    }
-
-    fn check_accepts_messages(&self) -> Result<(), StreamError> {
-        self.refusal.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the open stream with this id, and its next number, counting the batch's records as applied.

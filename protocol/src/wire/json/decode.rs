@@ -51,6 +51,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             credit: object
                 .saturating_u32(Property::Credit)?
                 .unwrap_or(CREDIT_DEFAULT),
+            worker: free_text(&object, Property::Worker)?,
             ack_id: ack_id(&object)?,
         }),
         RequestKind::Unsubscribe => Ok(Upstream::Unsubscribe {
@@ -232,8 +233,7 @@ pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), 
     let mut object = Object::default();
     object.parse(message)?;
     // The function `content` refuses a JSON payload of `null`, because clients may not publish one. But this
-    // function decodes the application's messages, and the application may. For example, it may publish a
-    // dead letter again whose payload is `null`. So handle that payload here.
+    // function decodes the application's messages, and the application may. So handle that payload here.
     let is_null = object.text(Property::Data) == Some("null")
         && object
             .string(Property::DataType)?
@@ -298,7 +298,18 @@ fn settle(object: &Object<'_>) -> Result<Settle, DecodeError> {
         outcome: Outcome::from_wire(&object.required_string(Property::Outcome)?)
             .ok_or(Property::Outcome.invalid())?,
         delay_seconds: object.saturating_u32(Property::DelaySeconds)?,
+        reason: free_text(object, Property::Reason)?,
     })
+}
+
+/// Reads an optional text for people to read. A client that has cut it to length may have split a surrogate
+/// pair, which should not end the session.
+fn free_text(object: &Object<'_>, property: Property) -> Result<Option<String>, DecodeError> {
+    let Some(text) = object.non_null_text(property) else {
+        return Ok(None);
+    };
+    let text = unescape_lossy(text).ok_or(property.invalid())?;
+    Ok(Some(text.into_owned()))
 }
 
 fn subscription(object: &Object<'_>) -> Result<String, DecodeError> {
@@ -456,9 +467,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
     let message = Message {
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
-        metadata: object
-            .delivered_metadata(Property::Metadata)?
-            .unwrap_or_default(),
+        metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
         detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };
@@ -468,7 +477,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
     })
 }
 
-/// Decodes a `connected` or `disconnected` system message.
+/// Decodes a system message.
 fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let message = match &*object.required_string(Property::Event)? {
         "connected" => Downstream::Connected {
@@ -484,6 +493,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
                 .string(Property::Message)?
                 .unwrap_or_default()
                 .into_owned(),
+        },
+        "unsubscribed" => Downstream::Unsubscribed {
+            subscription: subscription(object)?,
+            error: required_error(object)?,
         },
         _ => return Ok(ServerMessage::Unknown),
     };

@@ -143,6 +143,15 @@ impl Properties for Downstream {
                 object.serialize_entry("event", "disconnected")?;
                 object.serialize_entry("message", message)
             }
+            Self::Unsubscribed {
+                subscription,
+                error,
+            } => {
+                object.serialize_entry("type", "system")?;
+                object.serialize_entry("event", "unsubscribed")?;
+                object.serialize_entry("subscription", subscription)?;
+                object.serialize_entry("error", &Object(error))
+            }
             Self::Ack {
                 ack_id,
                 error,
@@ -242,11 +251,13 @@ impl Properties for Upstream {
             Self::Subscribe {
                 subscription,
                 credit,
+                worker,
                 ack_id,
             } => {
                 object.serialize_entry("type", "subscribe")?;
                 object.serialize_entry("subscription", subscription)?;
                 object.serialize_entry("credit", credit)?;
+                optional(object, "worker", worker.as_ref())?;
                 optional(object, "ackId", *ack_id)
             }
             Self::Unsubscribe {
@@ -407,7 +418,8 @@ impl Properties for Settle {
         object.serialize_entry("subscription", &self.subscription)?;
         object.serialize_entry("delivery", &self.delivery)?;
         object.serialize_entry("outcome", self.outcome.as_str())?;
-        optional(object, "delaySeconds", self.delay_seconds)
+        optional(object, "delaySeconds", self.delay_seconds)?;
+        optional(object, "reason", self.reason.as_ref())
     }
 }
 

@@ -70,6 +70,7 @@ properties! {
     NoEcho = "noEcho",
     Outcome = "outcome",
     Position = "position",
+    Reason = "reason",
     ReconnectionToken = "reconnectionToken",
     Revision = "revision",
     Rewind = "rewind",
@@ -87,6 +88,7 @@ properties! {
     UserErrorCode = "userErrorCode",
     UserId = "userId",
     WaitSeconds = "waitSeconds",
+    Worker = "worker",
 }
 
 impl Property {
@@ -208,29 +210,12 @@ impl<'a> Object<'a> {
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
-        self.build_metadata(property, MetadataBuilder::default())
-    }
-
-    /// Like `metadata`, for a message that a client receives. It allows larger values and a larger total than
-    /// a publisher may send, because the gateway adds entries to the metadata of a dead letter.
-    pub(super) fn delivered_metadata(
-        &self,
-        property: Property,
-    ) -> Result<Option<Metadata>, DecodeError> {
-        self.build_metadata(property, MetadataBuilder::delivered())
-    }
-
-    fn build_metadata(
-        &self,
-        property: Property,
-        builder: MetadataBuilder,
-    ) -> Result<Option<Metadata>, DecodeError> {
         let Some(text) = self.non_null_text(property) else {
             return Ok(None);
         };
         let mut deserializer = serde_json::Deserializer::from_str(text);
         let metadata = deserializer
-            .deserialize_map(MetadataVisitor(builder))
+            .deserialize_map(MetadataVisitor(MetadataBuilder::default()))
             .map_err(|_| property.invalid())?;
         Ok(Some(metadata?))
     }

@@ -65,9 +65,11 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             subscription,
             ack_id,
             credit,
+            worker,
         }) => Ok(Upstream::Subscribe {
             subscription,
             credit: credit.unwrap_or(CREDIT_DEFAULT),
+            worker,
             ack_id,
         }),
         Request::Unsubscribe(schema::Unsubscribe {
@@ -228,6 +230,7 @@ fn settle(entry: schema::Settle) -> Result<Settle, DecodeError> {
         subscription,
         delivery,
         delay_seconds,
+        reason,
         ..
     } = entry;
     Ok(Settle {
@@ -235,6 +238,7 @@ fn settle(entry: schema::Settle) -> Result<Settle, DecodeError> {
         delivery,
         outcome,
         delay_seconds,
+        reason,
     })
 }
 
@@ -276,6 +280,12 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Disconnected(disconnected)),
         })) => Downstream::Disconnected {
             message: disconnected.reason,
+        },
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Unsubscribed(unsubscribed)),
+        })) => Downstream::Unsubscribed {
+            subscription: unsubscribed.subscription,
+            error: required_error(unsubscribed.error)?,
         },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
@@ -411,7 +421,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     let message = Message {
         sender,
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
-        metadata: Metadata::delivered(&data.metadata)?,
+        metadata: Metadata::new(&data.metadata)?,
         revision: data.revision,
         detail: MessageDetail::decode(
             data.stream.map(stream_part).transpose()?,

@@ -67,6 +67,15 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reason: message.clone(),
             })),
         }),
+        Downstream::Unsubscribed {
+            subscription,
+            error: cause,
+        } => DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Unsubscribed(schema::system_message::Unsubscribed {
+                subscription: subscription.clone(),
+                error: Some(error(cause)),
+            })),
+        }),
         Downstream::Ack {
             ack_id,
             error: ack_error,
@@ -187,11 +196,13 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         Upstream::Subscribe {
             subscription,
             credit,
+            worker,
             ack_id,
         } => Request::Subscribe(schema::Subscribe {
             subscription: subscription.clone(),
             ack_id: *ack_id,
             credit: Some(*credit),
+            worker: worker.clone(),
         }),
         Upstream::Unsubscribe {
             subscription,
@@ -364,6 +375,7 @@ fn settle(settle: &Settle, ack_id: Option<AckId>) -> schema::Settle {
         delivery,
         outcome,
         delay_seconds,
+        reason,
     } = settle.clone();
     let outcome = match outcome {
         Outcome::Complete => schema::settle::Outcome::Complete,
@@ -377,6 +389,7 @@ fn settle(settle: &Settle, ack_id: Option<AckId>) -> schema::Settle {
         outcome: outcome.into(),
         delay_seconds,
         ack_id,
+        reason,
     }
 }
 

@@ -228,6 +228,9 @@ pub struct Subscribe {
     /// The number of leases that the session may hold at once. 1 if absent.
     #[prost(uint32, optional, tag = "3")]
     pub credit: ::core::option::Option<u32>,
+    /// The worker's name, for operators: 1 to 128 bytes.
+    #[prost(string, optional, tag = "4")]
+    pub worker: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unsubscribe {
@@ -250,6 +253,9 @@ pub struct Settle {
     /// Ignored within a transaction.
     #[prost(uint64, optional, tag = "5")]
     pub ack_id: ::core::option::Option<u64>,
+    /// Why the attempt failed, for operators: up to 1,024 bytes.
+    #[prost(string, optional, tag = "6")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `Settle`.
 pub mod settle {
@@ -399,7 +405,7 @@ pub struct Delivery {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SystemMessage {
-    #[prost(oneof = "system_message::Message", tags = "1, 2")]
+    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001")]
     pub message: ::core::option::Option<system_message::Message>,
 }
 /// Nested message and enum types in `SystemMessage`.
@@ -425,12 +431,23 @@ pub mod system_message {
         #[prost(string, tag = "2")]
         pub reason: ::prost::alloc::string::String,
     }
+    /// The session is no longer a worker of the subscription.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Unsubscribed {
+        #[prost(string, tag = "1")]
+        pub subscription: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub error: ::core::option::Option<super::Error>,
+    }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
         Connected(Connected),
         #[prost(message, tag = "2")]
         Disconnected(Disconnected),
+        /// An Oncewire extension.
+        #[prost(message, tag = "1001")]
+        Unsubscribed(Unsubscribed),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -92,7 +92,14 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         problems.push(format!(
             "storage is full, and publishes are refused until the logs are trimmed: {limit}"
         ));
-    } else if !any_gateway_is(HealthStatus::Ready) && !any_gateway_is(HealthStatus::Damaged) {
+    } else if ![
+        HealthStatus::Ready,
+        HealthStatus::Damaged,
+        HealthStatus::Degraded,
+    ]
+    .into_iter()
+    .any(any_gateway_is)
+    {
         let problem = "no gateway is ready: start one, or check the logs of the running ones. \
                        Heartbeats also stop without a quorum of NATS servers";
         problems.push(problem.to_owned());
@@ -134,6 +141,11 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         if status.health == HealthStatus::Damaged {
             problems.push(format!(
                 "gateway {name} can't start a hub: see its log for details"
+            ));
+        }
+        if status.health == HealthStatus::Degraded {
+            problems.push(format!(
+                "a subscription has lost messages or is stalled: the health check of gateway {name} names it"
             ));
         }
         for difference in &status.rules_differences {

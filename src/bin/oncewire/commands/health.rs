@@ -59,8 +59,12 @@ pub fn run(args: &HealthArgs) -> Result<(), Failure> {
             .admin_listen
             .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),
     };
-    block_on(probe(address, path)).with_context(|| format!("not {state}"))?;
-    print(state)
+    let body = block_on(probe(address, path)).with_context(|| format!("not {state}"))?;
+    if args.live || body.is_empty() {
+        return print(state);
+    }
+    // The command still succeeds, because a container runtime may restart a gateway whose check fails.
+    print(&format!("serving, but needs attention: {body}"))
 }
 
 /// Returns the address at which to reach a listener that is bound to `listen`.
@@ -88,9 +92,9 @@ async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Requests `path` from the listener that is bound to `listen`. Fails unless the response has a success
-/// status.
-async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
+/// Requests `path` from the listener that is bound to `listen`. Returns the response's body, or fails
+/// unless it has a success status.
+async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<String> {
     let address = reachable_address(listen).await;
     let url = format!("http://{address}{path}").parse()?;
     let response = HttpClient::new(false, None)?.get(&url, LIMITS).await;
@@ -100,5 +104,5 @@ async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
     let status = response.status();
     let body = String::from_utf8_lossy(response.body());
     anyhow::ensure!(status.is_success(), "{status} {body}");
-    Ok(())
+    Ok(body.into_owned())
 }

@@ -92,7 +92,7 @@ enum Command {
     /// Print a client URL with an access token.
     #[command(after_help = token::EXAMPLES)]
     Token(token::TokenArgs),
-    /// Create, inspect or delete durable subscriptions, or replay dead letters.
+    /// Manage durable subscriptions, and list, replay or purge their messages.
     #[command(subcommand, after_help = subscription::EXAMPLES)]
     Subscription(Box<subscription::SubscriptionCommand>),
     /// Check or show the configuration, or print a sample.

@@ -7,7 +7,7 @@ pub mod redb_file;
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -26,6 +26,25 @@ pub const TEMP_SUFFIX: &str = ".tmp";
 /// When a file grows, disk blocks are allocated in advance only if the added size is at most the free space
 /// divided by this number.
 const PREALLOCATION_DIVISOR: u64 = 16;
+
+/// Returns the name and path of each entry of a directory.
+pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(directory).with_path(directory)? {
+        let entry = entry.with_path(directory)?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        entries.push((name, entry.path()));
+    }
+    Ok(entries)
+}
+
+/// Creates a directory and its missing parents, accessible only to the Unix user that creates them.
+pub fn create_directory(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}
 
 /// Returns the process-wide histogram of file sync durations, in seconds.
 pub fn sync_duration_histogram() -> &'static Histogram {
@@ -275,15 +294,24 @@ pub fn temp_path(path: &Path) -> PathBuf {
 
 /// Writes a small file atomically and durably.
 pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
-    let temp = temp_path(path);
-    let write = || {
-        let file = disk.create(&temp)?;
-        file.set_len(bytes.len() as u64)?;
-        file.write(0, bytes)?;
-        file.sync()
-    };
-    write().with_path(path)?;
+    write_temp_file(disk, path, bytes).with_path(path)?;
     persist_temp_file(disk, path)
+}
+
+/// Writes and syncs the file at `temp_path(path)`.
+pub fn write_temp_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = disk.create(&temp_path(path))?;
+    file.set_len(bytes.len() as u64)?;
+    file.write(0, bytes)?;
+    file.sync()
+}
+
+/// Removes a file. A missing file is no error.
+pub fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
+    }
 }
 
 /// Renames the synced file at `temp_path(path)` to `path`, and syncs the directory.

@@ -1,17 +1,19 @@
-//! The worker that writes checkpoints, starts epochs and removes trimmed segments, so that this work does not
-//! occupy the committer, which writes the records. When idle, it shrinks the checkpoint file.
+//! The worker that writes checkpoints and pages, starts epochs, and removes pages and trimmed segments, so
+//! that this work does not occupy the committer, which writes the records. When idle, it shrinks the
+//! checkpoint file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use oncewire_protocol::log::{CheckpointKey, Offset};
+use bytes::Bytes;
+use oncewire_protocol::log::{CheckpointKey, Offset, PageId};
 use tokio::sync::oneshot;
 
 use super::committer::AppendQueue;
 use super::files::LogFiles;
 use super::worker::{NextStep, WorkQueue, Worker};
-use crate::store::embedded::space::{Priority, SpaceTracker};
-use crate::store::error::{Result, definite};
+use crate::store::embedded::space::{PAGE_OVERHEAD_BYTES, Priority, SpaceTracker};
+use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{CheckpointChange, StoreErrorCause};
 
 /// Maximum number of commands queued for the checkpoint worker.
@@ -26,11 +28,15 @@ pub enum Command {
     ApplyChanges(Vec<CheckpointChange>, Reply),
     /// Removes the sealed segments that lie entirely before the offset.
     Trim(Offset, Reply),
+    /// Writes pages durably.
+    WritePages(Vec<(PageId, Bytes)>, Reply),
+    /// Deletes pages, now or after the backup that is running.
+    DeletePages(Vec<PageId>, Reply),
     /// Starts a new epoch.
     StartEpoch(Reply),
     /// Repeats `Trim` with the log's trim offset, the offset before which records are no longer needed.
     /// This removes the segments that an earlier trim had to keep, because they were still active or a backup
-    /// was running.
+    /// was running. It also deletes the pages that a backup has held back.
     RetryTrim,
 }
 
@@ -109,10 +115,15 @@ impl Worker for CheckpointWorker {
             None => return,
             Some(Command::ApplyChanges(changes, reply)) => (self.apply_changes(&changes), reply),
             Some(Command::Trim(before, reply)) => (self.files.segments.trim(before), reply),
+            Some(Command::WritePages(pages, reply)) => (self.write_pages(&pages), reply),
+            Some(Command::DeletePages(ids, reply)) => (self.files.pages.delete(ids), reply),
             Some(Command::StartEpoch(reply)) => (self.start_epoch(), reply),
             Some(Command::RetryTrim) => {
                 if let Err(error) = self.files.segments.trim(self.queue.trim_offset()) {
                     tracing::warn!(%error, "trimmed segments of the log could not be removed");
+                }
+                if let Err(error) = self.files.pages.delete(Vec::new()) {
+                    tracing::warn!(%error, "deleted pages could not be removed");
                 }
                 return;
             }
@@ -176,6 +187,21 @@ impl CheckpointWorker {
             self.space.record_write_failure(error);
         }
         self.fail_log_if_fatal(outcome)
+    }
+
+    /// Reserves disk space for all the pages, and writes them.
+    fn write_pages(&self, pages: &[(PageId, Bytes)]) -> Result<()> {
+        self.queue.check_not_failed()?;
+        let mut total_bytes = 0;
+        for (_, bytes) in pages {
+            total_bytes += bytes.len() as u64 + PAGE_OVERHEAD_BYTES;
+        }
+        let _claim = self.space.claim(Priority::Page, total_bytes)?;
+        let outcome = self.files.pages.write(pages);
+        if let Err(error) = &outcome {
+            self.space.record_write_failure(error);
+        }
+        outcome.map_err(in_doubt)
     }
 
     fn start_epoch(&self) -> Result<()> {

@@ -11,6 +11,7 @@ use crate::store::embedded::directory::{DataDirectory, segment_bases};
 use crate::store::embedded::disk::{Disk, with_cached_directory};
 use crate::store::embedded::errors::{IoResultExt, damaged};
 use crate::store::embedded::meta::{META_FILE, Meta};
+use crate::store::embedded::pages::PageFiles;
 use crate::store::embedded::segments::{SegmentList, segment};
 use crate::store::error::Result;
 
@@ -27,6 +28,7 @@ pub struct LogFiles {
     /// a backup.
     pub meta: Arc<Meta>,
     pub high_water: Arc<HighWaterWriter>,
+    pub pages: Arc<PageFiles>,
 }
 
 impl LogFiles {
@@ -112,11 +114,17 @@ impl LogFiles {
             segments.sync_all()?;
             meta.set_unsynced_kernel_boot(None)?;
         }
+        let pages = Arc::new(directory.pages(hub));
+        if let Err(error) = pages.remove_temp_files() {
+            // Only subscriptions need pages, so the hub starts anyway.
+            tracing::warn!(%error, "unfinished pages could not be removed");
+        }
         Ok((
             Self {
                 segments: Arc::new(segments),
                 meta: Arc::new(meta),
                 high_water,
+                pages,
             },
             end,
         ))
@@ -131,8 +139,8 @@ pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     Ok(())
 }
 
-/// Discards a hub's log and checkpoints, even if they are damaged, and starts a new epoch. If interrupted,
-/// either nothing has changed or the next start finishes the job.
+/// Discards a hub's log, checkpoints and pages, even if they are damaged, and starts a new epoch. If
+/// interrupted, either nothing has changed or the next start finishes the job.
 pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     let disk = Arc::clone(directory.disk());
     let path = &directory.create_hub(hub)?;
@@ -146,12 +154,13 @@ pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a hub's high-water mark and segments, and creates a new `meta.redb`.
+/// Deletes a hub's high-water mark, pages and segments, and creates a new `meta.redb`.
 ///
 /// Before the call, the old `meta.redb` must be unreadable, or show unsynced writes from another kernel boot.
 /// Otherwise, if the reset is interrupted, the next start would take the remains for an intact log.
 fn reset_hub(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta> {
     directory.remove_high_water_mark(hub)?;
+    directory.pages(hub).remove_all()?;
     let path = &directory.hub_path(hub);
     for base in segment_bases(path)? {
         let segment = segment::path(path, base);

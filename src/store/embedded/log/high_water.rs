@@ -25,8 +25,8 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::store::embedded::directory::{DataDirectory, create_directory};
-use crate::store::embedded::disk::{Disk, DiskFile, write_atomically};
+use crate::store::embedded::directory::DataDirectory;
+use crate::store::embedded::disk::{Disk, DiskFile, create_directory, write_atomically};
 use crate::store::embedded::errors::{IoResultExt, io_error};
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};

@@ -1,7 +1,7 @@
 //! One hub's log on disk: its files, its tails and two worker threads.
 //!
-//! The committer writes the records. The checkpoint worker writes checkpoints, starts epochs and removes
-//! trimmed segments. The tails are the readers that follow the log.
+//! The committer writes the records. The checkpoint worker writes checkpoints and pages, starts epochs, and
+//! removes pages and trimmed segments. The tails are the readers that follow the log.
 
 pub mod checkpoint_worker;
 pub mod committer;
@@ -15,15 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::{LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::directory::DataDirectory;
 use super::errors::fatal;
+use super::run_blocking;
 use super::space::{Priority, SpaceTracker};
 use crate::store::error::{Result, definite};
 use crate::store::{
@@ -173,8 +175,8 @@ impl EmbeddedLog {
         self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
     }
 
-    /// Asks the checkpoint worker to remove the segments that an earlier trim had to keep, for example
-    /// because a backup was running.
+    /// Asks the checkpoint worker to remove the segments and pages that had to be kept, for example because
+    /// a backup was running.
     pub fn retry_trim(&self) {
         self.commands.retry_trim();
     }
@@ -309,6 +311,24 @@ impl Log for EmbeddedLog {
             stream::poll_fn(move |context| receiver.poll_recv(context)).fuse()
         };
         start_reading.flatten_stream().boxed()
+    }
+
+    fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
+        self.run_command(|reply| Command::WritePages(pages, reply))
+    }
+
+    fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        let pages = Arc::clone(&self.files.pages);
+        run_blocking(move || pages.read(id)).boxed()
+    }
+
+    fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
+        let pages = Arc::clone(&self.files.pages);
+        run_blocking(move || pages.list()).boxed()
+    }
+
+    fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
+        self.run_command(|reply| Command::DeletePages(ids, reply))
     }
 
     fn is_persistent(&self) -> bool {

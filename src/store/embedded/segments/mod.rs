@@ -18,7 +18,10 @@
 pub mod record_batch;
 pub mod segment;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +29,7 @@ use std::time::Instant;
 use oncewire_protocol::log::Offset;
 use parking_lot::{Mutex, RwLock};
 
-use super::disk::{Disk, sync_file};
+use super::disk::{Disk, remove_if_present, sync_file};
 use super::errors::{IoResultExt, damaged, fatal, io_error};
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{RecordPage, StoreError, StoreErrorCause};
@@ -55,9 +58,28 @@ pub struct SegmentList {
     /// The segments that already existed when the log was opened, and have not been checked for damage since.
     /// Each is checked on its first read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
+    /// The segments that were found damaged when they were opened, each with its file at that time.
+    known_damage: Mutex<BTreeMap<Offset, (FileVersion, StoreError)>>,
     /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
     commit_log_throttle: LogThrottle,
+}
+
+/// Identifies the content of a file. It changes when the file is written or replaced.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    /// The time of the last change, in seconds and nanoseconds.
+    changed_at: (i64, i64),
+}
+
+impl FileVersion {
+    fn of(metadata: &Metadata) -> Self {
+        Self {
+            inode: metadata.ino(),
+            changed_at: (metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
 }
 
 /// A guard that prevents the removal of segments until it is dropped.
@@ -88,6 +110,7 @@ impl SegmentList {
             bases: Mutex::new(bases),
             active: RwLock::new(None),
             open_sealed: Mutex::default(),
+            known_damage: Mutex::default(),
             pin_count: Mutex::default(),
             commit_log_throttle,
         };
@@ -331,13 +354,43 @@ impl SegmentList {
         {
             return Ok(Arc::clone(segment));
         }
+        let segment = Arc::new(self.open_unless_damaged(base)?);
+        if open_segments.len() == OPEN_SEALED_MAX {
+            open_segments.remove(0);
+        }
+        open_segments.push((base, Arc::clone(&segment)));
+        Ok(segment)
+    }
+
+    /// Opens a sealed segment. Finding damage can take a read of the whole file, so that result is repeated
+    /// until the file changes.
+    fn open_unless_damaged(&self, base: Offset) -> Result<SealedSegment> {
+        let path = segment::path(&self.directory, base);
+        let version = match fs::metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(damaged(&path, "the file is missing"));
+            }
+            metadata => FileVersion::of(&metadata.with_path(&path)?),
+        };
+        if let Some((damaged_version, error)) = self.known_damage.lock().get(&base)
+            && *damaged_version == version
+        {
+            return Err(error.clone());
+        }
+        let result = self.open_and_check(base);
+        if let Err(error) = &result
+            && matches!(error.cause, StoreErrorCause::Damaged { .. })
+        {
+            let damage = (version, error.clone());
+            self.known_damage.lock().insert(base, damage);
+        }
+        result
+    }
+
+    /// Opens a sealed segment, and checks it if it is in `unchecked_bases`.
+    fn open_and_check(&self, base: Offset) -> Result<SealedSegment> {
         let check_integrity = self.unchecked_bases.lock().contains(&base);
-        let segment = Arc::new(SealedSegment::open(
-            &*self.disk,
-            &self.directory,
-            base,
-            check_integrity,
-        )?);
+        let segment = SealedSegment::open(&*self.disk, &self.directory, base, check_integrity)?;
         if check_integrity {
             let next = self
                 .bases
@@ -351,10 +404,6 @@ impl SegmentList {
             }
             self.unchecked_bases.lock().remove(&base);
         }
-        if open_segments.len() == OPEN_SEALED_MAX {
-            open_segments.remove(0);
-        }
-        open_segments.push((base, Arc::clone(&segment)));
         Ok(segment)
     }
 
@@ -386,11 +435,10 @@ impl SegmentList {
             bases.remove(&first);
             drop(bases);
             self.open_sealed.lock().retain(|(base, _)| *base != first);
+            self.known_damage.lock().remove(&first);
             let path = segment::path(&self.directory, first);
             // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
-            if let Err(error) = self
-                .disk
-                .remove(&path)
+            if let Err(error) = remove_if_present(&*self.disk, &path)
                 .and_then(|()| self.disk.sync_directory(&self.directory))
             {
                 if path.exists() {

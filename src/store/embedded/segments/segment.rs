@@ -240,7 +240,7 @@ impl SegmentContents<'_> {
     }
 
     /// Reads records in `from..end`. Stops after the record batch that reaches `records_max` or `bytes_max`,
-    /// so either limit may be exceeded.
+    /// so either limit may be exceeded. Fails if the records do not start at `from`, or have a gap.
     pub fn read(
         &self,
         from: Offset,
@@ -255,6 +255,13 @@ impl SegmentContents<'_> {
             let mut records = record_batch::decode(first, encoded.value(), from)
                 .map_err(|error| batch_error(self.path, first, &error))?;
             records.retain(|(offset, _)| *offset < end);
+            let expected = Offset(from.0 + page.len() as u64);
+            if let Some((offset, _)) = records.first()
+                && *offset != expected
+            {
+                let detail = format!("no record at offset {}", expected.0);
+                return Err(damaged(self.path, detail));
+            }
             page.append(&mut records);
             bytes += encoded.value().len();
             if page.len() >= records_max || bytes >= bytes_max || first >= end {

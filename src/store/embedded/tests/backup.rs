@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use bytes::Bytes;
+use oncewire_protocol::log::PageId;
+
 use super::super::disk::{DiskDirectory, DiskFile};
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
@@ -87,7 +90,8 @@ fn harness_for_backup(directory: TempDir) -> Harness {
     }
 }
 
-/// Returns a harness with one closed hub, which has a checkpoint and records 0 to 39 in several segments.
+/// Returns a harness with one closed hub, which has a checkpoint, pages, and records 0 to 39 in several
+/// segments.
 async fn populated_harness() -> Harness {
     populated_harness_on(SystemDisk).await
 }
@@ -104,8 +108,14 @@ async fn populated_harness_on(disk: impl Disk) -> Harness {
         .checkpoint(Offset(0), vec![save("a", 3, 70_000), save("b", 4, 1)])
         .await
         .unwrap();
+    opened.log.write_pages(populated_pages()).await.unwrap();
     opened.close().await;
     harness
+}
+
+/// Returns more pages than a backup copies at a time.
+fn populated_pages() -> Vec<(PageId, Bytes)> {
+    (0..17).map(|number| page(number, 100)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,6 +182,7 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
             (second_epoch, false)
         );
         assert_eq!(opened.numbers().await.len(), 41);
+        assert_eq!(stored_pages(&*opened.log).await, populated_pages());
         // The original is unaffected.
         let log = store.open(&chat()).await.unwrap();
         assert_eq!(
@@ -359,6 +370,73 @@ async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
         .await
         .expect("the original keeps what was trimmed");
     log.lock().take();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_that_are_deleted_during_a_backup_stay_until_it_has_copied_them() {
+    let harness = populated_harness().await;
+    let log: Arc<Mutex<Option<Arc<dyn Log>>>> = Arc::default();
+    let runtime = tokio::runtime::Handle::current();
+    let hook = {
+        let log = Arc::clone(&log);
+        move |path: &Path| {
+            if !path.ends_with("copy/hubs/chat/00000000000000000000.redb.tmp") {
+                return;
+            }
+            let log = log.lock().take().unwrap();
+            runtime.block_on(async {
+                let ids = log.list_pages().await.unwrap();
+                log.delete_pages(ids).await.unwrap();
+                // A new write cancels the deletion that waits.
+                log.write_pages(vec![page(3, 100)]).await.unwrap();
+            });
+        }
+    };
+    let harness = with_disk(harness, HookedDisk(hook));
+    let opened = harness.open().await.unwrap();
+    *log.lock() = Some(Arc::clone(&opened.log));
+    let store = Arc::new(opened.store);
+    let temp_dir = TempDir::new().unwrap();
+    let to = temp_dir.path().join("copy");
+    back_up(&store, &to).await.unwrap();
+
+    let copy = EmbeddedStore::open(&to, |_| Durability::Sync).unwrap();
+    let copied_log = copy.open(&chat()).await.unwrap();
+    assert_eq!(stored_pages(&*copied_log).await, populated_pages());
+    // Closing waits for the work that the backup has queued.
+    store.close().await.unwrap();
+    assert_eq!(stored_pages(&*opened.log).await, [page(3, 100)]);
+}
+
+/// Each record commits the page with its number, and frees the page before.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_taken_while_pages_come_and_go_has_the_page_of_its_last_record() {
+    let harness = Harness::new();
+    let opened = harness.open().await.unwrap();
+    opened.log.write_pages(vec![page(0, 5000)]).await.unwrap();
+    opened.append(0..1, 10).await.unwrap();
+    let log = Arc::clone(&opened.log);
+    let store = Arc::new(opened.store);
+    let writer = tokio::spawn(async move {
+        for number in 1..100 {
+            log.write_pages(vec![page(number, 5000)]).await.unwrap();
+            log.append(vec![publish_record(number, 10)]).await.unwrap();
+            log.delete_pages(vec![page_id(number - 1)]).await.unwrap();
+        }
+    });
+    loop {
+        let to = TempDir::new().unwrap();
+        back_up(&store, to.path()).await.unwrap();
+        let backup = harness_for_backup(to);
+        let restored = backup.open().await.unwrap();
+        let last = restored.log.fetch_end().await.unwrap().0 - 1;
+        let pages = stored_pages(&*restored.log).await;
+        assert!(pages.contains(&page(last, 5000)), "page {last} is missing");
+        if writer.is_finished() {
+            break;
+        }
+    }
+    writer.await.unwrap();
 }
 
 #[tokio::test]
@@ -599,6 +677,7 @@ async fn new_epoch_with_keep_flags_the_hub_as_a_backup() {
     );
     opened.log.start_epoch().await.unwrap();
     assert_ne!(opened.log.epoch().await.unwrap(), epoch);
+    assert_eq!(stored_pages(&*opened.log).await, populated_pages());
 }
 
 #[tokio::test]

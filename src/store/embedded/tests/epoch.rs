@@ -23,7 +23,7 @@ fn rebooted(harness: Harness, boot_id: Option<&str>, durability: Durability) -> 
     }
 }
 
-/// Writes records and a checkpoint, then closes the store or simulates a kill. Returns the epoch.
+/// Writes records, a checkpoint and a page, then closes the store or simulates a kill. Returns the epoch.
 async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::LogEpoch {
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
@@ -32,6 +32,7 @@ async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::Lo
         .checkpoint(Offset(0), vec![save("a", 3, 10)])
         .await
         .unwrap();
+    opened.log.write_pages(vec![page(1, 10)]).await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     if is_closed {
         opened.close().await;
@@ -47,6 +48,7 @@ fn simulate_kill(harness: &Harness, opened: OpenedHub) {
     let files: Vec<_> = std::fs::read_dir(harness.hub_path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_file())
         .collect();
     for file in &files {
         std::fs::copy(file, copy.path().join(file.file_name().unwrap())).unwrap();
@@ -61,10 +63,11 @@ async fn has_history(harness: &Harness, epoch: oncewire_protocol::log::LogEpoch)
     let opened = harness.open().await.unwrap();
     let records = opened.numbers().await.len();
     let checkpoints = opened.log.list().await.unwrap().len();
+    let pages = stored_pages(&*opened.log).await.len();
     let is_same = opened.log.epoch().await.unwrap() == epoch;
     assert_eq!(
-        (records, checkpoints),
-        if is_same { (5, 1) } else { (0, 0) }
+        (records, checkpoints, pages),
+        if is_same { (5, 1, 1) } else { (0, 0, 0) }
     );
     is_same
 }

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
-use super::super::space::allocated_bytes_under;
+use super::super::space::disk_usage;
 
 const PAGE_BYTES: u64 = 4096;
 /// The error number for "too many open files".
@@ -345,7 +345,7 @@ impl Disk for FaultyDisk {
         };
         Ok(Volume {
             size,
-            available: size.saturating_sub(foreign_bytes + allocated_bytes_under(path, 3)),
+            available: size.saturating_sub(foreign_bytes + disk_usage(path)),
         })
     }
 }

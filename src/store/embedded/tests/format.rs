@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use super::faulty_disk::overwrite;
 use super::*;
 
-/// Files written by this format version: a hub `chat` with two checkpoints, records 0 to 4 in one segment and
-/// 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
+/// Files written by this format version: a hub `chat` with two checkpoints, a page, records 0 to 4 in one
+/// segment and 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
 const FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-4"
+    "/src/store/embedded/tests/fixture-5"
 );
-/// The same contents, written by the version before.
+/// The fixture of the version before.
 const OLDER_FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-3"
+    "/src/store/embedded/tests/fixture-4"
 );
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
@@ -58,6 +58,7 @@ async fn manual_write_the_fixture() {
         .checkpoint(Offset(0), vec![save("a", 3, 100), save("b", 4, 0)])
         .await
         .unwrap();
+    opened.log.write_pages(vec![page(1, 40)]).await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     fs::write(harness.path().join("epoch"), format!("{epoch:?}")).unwrap();
     opened.close().await;
@@ -65,7 +66,7 @@ async fn manual_write_the_fixture() {
 }
 
 #[tokio::test]
-async fn files_of_version_4_are_read() {
+async fn files_of_version_5_are_read() {
     let harness = fixture();
     let opened = harness.open().await.unwrap();
     assert_eq!(
@@ -97,6 +98,7 @@ async fn files_of_version_4_are_read() {
     };
     assert_eq!(checkpoints[0], ("a".to_owned(), checkpoint));
     assert_eq!(checkpoints[1].1.covered_offset, Offset(4));
+    assert_eq!(stored_pages(&*opened.log).await, [page(1, 40)]);
     assert_eq!(opened.append(10..11, 40).await.unwrap(), [Offset(10)]);
 }
 
@@ -105,7 +107,7 @@ async fn an_unknown_directory_version_is_refused() {
     let harness = fixture();
     let location = harness.path().join("format").display().to_string();
     // Earlier versions encode records and checkpoints differently.
-    for stored_version in [1, 2, 3, 5] {
+    for stored_version in [1, 2, 3, 4, 6] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -113,11 +115,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 4
+                supported_version: 5
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 4");
+            format!("format version {stored_version} is unknown; this build reads version 5");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -162,7 +164,7 @@ async fn the_directory_of_an_older_build_stays_untouched() {
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 3 is unknown; this build reads version 4";
+        let text = "format version 4 is unknown; this build reads version 5";
         assert!(error.to_string().contains(text), "{error}");
     }
     assert!(contents(harness.path()) == before);
@@ -231,6 +233,7 @@ async fn leftover_temporary_files_are_removed() {
     let unfinished = [
         harness.path().join("format.tmp"),
         harness.hub_path().join("00000000000000000010.redb.tmp"),
+        harness.page_path(2).with_extension("tmp"),
     ];
     for path in &unfinished {
         fs::write(path, b"unfinished").unwrap();

@@ -9,11 +9,12 @@ fn other_hub() -> HubName {
     HubName::new("other").unwrap()
 }
 
-/// Returns a harness whose hubs `chat` and `other` have records.
+/// Returns a harness whose hubs `chat` and `other` have records. `chat` also has a page.
 async fn two_hubs() -> Harness {
     let harness = Harness::new();
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
+    opened.log.write_pages(vec![page(1, 10)]).await.unwrap();
     let log = opened.store.open(&other_hub()).await.unwrap();
     log.append(vec![publish_record(0, 10)]).await.unwrap();
     opened.close().await;
@@ -277,9 +278,10 @@ async fn an_interrupted_removal_leaves_the_hub_intact_or_removed() {
             if steps == 0 { 5 } else { 0 },
             "after {steps} steps"
         );
+        assert_eq!(harness.page_file_count(), usize::from(steps == 0));
         assert!(!harness.hub_path().join("removed.redb").exists());
         if is_removed {
-            assert_eq!(steps, 4, "one file is renamed, three are removed");
+            assert_eq!(steps, 5, "one file is renamed, four are removed");
             return;
         }
     }

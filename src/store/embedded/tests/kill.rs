@@ -19,8 +19,10 @@ const LIMITS: SegmentLimits = SegmentLimits {
     trimmed_bytes_min: 100_000,
 };
 
+const PAGE_BYTES: u64 = 20_000;
+
 /// The writer process. Prints `open END`, `record END` and `checkpoint COVERS` after each operation, and
-/// announces writes beforehand in upper case.
+/// announces writes beforehand in upper case. Each checkpoint needs the page whose number is `COVERS`.
 #[tokio::test]
 #[ignore = "started by the tests below"]
 async fn manual_writer_process() {
@@ -58,6 +60,9 @@ async fn manual_writer_process() {
         end += 7;
         report("record", end);
         if round % 4 == 0 {
+            let old_pages = opened.log.list_pages().await.unwrap();
+            let pages = vec![page(end, PAGE_BYTES)];
+            opened.log.write_pages(pages).await.unwrap();
             report("CHECKPOINT", end);
             opened
                 .log
@@ -68,6 +73,7 @@ async fn manual_writer_process() {
                 .await
                 .unwrap();
             report("checkpoint", end);
+            opened.log.delete_pages(old_pages).await.unwrap();
             opened.log.trim(Offset(end - end.min(40))).await.unwrap();
         }
     }
@@ -211,6 +217,15 @@ async fn kill_many_times(durability: &str, kills: u64) {
             bounds.first.0 <= one.saturating_sub(one.min(40)),
             "kill {kill}: trimmed too far"
         );
+        let pages = stored_pages(&*opened.log).await;
+        assert!(
+            one == 0 || pages.contains(&page(one, PAGE_BYTES)),
+            "kill {kill}: page {one} is missing"
+        );
+        for (id, bytes) in &pages {
+            assert!(*bytes == page(id.number, PAGE_BYTES).1, "kill {kill}: {id}");
+        }
+        assert_eq!(harness.page_file_count(), pages.len(), "kill {kill}");
         opened.close().await;
         (progress.records, progress.records_attempted) = (bounds.end.0, bounds.end.0);
         (progress.checkpoint, progress.checkpoint_attempted) = (one, one);

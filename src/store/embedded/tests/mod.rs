@@ -9,6 +9,8 @@ mod hubs;
 mod kill;
 mod limits;
 mod loss;
+mod old_segments;
+mod pages;
 mod power;
 mod reserve;
 
@@ -22,7 +24,7 @@ use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use tempfile::TempDir;
 
 use super::*;
-use crate::store::conformance::CheckpointLookup;
+use crate::store::conformance::{CheckpointLookup, page, page_id, stored_pages};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
 impl EmbeddedStore {
@@ -75,12 +77,21 @@ impl Harness {
         Ok(OpenedHub { log, store })
     }
 
+    fn page_path(&self, number: u64) -> PathBuf {
+        self.hub_path().join(format!("pages/{}", page_id(number)))
+    }
+
+    /// The number of files in the hub's directory of pages, including temporary ones.
+    fn page_file_count(&self) -> usize {
+        std::fs::read_dir(self.hub_path().join("pages")).map_or(0, Iterator::count)
+    }
+
     /// The files of the hub's segments.
     fn segments(&self) -> Vec<PathBuf> {
         let mut segments: Vec<_> = std::fs::read_dir(self.hub_path())
             .unwrap()
             .map(|entry| entry.unwrap().path())
-            .filter(|path| !path.ends_with("meta.redb"))
+            .filter(|path| !path.ends_with("meta.redb") && !path.ends_with("pages"))
             .collect();
         segments.sort();
         segments

@@ -3,7 +3,7 @@
 use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::{CheckpointKey, MessageRef};
 
-use super::super::space::{BALLAST_FILE, allocated_bytes_under};
+use super::super::space::{BALLAST_FILE, Priority};
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
 
@@ -46,10 +46,10 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
     for bytes in [60_000, 2000] {
         while opened.append(accepted..accepted + 1, bytes).await.is_ok() {
             accepted += 1;
-            assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES);
+            assert!(disk_usage(harness.path()) < VOLUME_BYTES);
         }
     }
-    assert!(allocated_bytes_under(harness.path(), 3) > VOLUME_BYTES * 2 / 3);
+    assert!(disk_usage(harness.path()) > VOLUME_BYTES * 2 / 3);
     let new_hub = opened.store.open(&HubName::new("new").unwrap()).await;
     assert!(new_hub.err().unwrap().is_full());
 
@@ -65,7 +65,7 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
     let mut copies = 0;
     while copy(copies).await.is_ok() {
         copies += 1;
-        assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES);
+        assert!(disk_usage(harness.path()) < VOLUME_BYTES);
     }
     assert!(copies > 10, "{copies} copies");
     assert_eq!(opened.store.check_space().await, StoragePressure::Full);
@@ -84,6 +84,34 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
 }
 
 #[tokio::test]
+async fn pages_are_refused_after_publishes_and_before_the_records_of_workers() {
+    let harness = Harness {
+        durability: Durability::Os,
+        ..Harness::with_disk(FaultyDisk::with_faults(volume(0)))
+    };
+    let opened = harness.open().await.unwrap();
+    opened.store.check_space().await;
+    while opened.append(0..1, 60_000).await.is_ok() {}
+
+    let mut written = 0;
+    let error = loop {
+        match opened.log.write_pages(vec![page(written, 60_000)]).await {
+            Ok(()) => written += 1,
+            Err(error) => break error,
+        }
+        assert!(written < VOLUME_BYTES / 60_000, "pages are never refused");
+    };
+    assert!(error.is_full(), "{error}");
+    assert!(written > 10, "{written} pages");
+    assert_eq!(harness.page_file_count() as u64, written);
+    assert!(opened.store.space.claim(Priority::Worker, 200_000).is_ok());
+
+    let ids = (0..written).map(page_id).collect();
+    opened.log.delete_pages(ids).await.unwrap();
+    opened.log.write_pages(vec![page(0, 60_000)]).await.unwrap();
+}
+
+#[tokio::test]
 async fn the_ballast_serves_checkpoints_and_acks_but_no_publishes_when_others_fill_the_volume() {
     let disk = FaultyDisk::with_faults(volume(0));
     let harness = Harness::with_disk(disk.clone());
@@ -92,9 +120,7 @@ async fn the_ballast_serves_checkpoints_and_acks_but_no_publishes_when_others_fi
     opened.close().await;
     assert!(harness.path().join(BALLAST_FILE).exists());
 
-    disk.set_faults(volume(
-        VOLUME_BYTES - allocated_bytes_under(harness.path(), 3),
-    ));
+    disk.set_faults(volume(VOLUME_BYTES - disk_usage(harness.path())));
     let opened = harness.open().await.unwrap();
     append_essential(&opened).await;
     opened
@@ -128,5 +154,5 @@ async fn small_logs_that_were_trimmed_earlier_are_released_when_space_runs_short
         log.trim(Offset(20)).await.unwrap();
     }
     wait_until_normal(&store).await;
-    assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES / 3);
+    assert!(disk_usage(harness.path()) < VOLUME_BYTES / 3);
 }

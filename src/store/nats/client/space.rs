@@ -53,8 +53,8 @@ const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
 /// The assumed number of gateways that write at once. To allow for the writes that it can't see, a gateway
 /// assumes that each of the others writes as much as it does. So it multiplies two amounts by this number:
 ///
-/// * Its bytes in flight, when it checks if a `Publish`, `Worker` or `MessageCopy` write fits.
-/// * Its stored `MessageCopy` writes, when it estimates the account's usage.
+/// * Its bytes in flight, when it checks if a `Publish`, `Page`, `Worker` or `MessageCopy` write fits.
+/// * Its stored `Page` and `MessageCopy` writes, when it estimates the account's usage.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused as space runs out. `Publish` is refused first.
@@ -62,6 +62,8 @@ const CONCURRENT_GATEWAYS: u64 = 4;
 pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
+    /// A subscription's messages that are copied from the log into pages, so that the log can be trimmed.
+    Page,
     /// The records with which workers process a subscription's messages, and so reduce its backlog.
     Worker,
     /// A checkpoint write that contains many bytes of sessions' unacknowledged messages. They are copied from
@@ -234,11 +236,16 @@ impl SpaceTracker {
     /// Fails with `Full` if a write of this kind and size must be refused.
     pub fn check(&self, priority: Priority, bytes: usize) -> Result<()> {
         let state = self.state.lock();
-        let admits = |limit: &Limit| limit.admits(priority, bytes as u64, state.in_flight_bytes);
-        match state.limits.iter().find(|(_, limit)| !admits(limit)) {
-            Some((scope, limit)) => Err(definite(StoreErrorCause::Full(describe(scope, limit)))),
-            None => Ok(()),
+        for (scope, limit) in &state.limits {
+            // Pages neither use the checkpoint stream nor cause more to be stored in it.
+            if priority == Priority::Page && matches!(scope, Scope::Checkpoints(_)) {
+                continue;
+            }
+            if !limit.admits(priority, bytes as u64, state.in_flight_bytes) {
+                return Err(definite(StoreErrorCause::Full(describe(scope, limit))));
+            }
         }
+        Ok(())
     }
 
     /// Counts `bytes` as in flight until the returned claim is dropped. This does not check for free space,
@@ -261,10 +268,10 @@ impl SpaceTracker {
             {
                 continue;
             }
-            // Gateways can't see each other's checkpoint writes, and NATS reports an account's usage late. So
+            // Gateways can't see each other's pages and checkpoints, and NATS reports an account's usage late. So
             // assume that the other gateways are copying as many message bytes as this one.
-            let is_hidden_from_peers =
-                priority == Priority::MessageCopy && *scope == Scope::Account;
+            let is_hidden_from_peers = matches!(priority, Priority::Page | Priority::MessageCopy)
+                && *scope == Scope::Account;
             let weight = if is_hidden_from_peers {
                 CONCURRENT_GATEWAYS
             } else {
@@ -457,6 +464,7 @@ impl Limit {
             Priority::Publish => {
                 CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2)
             }
+            Priority::Page => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 4 * 3,
             // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
             // messages, because the log can't be trimmed without those copies.
             Priority::Worker => {
@@ -613,6 +621,7 @@ mod tests {
             };
             for (write, free) in [
                 (Priority::Publish, reserve),
+                (Priority::Page, reserve / 4 * 3 + 10),
                 (Priority::Worker, reserve / 2 + reserve / 16 + 10),
                 (Priority::MessageCopy, reserve / 2 + 10),
                 (Priority::Session, reserve / 4 + 10),

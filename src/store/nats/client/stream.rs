@@ -102,7 +102,7 @@ pub struct StreamState {
     /// The number of messages that are missing between the first and the last.
     pub num_deleted: u64,
     /// The message count of each subject, if requested.
-    subjects: BTreeMap<String, u64>,
+    pub subjects: BTreeMap<String, u64>,
 }
 
 /// Returns true if the leader has heard from `replica` within `LEADER_LEASE`.
@@ -130,6 +130,11 @@ pub fn clock_skew_ms(
 }
 
 impl StreamInfo {
+    /// Returns the stream's `max_bytes`, or `u64::MAX` if it has none.
+    pub fn bytes_max(&self) -> u64 {
+        u64::try_from(self.config.max_bytes).unwrap_or(u64::MAX)
+    }
+
     /// Returns true if the response is from a leader with a valid lease (see `LEADER_LEASE`). That is not a
     /// given: during an election any replica responds, and a leader that is cut off from the other replicas
     /// keeps responding for a while.
@@ -187,6 +192,13 @@ impl Stream {
         self.query_leader(&json!({})).await
     }
 
+    /// Like `info`, but also counts the messages of each subject that matches `filter`. An empty filter matches
+    /// none. NATS returns at most 100,000 subjects.
+    pub async fn info_with_subjects(&self, filter: &str) -> Result<Option<StreamInfo>> {
+        self.query_leader(&json!({ "subjects_filter": filter }))
+            .await
+    }
+
     /// Like `info`, but also accepts another replica's response during an election.
     pub async fn info_from_any_replica(&self) -> Result<Option<StreamInfo>> {
         self.request_info(&json!({})).await
@@ -195,10 +207,10 @@ impl Stream {
     /// Returns the last token (dot-separated component) and message count of each subject directly below
     /// `parent`. Retries during an election.
     pub async fn tokens_under(&self, parent: &str) -> Result<Vec<(String, u64)>> {
-        let query = json!({ "subjects_filter": format!("{parent}.*") });
+        let filter = format!("{parent}.*");
         let info = self
             .connection
-            .with_retries(|| self.query_leader(&query))
+            .with_retries(|| self.info_with_subjects(&filter))
             .await?;
         let subjects = info.into_iter().flat_map(|info| info.state.subjects);
         Ok(subjects

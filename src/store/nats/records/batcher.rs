@@ -51,7 +51,7 @@ const PLACEHOLDER_BYTES_MAX: usize = 4 << 10;
 
 /// The maximum number of bytes by which a subscription's copy of a message is larger than the record that
 /// published it. A subscription makes such a copy, in a new record, to deliver the message to a worker or to
-/// publish it as a dead letter.
+/// replay it.
 pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 
 /// Returns the margin, in bytes, by which a record must stay below the size limit of a NATS message. Only a
@@ -59,14 +59,9 @@ pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 /// message whose copy could not be stored would block its subscription for ever.
 fn copy_overhead(body: &Body) -> usize {
     match body {
-        Body::Message(MessageRecord::Published(_) | MessageRecord::Sent(_)) => COPY_OVERHEAD_BYTES,
-        // `advanced` is set only in a transaction that publishes dead letters. Those are copies already, so
-        // they need no margin.
-        Body::Message(MessageRecord::Transaction(transaction))
-            if transaction.advanced.is_none() =>
-        {
-            COPY_OVERHEAD_BYTES
-        }
+        Body::Message(
+            MessageRecord::Published(_) | MessageRecord::Sent(_) | MessageRecord::Transaction(_),
+        ) => COPY_OVERHEAD_BYTES,
         _ => 0,
     }
 }

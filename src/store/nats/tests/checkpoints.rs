@@ -1,8 +1,8 @@
 //! Sets of checkpoints, trims, and a log that is full.
 
 use oncewire_protocol::log::{
-    Assigned, ClusterRecord, HistoryRecord, MessageRef, NodeGone, SubscriptionRecord,
-    WebhookRecord, WorkerChange,
+    Assigned, ClusterRecord, HistoryRecord, NodeGone, SubscriptionRecord, WebhookRecord,
+    WorkerChange,
 };
 use oncewire_protocol::wire::SubscriptionName;
 
@@ -162,12 +162,14 @@ fn each_kind_of_record_may_end_only_within_its_share_of_the_reserve() {
     let assigned = Body::Subscription(SubscriptionRecord::Assigned(Box::new(Assigned {
         subscription: subscription(),
         previous: Offset(0),
-        epoch_prefix: 0,
+        shift: 0,
         wait_seconds: 1,
         messages: Vec::new(),
-        cursor: MessageRef::default(),
+        spares_worker: false,
+        next_waiting: None,
     })));
     let joined = Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
+        name: None,
         subscription: subscription(),
         connection_id: None,
         credit: 1,

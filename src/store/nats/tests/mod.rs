@@ -3,6 +3,7 @@
 mod checkpoints;
 mod faults;
 mod losses;
+mod pages;
 mod setup;
 mod shared_log;
 

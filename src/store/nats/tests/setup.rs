@@ -64,10 +64,10 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     expect_misconfigured(good(), "OW_H_chat has max_msgs = 10: set it to -1").await;
     reconfigure(&nats, json!({ "metadata": {} }));
     expect_misconfigured(good(), "not created by Oncewire").await;
-    reconfigure(&nats, json!({ "metadata": { "format": "3" } }));
+    reconfigure(&nats, json!({ "metadata": { "format": "4" } }));
     assert!(fails_with(
         connect(good()).await.open(&hub()).await,
-        "format version 3 is unknown"
+        "format version 4 is unknown"
     ));
 
     let unsynced_nats = Nats::start_with(1, "jetstream {}").unwrap();
@@ -114,7 +114,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
     };
     for stream in STREAMS {
         let mut config = call("INFO", stream, "")["config"].take();
-        config["metadata"]["format"] = "1".into();
+        config["metadata"]["format"] = "2".into();
         call("UPDATE", stream, &config.to_string());
     }
     let snapshot = || {
@@ -124,7 +124,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
         })
     };
     let before = snapshot();
-    let text = "format version 1 is unknown; this build reads version 2";
+    let text = "format version 2 is unknown; this build reads version 3";
     let gateway = NatsStore::connect_with(settings(&nats), BootId(1), LONG_TIMEOUTS).await;
     assert!(fails_with(gateway, text));
     assert!(fails_with(
@@ -136,9 +136,10 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn streams_have_the_settings_of_layout_version_2() {
+async fn streams_have_the_settings_of_layout_version_3() {
     let nats = Nats::start(1).unwrap();
-    connect_log(settings(&nats)).await;
+    let log = connect_log(settings(&nats)).await;
+    log.prepare_pages().await.unwrap();
     let call = |operation: &str, stream: &str, body: &str| {
         let response = nats
             .request(&format!("$JS.API.STREAM.{operation}.{stream}"), body)
@@ -156,6 +157,7 @@ async fn streams_have_the_settings_of_layout_version_2() {
             -1,
         ),
         ("OW_CHECKPOINTS", "ow.cp.>", false, 0, -1),
+        ("OW_PAGES", "ow.page.>", false, 0, -1),
         ("OW_KEYS", "ow.keys.>", false, 0, 1),
     ] {
         let actual = call("INFO", name, "")["config"].take();
@@ -165,7 +167,7 @@ async fn streams_have_the_settings_of_layout_version_2() {
             "name": name, "subjects": [subject], "num_replicas": 1, "storage": "file", "retention": "limits",
             "max_age": max_age, "max_bytes": -1, "max_msgs": -1, "max_msgs_per_subject": max_msgs_per_subject,
             "max_msg_size": -1, "allow_direct": true, "deny_delete": true, "deny_purge": false, "sealed": false,
-            "metadata": { "format": "2", "epoch": epoch },
+            "metadata": { "format": "3", "epoch": epoch },
         });
         if is_log {
             config["republish"] = json!({ "src": subject, "dest": format!("ow.live.{epoch}") });
@@ -355,7 +357,7 @@ async fn a_wiped_restored_or_replaced_stream_fails_open_logs_and_cannot_be_opene
         expect_loss("ends at message 0, but it had message 2", recreate_stream),
         expect_loss("another epoch", |nats, _| reconfigure(
             nats,
-            json!({ "metadata": { "format": "2", "epoch": "7" } })
+            json!({ "metadata": { "format": "3", "epoch": "7" } })
         )),
     );
 }

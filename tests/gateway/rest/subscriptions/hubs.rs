@@ -1,4 +1,4 @@
-//! A hub with a subscription stays open, keeps its log, and survives errors of the store.
+//! A hub with a subscription stays open, keeps its messages, and survives errors of the store.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -78,7 +78,6 @@ async fn a_failed_read_of_the_log_is_retried_and_skips_nothing() {
     api.create("keeper", json!({"groups": ["in"]})).await;
     api.publish("in", &["a", "b"]).await;
     let failures = [
-        StoreErrorCause::Trimmed { first: 1 << 40 },
         StoreErrorCause::Io("a bad sector".to_owned()),
         StoreErrorCause::Unreachable("an election".to_owned()),
     ];
@@ -90,28 +89,30 @@ async fn a_failed_read_of_the_log_is_retried_and_skips_nothing() {
 }
 
 #[tokio::test]
-async fn the_log_is_trimmed_once_the_subscription_has_moved_on() {
+async fn a_log_in_memory_is_trimmed_past_a_job_whose_page_lasts_until_it_is_completed() {
     let store = Arc::new(MemoryStore::default());
     let gateway = Gateway::with_store(store.clone(), |_| {}).await;
     let api = Api::new([gateway.address()]);
-    api.create("jobs", json!({"groups": ["in"]})).await;
+    api.create("jobs", json!({"groups": ["in"], "backoffSeconds": [0]}))
+        .await;
     api.publish("in", &["a"]).await;
-    let message = api.take_one("jobs").await;
+    let first = api.take_one("jobs").await;
     let filler = "x".repeat(500_000);
-    let revision = message["revision"].as_u64().unwrap();
+    let revision = first["revision"].as_u64().unwrap();
     let log = store.open(&HubName::new(HUB).unwrap()).await.unwrap();
-    for _ in 0..4 {
-        api.publish("other", &[&filler]).await;
-    }
-    assert!(log.bounds().await.unwrap().first.0 <= revision);
-    assert_eq!(api.settle(&message, "complete").await, "204");
-    with_timeout(async {
-        while log.bounds().await.unwrap().first.0 <= revision {
-            api.publish("other", &[&filler]).await;
-            wait_quiet_period().await;
-        }
+    wait_until(async || {
+        assert_eq!(api.send("other", &filler).await, "202");
+        log.bounds().await.unwrap().first.0 > revision
     })
     .await;
+    assert_eq!(log.list_pages().await.unwrap().len(), 1);
+
+    assert_eq!(api.settle(&first, "abandon").await, "204");
+    let second = api.take_one("jobs").await;
+    assert_eq!(second["data"], "a");
+    assert_eq!(key_of(&second), key_of(&first));
+    assert_eq!(api.settle(&second, "complete").await, "204");
+    wait_until(async || log.list_pages().await.unwrap().is_empty()).await;
 }
 
 fn hub_name(name: &str) -> HubName {

@@ -1,6 +1,8 @@
 //! Durable subscriptions with workers that use only HTTP.
 
 mod hubs;
+mod isolation;
+mod operators;
 mod pulls;
 mod queues;
 mod requests;
@@ -61,6 +63,50 @@ impl Api {
         json_of(&self.put(name, settings).await, 201)
     }
 
+    /// Creates a subscription for the group `in`, whose messages `texts` are in pages. A subscription that
+    /// starts in the past copies its messages at once, without waiting for a trim.
+    pub async fn create_paged(&self, name: &str, texts: &[&str]) {
+        let keeper = self.create("keeper", json!({"groups": ["in"]})).await;
+        for text in texts {
+            assert_eq!(self.send("in", text).await, "202");
+        }
+        self.create(name, json!({"groups": ["in"], "from": keeper["position"]}))
+            .await;
+        self.wait_for(name, json!({"waiting": texts.len()})).await;
+        self.delete("keeper").await;
+    }
+
+    async fn patch(&self, name: &str, settings: Value) -> HttpResponse {
+        self.call("PATCH", &format!("subscriptions/{name}"), &settings)
+            .await
+    }
+
+    async fn delete(&self, name: &str) {
+        let path = format!("subscriptions/{name}");
+        let response = self.call("DELETE", &path, &Value::Null).await;
+        assert_eq!(summary(&response), "204");
+    }
+
+    /// Returns the first page of the messages that are in `state`.
+    pub async fn list(&self, name: &str, state: &str) -> Vec<Value> {
+        let path = format!("subscriptions/{name}/messages?state={state}");
+        messages_of(&self.call("GET", &path, &Value::Null).await)
+    }
+
+    /// Replays dead letters, and returns their number.
+    async fn replay(&self, name: &str, body: Value) -> u64 {
+        let path = format!("subscriptions/{name}/:replay");
+        let response = self.call("POST", &path, &body).await;
+        json_of(&response, 200)["replayed"].as_u64().unwrap()
+    }
+
+    /// Drops the messages that are in `state`, and returns their number.
+    pub async fn purge(&self, name: &str, state: &str) -> u64 {
+        let path = format!("subscriptions/{name}/:purge?state={state}");
+        let response = self.call("POST", &path, &Value::Null).await;
+        json_of(&response, 200)["purged"].as_u64().unwrap()
+    }
+
     pub async fn get(&self, name: &str) -> Value {
         json_of(
             &self
@@ -80,7 +126,7 @@ impl Api {
     }
 
     /// Waits until a subscription has these properties.
-    async fn wait_for(&self, name: &str, expected: Value) {
+    pub async fn wait_for(&self, name: &str, expected: Value) {
         with_timeout(async {
             while !contains(&self.get(name).await, &expected) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -98,8 +144,14 @@ impl Api {
         assert_eq!(summary(&response), "202");
     }
 
+    /// Sends a text to a group, without a retry, and returns the response's [`summary`].
+    pub async fn send(&self, group: &str, text: &str) -> String {
+        let request = self.request("POST", &format!("groups/{group}/:send"), &Value::Null);
+        outcome(&request.header("content-type", "text/plain").body(text)).await
+    }
+
     /// Pulls once, for at most a second.
-    async fn pull(&self, name: &str, max: usize) -> Vec<Value> {
+    pub async fn pull(&self, name: &str, max: usize) -> Vec<Value> {
         let path = format!("subscriptions/{name}/:pull?max={max}&waitSeconds=1");
         messages_of(&self.call("POST", &path, &Value::Null).await)
     }
@@ -135,6 +187,20 @@ impl Api {
     /// Settles a message, and returns the response's [`summary`].
     pub async fn settle(&self, message: &Value, outcome: &str) -> String {
         summary(&send_until_available(&self.settle_request(message, outcome)).await)
+    }
+
+    /// Settles all `messages` alike, in one transaction. `fields` has the outcome and its details.
+    pub async fn settle_all(&self, messages: &[Value], fields: Value) {
+        let mut settlements = Vec::new();
+        for message in messages {
+            let mut settlement = fields.clone();
+            settlement["subscription"] = message["delivery"]["subscription"].clone();
+            settlement["delivery"] = message["delivery"]["id"].clone();
+            settlements.push(settlement);
+        }
+        let body = json!({"settle": settlements});
+        let response = self.call("POST", ":transaction", &body).await;
+        assert_eq!(summary(&response), "202");
     }
 
     /// Completes `messages` and publishes `outputs` to the group `out`, in one transaction.
@@ -197,11 +263,34 @@ fn text_message(group: &str, text: &str) -> Value {
     json!({"group": group, "dataType": "text", "data": text})
 }
 
-fn data_of(messages: &[Value]) -> Vec<&str> {
+pub fn data_of(messages: &[Value]) -> Vec<&str> {
     messages
         .iter()
         .map(|message| message["data"].as_str().unwrap())
         .collect()
+}
+
+/// Returns a delivery's idempotency key: its id without the last part.
+pub fn key_of(message: &Value) -> &str {
+    let id = message["delivery"]["id"].as_str().unwrap();
+    id.rsplit_once('.').unwrap().0
+}
+
+/// Returns the numbers of a key, which a worker compares with its watermark.
+fn watermark_of(key: &str) -> Vec<u64> {
+    let numbers = key.split('.').skip(1);
+    numbers.map(|number| number.parse().unwrap()).collect()
+}
+
+/// Sends a request, and asserts that it gets 400 with a message that contains `hint`.
+async fn expect_bad_request(request: HttpRequest, hint: &str) {
+    let response = request.send().await;
+    assert_eq!(summary(&response), "400 Error.BadRequest", "{hint}");
+    let error = response.json();
+    assert!(
+        error["message"].as_str().unwrap().contains(hint),
+        "{error} lacks {hint}"
+    );
 }
 
 /// Starts a gateway in this process, with the subscription `jobs` for the group `in`.

@@ -31,10 +31,12 @@ async fn a_pull_that_waits_gets_the_next_message_with_all_its_properties() {
         .unwrap()
         .split_once('.')
         .unwrap();
+    let parts = Vec::from_iter(id.split('.'));
     assert!(
-        id.starts_with(&format!("{epoch}.{revision}.0.")) && time.as_str().unwrap().ends_with('Z'),
-        "{message}"
+        matches!(parts[..], [first, _, "0", _] if first == epoch),
+        "{id}"
     );
+    assert!(time.as_str().unwrap().ends_with('Z'), "{message}");
 }
 
 #[tokio::test]

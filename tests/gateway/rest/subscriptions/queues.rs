@@ -92,25 +92,17 @@ on_every_store!(
 );
 
 async fn dead_letters(deployment: &mut Deployment, api: &Api) {
-    let mut settings = json!({"groups": ["in"], "deliveriesMax": 2, "backoffSeconds": [0], "deadLetterGroup": "dead", "outstandingMax": 1});
-    assert_eq!(
-        summary(&api.put("jobs", settings.clone()).await),
-        "400 Error.BadRequest",
-        "nothing keeps them"
-    );
-    api.create("graveyard", json!({"groups": ["dead"]})).await;
+    let mut settings =
+        json!({"groups": ["in"], "deliveriesMax": 2, "backoffSeconds": [0], "outstandingMax": 1});
     api.create("jobs", settings.clone()).await;
     api.publish("in", &["rejected", "abandoned", "forgotten"])
         .await;
-    assert_eq!(
-        api.settle(&api.take_one("jobs").await, "deadLetter").await,
-        "204"
-    );
-    for _ in 0..2 {
-        assert_eq!(
-            api.settle(&api.take_one("jobs").await, "abandon").await,
-            "204"
-        );
+    for settlement in [
+        json!({"outcome": "deadLetter"}),
+        json!({"outcome": "abandon", "reason": "first"}),
+        json!({"outcome": "abandon", "reason": "last"}),
+    ] {
+        api.settle_all(&api.take("jobs", 1).await, settlement).await;
     }
     settings["ackWaitSeconds"] = 1.into();
     assert_eq!(api.put("jobs", settings).await.status, 200);
@@ -127,22 +119,27 @@ async fn dead_letters(deployment: &mut Deployment, api: &Api) {
 
     // The last lease runs out although nobody pulls from its subscription after the restart.
     deployment.site.crash().await;
-    let dead = api.take("graveyard", 3).await;
+    let counts =
+        json!({"waiting": 0, "outstanding": 0, "completed": 0, "dead": 3, "deadLettered": 3});
+    api.wait_for("jobs", counts).await;
+    let dead = api.list("jobs", "dead").await;
     assert_eq!(data_of(&dead), ["rejected", "abandoned", "forgotten"]);
-    for (message, (reason, attempts)) in dead.iter().zip([
-        ("deadLetter", "1"),
-        ("deliveriesMax", "2"),
-        ("deliveriesMax", "2"),
+    for (entry, expected) in dead.iter().zip([
+        json!({"cause": "deadLetter", "attempts": 1, "reason": null}),
+        json!({"cause": "deliveriesMax", "attempts": 2, "reason": "last"}),
+        json!({"cause": "deliveriesMax", "attempts": 2, "key": key_of(&last)}),
     ]) {
-        let expected = json!({"subscription": "jobs", "source-group": "in", "reason": reason, "attempts": attempts});
-        assert!(contains(&message["metadata"], &expected), "{message}");
+        assert!(contains(entry, &expected), "{entry}");
     }
-    api.expect(
-        "jobs",
-        json!({"waiting": 0, "outstanding": 0, "completed": 0, "deadLettered": 3}),
-    )
-    .await;
-    api.expect("graveyard", json!({"waiting": 0, "outstanding": 3}))
+
+    let settings = json!({"ackWaitSeconds": LONG_ACK_WAIT_SECONDS});
+    assert_eq!(api.patch("jobs", settings).await.status, 200);
+    let keys = json!({"keys": [dead[1]["key"]]});
+    assert_eq!(api.replay("jobs", keys).await, 1);
+    assert_eq!(api.purge("jobs", "dead").await, 2);
+    deployment.site.crash().await;
+    assert_eq!(api.take_one("jobs").await["data"], "abandoned");
+    api.expect("jobs", json!({"dead": 0, "replayed": 1, "skipped": 2}))
         .await;
 }
 

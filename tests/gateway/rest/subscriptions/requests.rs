@@ -3,20 +3,9 @@
 use super::*;
 use crate::gateway::diagnostics::LoggedGateway;
 
-/// Sends a request, and asserts that it gets 400 with a message that contains `hint`.
-async fn expect_bad_request(request: HttpRequest, hint: &str) {
-    let response = request.send().await;
-    assert_eq!(summary(&response), "400 Error.BadRequest", "{hint}");
-    let error = response.json();
-    assert!(
-        error["message"].as_str().unwrap().contains(hint),
-        "{error} lacks {hint}"
-    );
-}
-
 #[tokio::test]
 async fn a_subscription_is_created_changed_listed_and_deleted() {
-    let gateway = Gateway::with(|config| config.log_retention_bytes_max = Some(5 << 20)).await;
+    let gateway = Gateway::start().await;
     let api = Api::new([gateway.address()]);
     let put = async |name: &str, body| {
         api.call("PUT", &format!("subscriptions/{name}"), &body)
@@ -24,17 +13,17 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
     };
     let created = json_of(&put("b", json!({"groups": ["in"]})).await, 201);
     let defaults = json!({"name": "b", "groups": ["in"], "ackWaitSeconds": 30, "deliveriesMax": 10,
-        "backoffSeconds": [1, 5, 30], "outstandingMax": 100, "retentionSeconds": 604_800, "onBacklogFull": "refuse",
-        "position": created["position"], "waiting": 0, "outstanding": 0, "leased": 0, "completed": 0,
-        "redelivered": 0, "deadLettered": 0, "skipped": 0, "workers": 0, "backlogBytes": created["backlogBytes"],
-        "backlogBytesMax": 10 << 20});
+        "backoffSeconds": [1, 5, 30], "outstandingMax": 100, "retentionSeconds": 604_800,
+        "backlogBytesMax": created["backlogBytesMax"], "position": created["position"], "waiting": 0,
+        "outstanding": 0, "leased": 0, "delayed": 0, "dead": 0, "lost": 0, "oldestWaitingSeconds": 0,
+        "stalled": false, "completed": 0, "redelivered": 0, "deadLettered": 0, "replayed": 0, "skipped": 0,
+        "workers": 0, "backlogBytes": 0});
     assert_eq!(created, defaults);
 
-    api.create("a", json!({"groups": ["dead"]})).await;
+    api.create("a", json!({"groups": ["other"]})).await;
     api.publish("in", &["kept"]).await;
     let largest = json!({"groups": ["in"], "ackWaitSeconds": 43_200, "deliveriesMax": 100, "backoffSeconds": [43_200],
-        "outstandingMax": 1000, "deadLetterGroup": "dead", "retentionSeconds": 2_592_000, "backlogMax": 5,
-        "onBacklogFull": "skip"});
+        "outstandingMax": 1000, "retentionSeconds": 2_592_000, "backlogMax": 5, "backlogBytesMax": 1000});
     assert!(contains(
         &json_of(&put("b", largest.clone()).await, 200),
         &largest
@@ -47,7 +36,7 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
     assert_eq!(put("b", json!({"groups": ["in"]})).await.status, 200);
     api.expect(
         "b",
-        json!({"ackWaitSeconds": 30, "deadLetterGroup": null, "waiting": 1}),
+        json!({"ackWaitSeconds": 30, "backlogMax": null, "backlogBytesMax": created["backlogBytesMax"], "waiting": 1}),
     )
     .await;
 
@@ -71,12 +60,20 @@ async fn a_missing_subscription_gets_the_same_responses_with_and_without_its_hub
         for (method, path) in [
             ("GET", "subscriptions/jobs"),
             ("POST", "subscriptions/jobs/:pull"),
+            ("GET", "subscriptions/jobs/messages?state=dead"),
+            ("POST", "subscriptions/jobs/:replay"),
+            ("POST", "subscriptions/jobs/:purge?state=dead"),
+            ("POST", "subscriptions/jobs/:purge?state=lost"),
         ] {
             assert_eq!(
                 outcome(&api.request(method, path, &Value::Null)).await,
                 "404 Error.Subscription.NotExisted"
             );
         }
+        assert_eq!(
+            summary(&api.patch("jobs", json!({"groups": ["in"]})).await),
+            "404 Error.Subscription.NotExisted"
+        );
         assert_eq!(
             api.settle(&message, "complete").await,
             "409 Error.Delivery.Stale"
@@ -121,12 +118,12 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
         ("deliveriesMax", json!([0, 101])),
         ("backoffSeconds", json!([30, [43_201], [-1], vec![1; 101]])),
         ("outstandingMax", json!([0, 1001])),
-        ("deadLetterGroup", json!(["in", 1])),
+        ("deadLetterGroup", json!(["dead"])),
         ("retentionSeconds", json!([59, 2_592_001])),
         ("backlogMax", json!([0, -1])),
-        ("onBacklogFull", json!(["drop", true])),
+        ("onBacklogFull", json!(["refuse"])),
         ("maxDeliveries", json!([3])),
-        ("backlogBytesMax", json!([1])),
+        ("backlogBytesMax", json!([0, -1, "1"])),
     ] {
         for value in values.as_array().unwrap() {
             let mut body = json!({"groups": ["in"]});
@@ -178,6 +175,7 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
         ("max", "x"),
         ("waitSeconds", "0"),
         ("waitSeconds", "21"),
+        ("worker", &"w".repeat(129)),
     ] {
         expect_bad_request(
             api.request(
@@ -205,7 +203,8 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
         ),
         ("outcome", json!(["ack", 1, null])),
         ("delaySeconds", json!([43_201, -1, "1"])),
-        ("reason", json!(["unknown"])),
+        ("reason", json!([1, "r".repeat(1025), "é".repeat(513)])),
+        ("cause", json!(["unknown"])),
     ] {
         for value in values.as_array().unwrap() {
             let mut settlement = valid.clone();
@@ -332,6 +331,9 @@ async fn operations_are_counted_and_changes_are_logged() {
         .await;
     api.settle(&messages_of(&pull)[0], "complete").await;
     api.get("jobs").await;
+    api.patch("jobs", json!({"deliveriesMax": 3})).await;
+    api.replay("jobs", Value::Null).await;
+    api.purge("jobs", "dead").await;
     api.call("DELETE", "subscriptions/jobs", &Value::Null).await;
     for line in [
         r#"rest_requests_total{operation="put_subscription",status="201"} 1"#,
@@ -354,6 +356,9 @@ async fn operations_are_counted_and_changes_are_logged() {
         [
             "put_subscription",
             "put_subscription",
+            "patch_subscription",
+            "replay",
+            "purge",
             "delete_subscription"
         ]
     );

@@ -2,15 +2,13 @@
 //!
 //! A hub with log retention or a subscription has a log start, the first offset that may be read. The log
 //! is never trimmed past it (R13). The leader raises the log start by appending `LogStart` records as the
-//! retained records expire or outgrow their size limit, but not past the oldest message that a subscription
-//! needs.
+//! retained records expire or outgrow their size limit, but not past a message that a subscription needs
+//! and has not copied into a page yet.
 //!
 //! * [`retained_log`]: the hub-wide state. `state` applies records to it.
-//! * `restarts`: the gateway restarts that lie within the retained log.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
 
 pub mod page;
-pub mod restarts;
 pub mod retained_log;
 mod state;
 
@@ -33,6 +31,9 @@ const CHECK_DELAY_MS: u64 = 5_000;
 /// The growth of the log, in bytes, after which the leader checks the log start without waiting for
 /// `CHECK_DELAY_MS`.
 const CHECK_BYTES: u64 = 1 << 20;
+/// The size up to which the log is kept for a subscription's lost messages, so that an operator can put a
+/// damaged file back. Beyond it, they must not fill the store for everybody else.
+const REPAIR_BYTES: u64 = 256 << 20;
 
 /// Raises the log start when that is due.
 #[derive(Debug, Default)]
@@ -99,10 +100,11 @@ impl RetentionUpkeep {
             log.start_within(rule.bytes_max, ctx.config.is_log_in_memory)
                 .max(log.unexpired_start(rule, ctx.now))
         });
-        let first_needed = ctx
-            .state
-            .subscriptions()
-            .and_then(|subscriptions| subscriptions.first_needed());
+        let first_needed = if log.bytes() < REPAIR_BYTES {
+            ctx.state.subscriptions.first_in_log()
+        } else {
+            ctx.state.subscriptions.first_needed()
+        };
         let start = first_needed.map_or(start, |offset| start.min(log.start_of_span_at(offset)));
         if start > log.start() {
             self.is_appending = true;

@@ -10,11 +10,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::restarts::Restarts;
 use crate::hub::apply::messages::MessageSource;
 use crate::log::{
     Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint,
-    Time,
+    SubscriptionRecord, Time,
 };
 use crate::wire::GroupName;
 
@@ -45,11 +44,6 @@ pub struct RetainedLog {
     spans: VecDeque<LogSpan>,
     /// The sum of the spans' sizes, in bytes.
     bytes: u64,
-    /// For each span, the value that `total_bytes` had before the span's first record was added.
-    totals: VecDeque<u64>,
-    /// The size of all spans since this state was created or restored, in bytes, including the spans that the
-    /// log start has passed.
-    total_bytes: u64,
     /// The skip list: the ignored records that have a message for a group, in log order.
     skipped: VecDeque<OffsetRange>,
     /// For each group whose history was deleted since the log start, the offset of the latest deletion.
@@ -63,7 +57,6 @@ pub struct RetainedLog {
     /// The offset of the last record that took effect and has a message for any group, or 0 if there was
     /// none.
     last_message: Offset,
-    pub restarts: Restarts,
 }
 
 impl RetainedLog {
@@ -76,17 +69,13 @@ impl RetainedLog {
     }
 
     pub fn restore(stored: RetainedLogCheckpoint) -> Self {
-        let mut totals = VecDeque::new();
         let mut bytes = 0_u64;
         for span in &stored.spans {
-            totals.push_back(bytes);
             bytes = bytes.saturating_add(span.bytes);
         }
         Self {
             start: Offset(stored.start),
             bytes,
-            totals,
-            total_bytes: bytes,
             spans: stored.spans.into(),
             skipped: stored.skipped.into(),
             deletion_bytes: deletion_bytes(
@@ -98,10 +87,6 @@ impl RetainedLog {
             earlier_deletions: stored.earlier_deletions,
             deletions: stored.deletions,
             last_message: Offset(stored.last_message),
-            restarts: Restarts {
-                ended_epochs: stored.ended_epochs,
-                downtimes: stored.downtimes,
-            },
         }
     }
 
@@ -113,8 +98,6 @@ impl RetainedLog {
             deletions: self.deletions.clone(),
             earlier_deletions: self.earlier_deletions.clone(),
             last_message: self.last_message.0,
-            ended_epochs: self.restarts.ended_epochs.clone(),
-            downtimes: self.restarts.downtimes.clone(),
         }
     }
 
@@ -138,24 +121,6 @@ impl RetainedLog {
         self.start_of_span(self.span_index(offset))
     }
 
-    /// Returns the size of the log from the start of the span that contains `offset` to the end of the last
-    /// span, in bytes. This is the records' encoded size, plus an overhead for each offset if the log
-    /// `is_in_memory`.
-    pub fn bytes_from(&self, offset: Offset, is_in_memory: bool) -> u64 {
-        let index = self.span_index(offset);
-        let bytes = self
-            .totals
-            .get(index)
-            .map_or(0, |before| self.total_bytes - before);
-        let offsets = self.end().0.saturating_sub(self.start_of_span(index).0);
-        bytes.saturating_add(offsets.saturating_mul(bytes_per_offset(is_in_memory)))
-    }
-
-    /// Returns the number of ranges in the skip list from `offset` on.
-    pub fn skipped_ranges_from(&self, offset: Offset) -> usize {
-        self.skipped.len() - self.skipped.partition_point(|range| range.end <= offset.0)
-    }
-
     /// Returns the approximate encoded size of the retained records, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -163,7 +128,7 @@ impl RetainedLog {
 
     /// Returns the approximate memory of this state, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.spans.len() * (size_of::<LogSpan>() + size_of::<u64>())
+        self.spans.len() * size_of::<LogSpan>()
             + self.skipped.len() * size_of::<OffsetRange>()
             + self.deletion_bytes
     }
@@ -209,12 +174,8 @@ impl RetainedLog {
                     ..added
                 };
             }
-            _ => {
-                self.spans.push_back(added);
-                self.totals.push_back(self.total_bytes);
-            }
+            _ => self.spans.push_back(added),
         }
-        self.total_bytes = self.total_bytes.saturating_add(added.bytes);
     }
 
     fn skip(&mut self, Offset(offset): Offset) {
@@ -233,11 +194,9 @@ impl RetainedLog {
         let Offset(start) = self.start;
         while let Some(span) = self.spans.pop_front_if(|span| span.end <= start) {
             self.bytes = self.bytes.saturating_sub(span.bytes);
-            self.totals.pop_front();
         }
         self.skipped
             .drain(..self.skipped.partition_point(|range| range.end <= start));
-        self.restarts.raise_start(start);
         self.deletions.retain(|_, offset| *offset >= start);
         self.earlier_deletions = self.earlier_deletions.split_off(&start);
         self.deletion_bytes =
@@ -394,7 +353,9 @@ fn bytes_per_offset(is_in_memory: bool) -> u64 {
 }
 
 fn has_group_message(body: &Body) -> bool {
-    MessageSource::published_by(body).is_some_and(|source| source.group_parts().next().is_some())
+    matches!(body, Body::Subscription(SubscriptionRecord::Replayed(_)))
+        || MessageSource::published_by(body)
+            .is_some_and(|source| source.group_parts().next().is_some())
 }
 
 fn deletion_bytes<'a>(groups: impl Iterator<Item = &'a String>) -> usize {

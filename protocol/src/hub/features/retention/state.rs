@@ -3,7 +3,7 @@
 use super::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
-use crate::log::{Body, ClusterRecord, HistoryRecord, HubCheckpoint, LogRetention, Offset};
+use crate::log::{Body, HistoryRecord, HubCheckpoint, LogRetention, Offset};
 use crate::wire::GroupName;
 
 /// The retained log. It exists while the rules have log retention, or the hub has a subscription.
@@ -26,7 +26,6 @@ impl State for Retention {
             state.retention.0 = None;
             return;
         }
-        let time = state.time();
         let Some(log) = &mut state.retention.0 else {
             state.retention.0 = Some(Box::new(RetainedLog::starting_after(entry.offset)));
             return;
@@ -34,16 +33,6 @@ impl State for Retention {
         if let Body::History(HistoryRecord::LogStart(start)) = entry.record.body {
             let first_needed = state.subscriptions.first_needed().unwrap_or(entry.offset);
             log.raise_start(start.min(first_needed));
-        }
-        if let Body::Cluster(ClusterRecord::Booted {
-            ended_epoch_prefix: Some(prefix),
-            ..
-        }) = entry.record.body
-        {
-            log.restarts.end_epoch(entry.offset, prefix);
-        }
-        if let Some(downtime_ms) = entry.downtime_ms() {
-            log.restarts.add_downtime(entry.offset, time, downtime_ms);
         }
         add_record(state, entry, true);
     }
@@ -64,8 +53,8 @@ fn add_record(state: &mut HubState, entry: &Entry, takes_effect: bool) {
     let Some(log) = &mut state.retention.0 else {
         return;
     };
-    // `period_ms` estimates how long records stay in the log. A subscription may keep them for much
-    // longer than log retention does, so the age of the oldest record counts too.
+    // `period_ms` estimates how long records stay in the log. A subscription keeps them until it has
+    // copied them into pages, even without log retention, so the age of the oldest record counts too.
     let rule = state.rules.current().log_retention.unwrap_or_default();
     let mut period_ms = u64::from(rule.seconds) * 1_000;
     if has_subscriptions && let Some(oldest) = log.oldest_time() {

@@ -1,23 +1,23 @@
 //! The leader's copies of a subscription's messages.
 //!
 //! The leader copies each message into the buffer when it applies the message's record, so it need not read
-//! the log again for workers that keep up. Once the buffer is full, further messages form a gap, which
-//! scans fill later:
+//! the store for workers that keep up. Once the buffer is full, further messages form a gap, which reads fill
+//! later:
 //!
 //! ```text
 //! cursor                                                      newest message
 //!   |---- head: in memory ----|---- gap ----|---- tail: in memory ----|
 //! ```
 //!
-//! The tail collects the messages that are published once a scan has been planned to reach the gap's end.
-//! Without it, each of them would extend the gap, and a steady flow would keep the gap from ever closing.
+//! New messages go to the tail. It joins the head if the two together have all waiting messages. Otherwise it
+//! is dropped, unless a read is in flight that may close the gap.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::queue::Subscription;
-use super::scan::LogScan;
-use crate::hub::features::retention::retained_log::RetainedLog;
-use crate::log::{MessageRef, Offset, QueuedMessage, Time};
+use super::read::{BacklogRead, READ_EXTENTS_MAX, Waiting};
+use crate::hub::HubState;
+use crate::log::{MessageRef, QueuedMessage};
 use crate::session::MemoryBudget;
 
 /// Returns true if there is enough memory to buffer messages in advance, before a worker can take them. That
@@ -28,25 +28,17 @@ pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
 }
 
 /// Messages of one subscription that the leader has in memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Buffer {
-    /// All waiting messages from the cursor up to the gap, or up to the newest message if there is no gap.
+    /// The first waiting messages, with none left out.
     head: Messages,
-    gap: Option<Gap>,
-    /// Open messages that a scan has read back, so that they can be delivered again or become dead letters.
-    open: Messages,
-}
-
-/// The part of the log that may have waiting messages which are not in memory.
-#[derive(Debug)]
-struct Gap {
-    /// The first place in the log that belongs to the gap. There need not be a message at it.
-    start: MessageRef,
-    /// Set if a message is known to be at `start`: the time at which it was published.
-    published_at: Option<Time>,
-    /// A pair: the gap's last offset, and all of the subscription's messages after that offset. `None` if the
-    /// gap reaches to the log's end.
-    tail: Option<(Offset, Messages)>,
+    tail: Messages,
+    /// True if `head` lacked waiting messages at the last call of `update`.
+    has_gap: bool,
+    /// Delayed messages that have been read for their next attempt.
+    retries: BTreeMap<MessageRef, QueuedMessage>,
+    /// The memory of `retries`, in bytes.
+    retry_bytes: usize,
 }
 
 /// Messages in log order, and their memory in bytes.
@@ -57,12 +49,9 @@ struct Messages {
 }
 
 impl Messages {
-    fn extend(&mut self, messages: impl IntoIterator<Item = QueuedMessage>) {
-        self.list.extend(
-            messages
-                .into_iter()
-                .inspect(|message| self.bytes += message.memory_bytes()),
-        );
+    fn push(&mut self, message: QueuedMessage) {
+        self.bytes += message.memory_bytes();
+        self.list.push_back(message);
     }
 
     fn remove_before(&mut self, place: MessageRef) {
@@ -73,61 +62,41 @@ impl Messages {
 }
 
 impl Buffer {
-    /// Creates an empty buffer. Unless the subscription is caught up, the buffer has a gap from the cursor
-    /// on.
-    pub fn new(subscription: &Subscription) -> Self {
-        let gap = Gap {
-            start: subscription.cursor(),
-            published_at: None,
-            tail: None,
-        };
-        let gap = (!subscription.is_caught_up()).then_some(gap);
-        Self {
-            head: Messages::default(),
-            gap,
-            open: Messages::default(),
-        }
-    }
-
     /// Returns the approximate memory of the messages, in bytes.
     pub fn bytes(&self) -> usize {
-        let tail = self.gap.as_ref().and_then(|gap| gap.tail.as_ref());
-        self.head.bytes + tail.map_or(0, |(_, tail)| tail.bytes) + self.open.bytes
+        self.head.bytes + self.tail.bytes + self.retry_bytes
     }
 
-    /// Returns false if a gap reaches to the log's end. A new message is then part of that gap, and need not
-    /// be passed to `push`.
-    pub fn accepts_new_messages(&self) -> bool {
-        self.gap.as_ref().is_none_or(|gap| gap.tail.is_some())
+    pub fn has_gap(&self) -> bool {
+        self.has_gap
     }
 
-    /// Adds a message that has just been published. If `is_kept` is false, the message is not held in memory:
-    /// the gap is opened or extended to cover it, and any tail is dropped.
-    pub fn push(&mut self, message: QueuedMessage, is_kept: bool) {
-        match &mut self.gap {
-            None if is_kept => self.head.extend([message]),
-            None => {
-                self.gap = Some(Gap {
-                    start: message.origin,
-                    published_at: Some(message.published_at),
-                    tail: None,
-                });
-            }
-            Some(Gap {
-                tail: Some((_, tail)),
-                ..
-            }) if is_kept => tail.extend([message]),
-            Some(gap) => gap.tail = None,
+    /// Returns true if there is a gap, and the messages before it use less than `bytes` bytes of memory.
+    pub fn is_low(&self, bytes: usize) -> bool {
+        self.has_gap && self.head.bytes < bytes
+    }
+
+    /// Adds a message that has just been published.
+    pub fn push(&mut self, message: QueuedMessage) {
+        self.tail.push(message);
+    }
+
+    /// Frees the messages that are no longer needed, and closes the gap if that is possible. Call it before
+    /// using the buffer. `is_reading` is true while a read for this buffer is in flight.
+    pub fn update(&mut self, subscription: &Subscription, is_reading: bool) {
+        let backlog = &subscription.backlog;
+        self.head.remove_before(backlog.cursor());
+        self.tail.remove_before(backlog.cursor());
+        let count = self.head.list.len() + self.tail.list.len();
+        self.has_gap = (count as u64) < backlog.waiting() || backlog.import().is_some();
+        if !self.has_gap {
+            self.head.list.append(&mut self.tail.list);
+            self.head.bytes += std::mem::take(&mut self.tail.bytes);
+        } else if !is_reading {
+            self.tail = Messages::default();
         }
-    }
-
-    /// Frees the messages that the cursor has passed. Also frees the copies of open messages if all of the
-    /// subscription's open messages are leased, because none then waits to be delivered again or to be
-    /// published as a dead letter.
-    pub fn free_unneeded(&mut self, subscription: &Subscription) {
-        self.head.remove_before(subscription.cursor());
-        if !self.open.list.is_empty() && subscription.open().all(|open| open.is_leased()) {
-            self.open = Messages::default();
+        if subscription.delayed.len() == 0 {
+            self.set_retries([]);
         }
     }
 
@@ -136,83 +105,54 @@ impl Buffer {
         self.head.list.iter()
     }
 
-    /// Returns the time at which the first waiting message was published, if that is known.
-    pub fn first_published_at(&self) -> Option<Time> {
-        self.head
-            .list
-            .front()
-            .map(|message| message.published_at)
-            .or_else(|| self.gap.as_ref()?.published_at)
+    /// Returns a delayed message, if it is in memory.
+    pub fn retry(&self, origin: MessageRef) -> Option<&QueuedMessage> {
+        self.retries.get(&origin)
     }
 
-    /// Returns the furthest place that the cursor can move to once the first `count` waiting messages are
-    /// taken.
-    pub fn cursor_after(&self, count: usize, subscription: &Subscription) -> MessageRef {
-        let next = self.head.list.get(count).map(|message| message.origin);
-        next.or(self.gap.as_ref().map(|gap| gap.start))
-            .unwrap_or(subscription.newest().next())
-    }
-
-    /// Returns an open message, if it is in memory.
-    pub fn open_message(&self, origin: MessageRef) -> Option<&QueuedMessage> {
-        self.open.list.get(
-            self.open
-                .list
-                .binary_search_by_key(&origin, |message| message.origin)
-                .ok()?,
-        )
-    }
-
-    /// Returns true if there is a gap, and the waiting messages before it use less than `bytes` bytes of
-    /// memory.
-    pub fn is_low(&self, bytes: usize) -> bool {
-        self.gap.is_some() && self.head.bytes < bytes
-    }
-
-    /// Plans a scan of the start of the gap, or returns `None` if there is no gap. The scan collects messages
-    /// until they use `bytes_max` of memory. With 0, it only finds the place and time of the first message.
-    /// If the scan's range reaches the gap's end, the buffer starts a tail, unless it has one.
-    pub fn scan_gap(
-        &mut self,
-        subscription: &Subscription,
-        log: &RetainedLog,
-        bytes_max: usize,
-    ) -> Option<LogScan> {
-        let gap = self.gap.as_mut()?;
-        let last = gap
-            .tail
-            .as_ref()
-            .map_or(subscription.newest().offset, |(last, _)| *last);
-        let scan = LogScan::new(subscription, log, gap.start, last, bytes_max);
-        if scan.last == last {
-            gap.tail.get_or_insert((last, Messages::default()));
+    /// Adds the start of the gap to `read`, up to the first extent that is lost or not imported yet.
+    pub fn read_gap(&self, read: &mut BacklogRead, state: &HubState, subscription: &Subscription) {
+        let backlog = &subscription.backlog;
+        let last = self.head.list.back();
+        let from = last.map_or(backlog.cursor(), |message| message.origin.next());
+        let mut buffered = self.head.list.len() as u64;
+        let mut extent_count = 0;
+        for extent in backlog.extents_from(backlog.cursor()) {
+            if backlog.is_import(extent) || extent_count == READ_EXTENTS_MAX {
+                return;
+            }
+            if extent.waiting <= buffered {
+                buffered -= extent.waiting;
+                continue;
+            }
+            if backlog.is_lost(extent) {
+                return;
+            }
+            let waiting = Waiting {
+                from,
+                to: extent.id.last,
+                count: Some(extent.waiting - buffered),
+            };
+            buffered = 0;
+            read.add(state, subscription, extent.id, Some(waiting), &[]);
+            extent_count += 1;
         }
-        Some(scan)
     }
 
-    /// Adds the messages that a scan has found, even if the scan is incomplete. A scan for open messages
-    /// replaces the buffered open messages. A scan of the gap shrinks or closes the gap.
-    pub fn fill(&mut self, scan: LogScan, subscription: &Subscription) {
-        if scan.wanted.is_some() {
-            self.open = Messages::default();
-            return self.open.extend(scan.messages);
+    /// Adds the messages that a read of the gap has found.
+    pub fn fill_gap(&mut self, messages: impl Iterator<Item = QueuedMessage>) {
+        for message in messages {
+            self.head.push(message);
         }
-        let Some(Gap { tail, .. }) = self.gap.take() else {
-            return;
-        };
-        self.head.extend(scan.messages);
-        let last = tail
-            .as_ref()
-            .map_or(subscription.newest().offset, |(last, _)| *last);
-        if scan.next.offset > last {
-            self.head
-                .extend(tail.into_iter().flat_map(|(_, tail)| tail.list));
-        } else {
-            self.gap = Some(Gap {
-                start: scan.next,
-                published_at: scan.next_published_at,
-                tail,
-            });
+    }
+
+    /// Replaces the buffered delayed messages.
+    pub fn set_retries(&mut self, messages: impl IntoIterator<Item = QueuedMessage>) {
+        self.retries.clear();
+        self.retry_bytes = 0;
+        for message in messages {
+            self.retry_bytes += message.memory_bytes();
+            self.retries.insert(message.origin, message);
         }
     }
 }

@@ -17,8 +17,8 @@ use crate::wire::Outcome;
 pub struct Capacity {
     /// The number of further messages that the workers' credit allows them to take.
     pub credit: usize,
-    /// The number of further messages that may be open, under the subscription's `outstanding_max` setting.
-    pub openable_count: usize,
+    /// The number of further leases that the subscription's `outstanding_max` allows.
+    pub lease_room: usize,
 }
 
 /// The capacity that each record in flight will add to one subscription. A record is identified by its
@@ -37,12 +37,12 @@ impl Forecast {
     }
 
     pub fn total(&self) -> Capacity {
-        self.0
-            .iter()
-            .fold(Capacity::default(), |sum, (_, added)| Capacity {
-                credit: sum.credit + added.credit,
-                openable_count: sum.openable_count + added.openable_count,
-            })
+        let mut total = Capacity::default();
+        for (_, added) in &self.0 {
+            total.credit += added.credit;
+            total.lease_room += added.lease_room;
+        }
+        total
     }
 }
 
@@ -58,7 +58,7 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
     {
         let capacity = Capacity {
             credit: *credit as usize,
-            openable_count: 0,
+            lease_room: 0,
         };
         add(subscription.created(), capacity);
     }
@@ -70,15 +70,15 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
         // delivered again before the next waiting one.
         if settlement.outcome == Outcome::Complete
             && let Some(subscription) = subscriptions.get(&settlement.subscription)
-            && let Some(open) = subscription.leased(settlement.delivery)
+            && let Some(lease) = subscription.leases.get(&settlement.delivery)
         {
-            let is_subscribed = open
+            let is_subscribed = lease
                 .connection_id
                 .as_ref()
                 .is_some_and(|id| subscription.workers.has_session(id));
             let capacity = Capacity {
                 credit: is_subscribed.into(),
-                openable_count: 1,
+                lease_room: 1,
             };
             add(subscription.created(), capacity);
         }

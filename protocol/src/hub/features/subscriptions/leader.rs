@@ -5,24 +5,27 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::buffer::{Buffer, has_spare_memory};
 use super::forecast::{self, Forecast};
-use super::plan::{Plan, Planner};
+use super::paging::Paging;
+use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::scan::LogScan;
+use super::read::{BacklogRead, messages_of, queued_message};
 use super::state::Subscriptions;
-use crate::hub::apply::messages::MessageSource;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
-use crate::log::{BacklogPolicy, Body, MessageRef, Offset, SubscriptionRecord, Time};
+use crate::log::{
+    Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, Record, SubscriptionRecord,
+    Time,
+};
 
-/// The maximum number of a hub's scans in flight.
-pub const SCANS_MAX: usize = 4;
+/// The maximum number of a hub's reads for workers in flight.
+pub const READS_MAX: usize = 4;
 /// The total size of the leader's records in flight, in bytes, at which it appends no further record. One
 /// message may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all
 /// writers.
 const APPENDING_BYTES_MAX: usize = 8 << 20;
 /// The limit on the memory of one subscription's buffer, in bytes. It is lower if the hub has many
-/// subscriptions: see `HUB_BUFFER_BYTES_MAX`. A scan can make the buffer as large as 1.5 times the limit,
+/// subscriptions: see `HUB_BUFFER_BYTES_MAX`. A read can make the buffer as large as 1.5 times the limit,
 /// plus one message.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
@@ -31,20 +34,20 @@ const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// leader, or after an outage. A subscription's grace period is its ack wait, up to this maximum. Workers
 /// need that time to reconnect and renew their leases.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
-/// Subscriptions with `BacklogPolicy::Skip` are checked against their `backlog_bytes_max` whenever the log
-/// has grown by this many bytes.
-const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
+/// The time between two attempts to read a lost extent, in milliseconds. An operator may have put it back.
+const RECHECK_MS: u64 = 30_000;
 
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
 #[derive(Debug)]
 pub struct Leader {
+    pub paging: Paging,
     /// The state for each subscription, by the subscription's id: the offset of the record that created it.
     entries: BTreeMap<Offset, LeaderEntry>,
     /// The subscriptions for which something has changed since they were last planned.
     changed: BTreeSet<Offset>,
-    /// The subscriptions that wait for their turn to scan.
-    scan_queue: VecDeque<Offset>,
-    scans_in_flight: usize,
+    /// The subscriptions that wait for their turn to read.
+    read_queue: VecDeque<Offset>,
+    reads_in_flight: usize,
     /// The size of each subscription's record in flight, in bytes. A subscription has at most one, because
     /// the next record is planned from the result of the previous one.
     appending: BTreeMap<Offset, usize>,
@@ -61,9 +64,6 @@ pub struct Leader {
     resolved_through: u64,
     /// The sum of the entries' `counted_bytes`.
     buffered_bytes: usize,
-    /// The total size of the applied records (`HubState::applied_bytes`) when the subscriptions with
-    /// `BacklogPolicy::Skip` were last checked.
-    checked_bytes: u64,
 }
 
 /// The leader's state for one subscription.
@@ -78,46 +78,141 @@ struct LeaderEntry {
     available_since: Time,
     /// True while the subscription is in `Leader::append_queue`.
     is_queued: bool,
-    is_scanning: bool,
-    /// After a failed append or scan, the time of the next try.
+    /// The read in flight, if any.
+    read: Option<ReadKind>,
+    /// True once a plan has asked for waiting messages. The buffer then keeps at least the first one.
+    is_active: bool,
+    /// The extents that have been found lost (true) or readable again (false), until the log shows that too.
+    findings: Vec<(ExtentId, bool)>,
+    /// The time at which the first lost extent is read again.
+    recheck_at: Time,
+    /// After a failed append or read, the time of the next try.
     paused_until: Time,
     /// The deadline of the subscription's timer, if it is set.
     deadline: Option<Time>,
 }
 
+/// The purpose of a subscription's read.
+#[derive(Debug, Clone, Copy)]
+enum ReadKind {
+    /// Gets the next waiting messages that the buffer lacks.
+    Gap,
+    /// Gets delayed messages that are due.
+    Retries,
+    /// Finds out if a lost extent can be read again.
+    Recheck(ExtentId),
+    /// A purge has made the result useless.
+    Outdated,
+}
+
 impl LeaderEntry {
-    fn new(subscription: &Subscription, now: Time) -> Self {
+    fn new(now: Time) -> Self {
         Self {
-            buffer: Buffer::new(subscription),
+            buffer: Buffer::default(),
             counted_bytes: 0,
             forecast: Forecast::default(),
             available_since: now,
             is_queued: false,
-            is_scanning: false,
+            read: None,
+            is_active: false,
+            findings: Vec::new(),
+            recheck_at: now,
             paused_until: Time(0),
             deadline: None,
         }
     }
+
+    /// Notes a record of this subscription that has taken effect. `time` is the record's timestamp.
+    fn on_record(&mut self, record: &SubscriptionRecord, time: Time, now: Time) {
+        // A lease runs from its record's timestamp. If the log stalled and more than half of the lease has
+        // passed already, restart the grace period, so that the worker still has time to settle or renew.
+        if let SubscriptionRecord::Assigned(assigned) = record
+            && now > time.plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
+        {
+            self.available_since = now;
+        }
+        if let SubscriptionRecord::Purged(_) = record {
+            self.buffer = Buffer::default();
+            if self.read.is_some() {
+                self.read = Some(ReadKind::Outdated);
+            }
+        }
+    }
+
+    /// Returns the record that reports the first findings, and forgets those that the log shows already.
+    fn report(
+        &mut self,
+        ctx: &LiveContext,
+        subscription: &Subscription,
+    ) -> Option<SubscriptionRecord> {
+        let backlog = &subscription.backlog;
+        self.findings.retain(|(id, is_lost)| {
+            backlog
+                .get(*id)
+                .is_some_and(|extent| backlog.is_lost(extent) != *is_lost)
+        });
+        let &(_, is_lost) = self.findings.first()?;
+        let count_max = (record_bytes_max(ctx.config) / ENCODED_EXTENT_BYTES).max(1);
+        let alike = self.findings.iter().filter(|(_, other)| *other == is_lost);
+        Some(SubscriptionRecord::Checked(Box::new(Checked {
+            subscription: subscription.name().clone(),
+            extents: alike.take(count_max).map(|(id, _)| *id).collect(),
+            is_lost,
+        })))
+    }
+
+    /// Returns the read that the subscription needs next, if any. It collects `bytes_max` of messages.
+    fn plan_read(
+        &self,
+        ctx: &LiveContext,
+        subscription: &Subscription,
+        plan: &Plan,
+        bytes_max: usize,
+    ) -> Option<(ReadKind, BacklogRead)> {
+        let new_read = |bytes_max| BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
+        if !plan.retries_to_read.is_empty() {
+            let mut read = new_read(bytes_max);
+            read.add_open(ctx.state, subscription, &plan.retries_to_read);
+            return Some((ReadKind::Retries, read));
+        }
+        // If memory allows, an active subscription has its first waiting message in memory, to know its age.
+        let needs_first = self.is_active && has_spare_memory(ctx.budget) && self.buffer.is_low(1);
+        let needs_more = plan.needs_refill && self.buffer.is_low(bytes_max);
+        if needs_first || needs_more {
+            let mut read = new_read(bytes_max);
+            self.buffer.read_gap(&mut read, ctx.state, subscription);
+            if !read.is_empty() {
+                return Some((ReadKind::Gap, read));
+            }
+        }
+        let lost = subscription.backlog.lost().next()?;
+        if ctx.now < self.recheck_at {
+            return None;
+        }
+        let mut read = new_read(usize::MAX);
+        read.add_whole(ctx.state, subscription, &[*lost]);
+        Some((ReadKind::Recheck(lost.id), read))
+    }
 }
 
 impl Leader {
-    pub fn new(subscriptions: &Subscriptions, now: Time) -> Self {
-        let entries: BTreeMap<_, _> = subscriptions
-            .iter()
-            .map(|found| (found.created(), LeaderEntry::new(found, now)))
-            .collect();
+    pub fn new(ctx: &LiveContext) -> Self {
+        let mut entries = BTreeMap::new();
+        for subscription in ctx.state.subscriptions.iter() {
+            entries.insert(subscription.created(), LeaderEntry::new(ctx.now));
+        }
         Self {
+            paging: Paging::new(ctx),
             changed: entries.keys().copied().collect(),
             entries,
-            scan_queue: VecDeque::new(),
-            scans_in_flight: 0,
+            read_queue: VecDeque::new(),
+            reads_in_flight: 0,
             appending: BTreeMap::new(),
             appending_bytes: 0,
             append_queue: VecDeque::new(),
             forecast_through: 0,
             resolved_through: 0,
             buffered_bytes: 0,
-            checked_bytes: 0,
         }
     }
 
@@ -125,71 +220,69 @@ impl Leader {
         self.buffered_bytes + self.entries.len() * size_of::<LeaderEntry>()
     }
 
-    pub fn is_scanning(&self) -> bool {
-        self.scans_in_flight > 0
+    pub fn is_idle(&self) -> bool {
+        self.reads_in_flight == 0 && self.paging.is_idle()
     }
 
     /// Notes the subscriptions that a record has changed, and buffers its messages for them.
     pub fn on_validated(&mut self, ctx: &LiveContext, validated: &ValidatedRecord) {
-        let Some(subscriptions) = ctx.state.subscriptions() else {
-            return self.changed.extend(self.entries.keys());
-        };
+        let subscriptions = &ctx.state.subscriptions;
         let record = &validated.record;
         let effects = subscriptions.last_record();
         if ctx.proposer.is_own_key(&record.key.append) {
             self.resolved_through = self.resolved_through.max(record.key.append.counter);
         }
         for &id in &effects.changed {
-            if self.changed.insert(id)
-                && let Some(subscription) = subscriptions.by_id(id)
-            {
+            if self.changed.insert(id) {
                 self.entries
                     .entry(id)
-                    .or_insert_with(|| LeaderEntry::new(subscription, ctx.now));
+                    .or_insert_with(|| LeaderEntry::new(ctx.now));
             }
         }
-        // A lease runs from its record's timestamp. If the log stalled and more than half of the lease has
-        // passed already, restart the grace period, so that the worker still has time to settle or renew.
-        if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body
-            && ctx.now
-                > record
-                    .time
-                    .plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
-            && let Some(entry) = effects
-                .changed
-                .first()
-                .and_then(|id| self.entries.get_mut(id))
+        if let Body::Subscription(own) = &record.body
+            && let Some(id) = effects.changed.first()
+            && let Some(entry) = self.entries.get_mut(id)
         {
-            entry.available_since = ctx.now;
+            entry.on_record(own, record.time, ctx.now);
         }
-        let Some(source) = MessageSource::published_by(&record.body) else {
+        for &(id, part) in &effects.received {
+            let offset = validated.offset;
+            self.buffer_message(ctx, id, MessageRef { offset, part }, record);
+        }
+        self.paging.on_validated(validated);
+    }
+
+    /// Buffers a message that `record` has just added to the subscription `id`, if that saves a read.
+    fn buffer_message(
+        &mut self,
+        ctx: &LiveContext,
+        id: Offset,
+        origin: MessageRef,
+        record: &Record,
+    ) {
+        let subscriptions = &ctx.state.subscriptions;
+        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscriptions.by_id(id))
+        else {
             return;
         };
-        for &(id, part) in &effects.received {
-            let origin = MessageRef {
-                offset: validated.offset,
-                part,
-            };
-            if let Some(LeaderEntry { buffer, .. }) = self
-                .entries
-                .get_mut(&id)
-                .filter(|entry| entry.buffer.accepts_new_messages())
-                && let Some(subscription) = subscriptions.by_id(id)
-                && let Some(message) = source.queued_message(origin, record.time)
-            {
-                buffer.free_unneeded(subscription);
-                let fits = has_spare_memory(ctx.budget)
-                    && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
-                // Even without enough memory, keep a message if the buffer is empty and a worker can take the
-                // message now.
-                let is_awaited = || {
-                    buffer.bytes() == 0
-                        && subscription.openable_count() > 0
-                        && subscription.workers.picker().pick(0).is_some()
-                };
-                let is_kept = fits || is_awaited();
-                buffer.push(message, is_kept);
-            }
+        let buffer = &mut entry.buffer;
+        if buffer.has_gap() && entry.read.is_none() {
+            return;
+        }
+        let key = ctx.state.starts.key_of(origin, *ctx.epoch);
+        let Some(message) = queued_message(record, origin, key) else {
+            return;
+        };
+        let fits = has_spare_memory(ctx.budget)
+            && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
+        // Even without enough memory, keep a message if the buffer is empty and a worker can take the message
+        // now.
+        if fits
+            || (buffer.bytes() == 0
+                && subscription.lease_room() > 0
+                && subscription.workers.has_credit())
+        {
+            buffer.push(message);
         }
     }
 
@@ -254,53 +347,48 @@ impl Leader {
         }
     }
 
-    /// Adds the messages of a scan that has ended to its subscription's buffer. Pauses the subscription's
-    /// work for `APPEND_RETRY_MS` if the scan is incomplete, or has found none of the open messages that it
-    /// looked for.
-    pub fn on_scanned(&mut self, ctx: &LiveContext, mut scan: LogScan) {
-        self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
-        let id = scan.subscription;
-        let subscription = ctx
-            .state
-            .subscriptions()
-            .and_then(|subscriptions| subscriptions.by_id(id));
-        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else {
-            return;
-        };
-        if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
-            entry.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
+    /// Notes that an extent of the subscription `id` could not be read. The log is told, unless the extent has
+    /// been moved or dropped since.
+    pub fn on_lost(&mut self, now: Time, id: Offset, extent: ExtentId) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.findings.retain(|(other, _)| *other != extent);
+            entry.findings.push((extent, true));
+            entry.recheck_at = now.plus_ms(RECHECK_MS);
+            self.changed.insert(id);
         }
-        // A subscription may start at an offset before its own creation. Leave out the messages whose group's
-        // history was deleted after they were published and before the subscription was created.
-        if let Some(log) = ctx.state.readable_log()
-            && scan.wanted.is_none()
-        {
-            scan.messages.retain(|message| {
-                !log.is_deleted_between(&message.group, message.origin.offset, id)
-            });
-        }
-        entry.is_scanning = false;
-        entry.buffer.fill(scan, subscription);
-        self.changed.insert(id);
     }
 
-    /// Proposes the records and starts the scans that are due, for the subscriptions that have changed or are
-    /// queued. While `is_isolated`, no lease expires.
+    /// Takes the result of a read for the subscription `id`. Pauses the subscription's work for
+    /// `APPEND_RETRY_MS` if the read has failed.
+    pub fn on_read(&mut self, now: Time, id: Offset, mut read: BacklogRead) {
+        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        self.changed.insert(id);
+        let has_failed = read.next_source().is_some() || !read.lost_extents().is_empty();
+        match entry.read.take() {
+            Some(ReadKind::Gap) => entry.buffer.fill_gap(messages_of(read.take_items())),
+            Some(ReadKind::Retries) => entry.buffer.set_retries(messages_of(read.take_items())),
+            Some(ReadKind::Recheck(_)) if has_failed => {
+                entry.recheck_at = now.plus_ms(RECHECK_MS);
+                return;
+            }
+            Some(ReadKind::Recheck(extent)) => {
+                entry.findings.retain(|(other, _)| *other != extent);
+                entry.findings.push((extent, false));
+            }
+            Some(ReadKind::Outdated) | None => {}
+        }
+        if has_failed {
+            entry.paused_until = now.plus_ms(APPEND_RETRY_MS);
+        }
+    }
+
+    /// Proposes the records and starts the reads that are due, for the subscriptions that have changed or are
+    /// queued, and then the next job on pages. While `is_isolated`, no lease expires.
     pub fn run(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         self.update_forecasts(ctx);
-        if let Some(subscriptions) = ctx.state.subscriptions()
-            && ctx.state.applied_bytes() >= self.checked_bytes + BACKLOG_CHECK_BYTES
-        {
-            self.checked_bytes = ctx.state.applied_bytes();
-            let may_skip =
-                |found: &&Subscription| found.settings().on_backlog_full == BacklogPolicy::Skip;
-            self.changed.extend(
-                subscriptions
-                    .iter()
-                    .filter(may_skip)
-                    .map(Subscription::created),
-            );
-        }
         while self.appending_bytes < APPENDING_BYTES_MAX
             && let Some(id) = self.append_queue.pop_front()
         {
@@ -309,18 +397,19 @@ impl Leader {
                 .and_modify(|entry| entry.is_queued = false);
             self.serve(ctx, id, is_isolated);
         }
-        while self.scans_in_flight < SCANS_MAX
-            && let Some(id) = self.scan_queue.pop_front()
+        while self.reads_in_flight < READS_MAX
+            && let Some(id) = self.read_queue.pop_front()
         {
             self.serve(ctx, id, is_isolated);
         }
         while let Some(id) = self.changed.pop_first() {
             self.serve(ctx, id, is_isolated);
         }
+        self.paging.run(ctx);
     }
 
-    /// Proposes the record and starts the scan that one subscription needs next, if any. If no record is due,
-    /// sets the subscription's timer. Queues the subscription if the limit on appends or on scans is reached,
+    /// Proposes the record and starts the read that one subscription needs next, if any. If no record is due,
+    /// sets the subscription's timer. Queues the subscription if the limit on appends or on reads is reached,
     /// and drops its entry if it has been deleted.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
         let state = ctx.state;
@@ -329,17 +418,14 @@ impl Leader {
             return;
         };
         self.buffered_bytes -= entry.counted_bytes;
-        let found = state
-            .subscriptions()
-            .and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
-        let Some((subscriptions, subscription, log)) = found else {
+        let Some(subscription) = state.subscriptions.by_id(id) else {
             if let Some(deadline) = entry.deadline {
                 ctx.timers.cancel(deadline, timer);
             }
             self.entries.remove(&id);
             return;
         };
-        entry.buffer.free_unneeded(subscription);
+        entry.buffer.update(subscription, entry.read.is_some());
         entry.forecast.remove_through(self.resolved_through);
         entry.counted_bytes = entry.buffer.bytes();
         self.buffered_bytes += entry.counted_bytes;
@@ -365,62 +451,48 @@ impl Leader {
         } else {
             entry.available_since.plus_seconds(grace.into())
         };
-        let Plan {
-            record,
-            open_to_read,
-            needs_refill,
-            deadline,
-        } = Planner::new(
+        let planner = Planner {
             ctx,
             subscription,
-            &entry.buffer,
-            entry.forecast.total(),
+            buffer: &entry.buffer,
+            expected: entry.forecast.total(),
             grace_end,
-        )
-        .plan();
-        if let Some(body) = record {
+        };
+        let mut plan = planner.plan();
+        entry.is_active |= plan.needs_refill;
+        let report = entry.report(ctx, subscription);
+        if let Some(record) = report.or(plan.record.take()) {
+            let body = Body::Subscription(record);
             let bytes = body.encoded_bytes();
             self.appending.insert(id, bytes);
             self.appending_bytes += bytes;
             ctx.propose(body, Purpose::Feature(FeaturePurpose::Subscription(id)));
         }
-        if let Some(deadline) = deadline.filter(|deadline| *deadline < Time(u64::MAX)) {
+        if let Some(deadline) = plan.deadline {
             ctx.timers.set_earlier(&mut entry.deadline, deadline, timer);
         }
+        if ctx.now < entry.recheck_at && subscription.backlog.lost().next().is_some() {
+            ctx.timers
+                .set_earlier(&mut entry.deadline, entry.recheck_at, timer);
+        }
 
-        // The gap is scanned either to refill the buffer, or just to search for the first waiting message.
-        // The search is needed even without workers: that message's age decides when it becomes a dead
-        // letter, and the log before it can be trimmed.
-        let bytes_max = buffer_bytes_max(subscriptions) / 2;
-        let is_refill = needs_refill && entry.buffer.is_low(bytes_max);
-        let is_search = entry.buffer.is_low(1) && entry.buffer.first_published_at().is_none();
-        if entry.is_scanning || (open_to_read.is_empty() && !is_refill && !is_search) {
+        if entry.read.is_some() || !entry.findings.is_empty() {
             return;
         }
-        if self.scans_in_flight >= SCANS_MAX {
-            return self
-                .scan_queue
-                .extend(Some(id).filter(|id| !self.scan_queue.contains(id)));
-        }
-        let scan = match open_to_read
-            .first()
-            .copied()
-            .zip(open_to_read.last().copied())
-        {
-            Some((first, last)) => {
-                let mut scan = LogScan::new(subscription, log, first, last.offset, bytes_max);
-                scan.wanted = Some(open_to_read);
-                Some(scan)
-            }
-            None => entry
-                .buffer
-                .scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
+        let bytes_max = buffer_bytes_max(&state.subscriptions) / 2;
+        let Some((kind, mut read)) = entry.plan_read(ctx, subscription, &plan, bytes_max) else {
+            return;
         };
-        if let Some(scan) = scan {
-            entry.is_scanning = true;
-            self.scans_in_flight += 1;
-            ctx.outputs.push_back(Output::Scan(Box::new(scan)));
+        if self.reads_in_flight >= READS_MAX {
+            if !self.read_queue.contains(&id) {
+                self.read_queue.push_back(id);
+            }
+            return;
         }
+        read.owner = Some(id);
+        entry.read = Some(kind);
+        self.reads_in_flight += 1;
+        ctx.outputs.push_back(Output::Read(Box::new(read)));
     }
 }
 

@@ -1,44 +1,53 @@
 //! Durable subscriptions: named queues over groups, with competing workers.
 //!
-//! A subscription stores no messages. It consists of a cursor into the hub's log, and a short list of
-//! open messages: those that have been delivered and have not ended. The log is trimmed neither past the
-//! cursor nor past an open message (R13). The leader reads the next messages and appends them again in an
-//! `Assigned` record. The fold leases each to a worker: a subscribed session, or a pull over HTTP. The
-//! worker settles its lease in a transaction, which is ignored unless the lease is still current.
+//! A subscription's state has no payloads. Its messages stay in the log until that is to be trimmed, and then
+//! the leader copies the unfinished ones into pages (R13). The leader reads the next messages and appends them
+//! again in an `Assigned` record. The fold leases each to a worker: a subscribed session, or a pull over HTTP.
+//! The worker settles its lease in a transaction, which is ignored unless the lease is still current.
+//!
+//! An item is a message or the reason of a settlement, and its place is the `MessageRef` at which it entered the
+//! log. An extent is a range of a subscription's items. Once sealed, it takes no further one, and can be copied.
 //!
 //! The hub-wide state:
 //!
 //! * [`state`]: all subscriptions, and the validation of their records. `index` finds them by group.
-//! * [`queue`]: one subscription. `workers` chooses among its workers, and [`settings`] has its limits.
+//! * [`queue`]: one subscription. Its `backlog` knows where the messages are, and `parked` holds the delayed
+//!   and the dead ones. `workers` chooses among its workers, and [`settings`] has its limits.
 //!
 //! The live side:
 //!
-//! * [`leader`]: appends the records that `plan` chooses: deliveries, expiries and `dead_letters`. It keeps
-//!   messages in a `buffer`, which a [`scan`] of the log fills. `forecast` lets a settlement and the next
-//!   delivery share one write.
+//! * [`leader`]: appends the records that `plan` chooses: deliveries and expiries. It keeps messages in a
+//!   `buffer`, which a [`read`] fills. `forecast` lets a settlement and the next delivery share one write.
+//! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`sockets`]: removes a session's workers when its socket ends.
 //! * [`backpressure`]: refuses publishes while a backlog is full.
-//! * [`status`]: answers queries.
+//! * [`status`] and [`listing`]: answer queries.
 
+mod backlog;
 pub mod backpressure;
 mod buffer;
-mod dead_letters;
 mod forecast;
 mod index;
 pub mod leader;
+pub mod listing;
+pub mod paging;
+mod parked;
 mod plan;
 pub mod pulls;
 pub mod queue;
-pub mod scan;
+pub mod read;
 pub mod settings;
 pub mod sockets;
 pub mod state;
 pub mod status;
+pub mod sweep;
 pub mod workers;
 
+pub use backlog::EXTENT_BYTES;
 pub use state::Subscriptions;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
@@ -46,11 +55,11 @@ use crate::hub::features::hooks::Feature;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{AppendId, ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
-use crate::log::{FailureCertainty, SubscriptionRecord, Time};
+use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
 use crate::session::{MemoryBudget, ShareCharge};
 use leader::Leader;
 use pulls::Pulls;
-use scan::LogScan;
+use read::BacklogRead;
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
@@ -76,14 +85,12 @@ pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
 #[derive(Debug)]
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
-    /// The leader's state. It exists only on the gateway that leads the hub.
+    /// The leader's state. It exists only on the gateway that leads the hub, once that has had a subscription.
     leader: Option<Box<Leader>>,
-    /// True once the hub has had a subscription. Until then, records and inputs cause no work here.
-    is_used: bool,
     is_isolated: bool,
     /// True once the hub knows the log's epoch, which may be only after this boot's start record. The
-    /// leader does no work until then, because delivery ids and dead letters contain the epoch.
-    pub has_epoch: bool,
+    /// leader does no work until then, because keys contain the epoch.
+    has_epoch: bool,
     /// Charges the leader's buffers to the memory share for hub-wide state.
     charge: ShareCharge,
 }
@@ -94,20 +101,15 @@ impl Feature for SubscriptionUpkeep {
         Self {
             pulls: Pulls::default(),
             leader: None,
-            is_used: false,
             is_isolated: false,
             has_epoch: false,
             charge,
         }
     }
 
-    /// Returns true if no pull or scan is in flight.
+    /// Returns true if no pull or read is in flight, and there is no work on pages.
     fn is_idle(&self) -> bool {
-        self.pulls.is_empty()
-            && !self
-                .leader
-                .as_ref()
-                .is_some_and(|leader| leader.is_scanning())
+        self.pulls.is_empty() && self.leader.as_deref().is_none_or(Leader::is_idle)
     }
 
     /// Passes a record that has just been validated to the pulls and to the leader's state. Creates the
@@ -118,7 +120,7 @@ impl Feature for SubscriptionUpkeep {
     /// plan its next record between those batches, so its buffers must have the messages by then.
     #[inline]
     fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        if self.is_used || ctx.state.subscriptions().is_some() {
+        if ctx.state.subscriptions.is_used() {
             self.observe(ctx, validated);
         }
     }
@@ -152,6 +154,11 @@ impl Feature for SubscriptionUpkeep {
                 None => ctx.now.plus_ms(APPEND_RETRY_MS),
             };
             leader.on_resolved(id, paused_until);
+        } else if let FeaturePurpose::Paging = purpose
+            && let Some(leader) = &mut self.leader
+        {
+            let takes_effect = validated.is_some_and(ValidatedRecord::takes_effect);
+            leader.paging.on_resolved(ctx.now, takes_effect);
         }
     }
 
@@ -161,7 +168,7 @@ impl Feature for SubscriptionUpkeep {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        if self.has_epoch && ctx.role.leads(ctx.state) {
+        if ctx.role.leads(ctx.state) {
             leader.run(ctx, self.is_isolated);
             self.charge.set(leader.memory_bytes());
         } else {
@@ -176,6 +183,10 @@ impl Feature for SubscriptionUpkeep {
             && let Some(leader) = &mut self.leader
         {
             leader.on_timer(id);
+        } else if timer == FeatureTimer::Paging
+            && let Some(leader) = &mut self.leader
+        {
+            leader.paging.on_timer();
         }
     }
 
@@ -192,8 +203,8 @@ impl Feature for SubscriptionUpkeep {
         leader.discard_forecasts();
         // If the append's outcome is unknown, the store may be unreachable, so that workers can't renew their
         // leases. Start a grace period, in which no lease expires. Don't do so after a definite failure,
-        // which may mean that the store is full: leases must then still expire, so that the backlog can
-        // shrink.
+        // which may mean that the store is full: leases must then still expire, so that other workers can
+        // finish their messages.
         if certainty == FailureCertainty::Indefinite {
             leader.restart_grace(ctx.now);
         }
@@ -223,20 +234,74 @@ impl Feature for SubscriptionUpkeep {
 
 impl SubscriptionUpkeep {
     fn observe(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        self.is_used = true;
         self.pulls.on_validated(ctx, validated);
-        if let Some(leader) = &mut self.leader {
-            leader.on_validated(ctx, validated);
-        } else if let Some(subscriptions) = ctx.state.subscriptions()
+        sockets::tell_dismissed(ctx);
+        let Some(leader) = &mut self.leader else {
+            return self.lead_if_due(ctx);
+        };
+        leader.on_validated(ctx, validated);
+    }
+
+    fn lead_if_due(&mut self, ctx: &LiveContext) {
+        if self.leader.is_none()
+            && self.has_epoch
+            && ctx.state.subscriptions.is_used()
             && ctx.role.leads(ctx.state)
         {
-            self.leader = Some(Box::new(Leader::new(subscriptions, ctx.now)));
+            self.leader = Some(Box::new(Leader::new(ctx)));
         }
     }
 
-    pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
+    /// Notes that the hub knows the log's epoch.
+    pub fn on_epoch(&mut self, ctx: &LiveContext) {
+        self.has_epoch = true;
+        self.lead_if_due(ctx);
+    }
+
+    pub fn set_trimmable(&mut self, before: Offset) {
         if let Some(leader) = &mut self.leader {
-            leader.on_scanned(ctx, scan);
+            leader.paging.set_trimmable(before);
+        }
+    }
+
+    pub fn on_read(&mut self, ctx: &mut LiveContext, read: BacklogRead) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        for (subscription, extent) in read.lost_extents() {
+            leader.on_lost(ctx.now, subscription, extent);
+        }
+        match read.owner {
+            Some(subscription) => leader.on_read(ctx.now, subscription, read),
+            None => leader.paging.on_read(ctx, read),
+        }
+    }
+
+    pub fn on_pages_written(&mut self, ctx: &mut LiveContext, is_stored: bool) {
+        if let Some(leader) = &mut self.leader {
+            leader.paging.on_written(ctx, is_stored);
+        }
+    }
+
+    /// Takes the result of a sweep: the pages that the store lacks, or `None` if the sweep has failed.
+    pub fn on_swept(&mut self, ctx: &LiveContext, missing: Option<Vec<PageId>>) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        leader.paging.on_swept(ctx.now, missing.is_some());
+        let missing: BTreeSet<PageId> = missing.into_iter().flatten().collect();
+        if missing.is_empty() {
+            return;
+        }
+        for subscription in ctx.state.subscriptions.iter() {
+            let backlog = &subscription.backlog;
+            for extent in backlog.extents() {
+                if extent.id.page.is_some_and(|page| missing.contains(&page))
+                    && !backlog.is_lost(extent)
+                {
+                    leader.on_lost(ctx.now, subscription.created(), extent.id);
+                }
+            }
         }
     }
 }

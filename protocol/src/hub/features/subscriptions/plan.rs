@@ -1,413 +1,359 @@
 //! Decides the leader's next record for a subscription. The decision uses the fold, the time, and state that
 //! any leader builds for itself, such as the buffered messages. So a new leader needs no handover.
 
-use std::collections::BTreeSet;
-
 use super::buffer::{Buffer, has_spare_memory};
-use super::dead_letters::DeadLetter;
 use super::forecast::Capacity;
-use super::queue::{Subscription, lease_bytes};
-use crate::hub::LiveContext;
+use super::queue::Subscription;
+use super::read::READ_EXTENTS_MAX;
+use super::settings::OUTSTANDING_MAX;
+use crate::hub::{HubConfig, LiveContext};
 use crate::log::{
-    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRecord, MessageRef, Offset,
-    OpenMessage, OpenState, QueuedMessage, SubscriptionRecord, Time, Transaction,
+    Advanced, AgedMessage, Assigned, MessageRef, QueuedMessage, SubscriptionRecord, Time,
 };
-use crate::wire::GroupName;
-use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 
-/// The size up to which messages share one of the leader's records, in bytes. A larger message gets a record
-/// of its own.
-pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
-/// The approximate encoded size of a dead letter without its payload, metadata and group, in bytes.
-const DEAD_LETTER_BYTES: usize = 128;
-/// The other bytes of `Assigned` records, besides the leased messages' payloads and metadata, are allowed for
-/// as `backlog_bytes_max` divided by this number. See `skip_above_bytes`.
-const LEASE_ROOM_DIVISOR: u64 = 16;
+/// The size up to which messages share a record, in bytes. A larger message gets a record of its own.
+const RECORD_BYTES_MAX: usize = 256 << 10;
+/// The maximum number of delayed messages that one plan looks at (R15).
+const RETRIES_EXAMINED_MAX: usize = 2 * OUTSTANDING_MAX as usize;
+/// The fold's age of the first waiting message is corrected once it is wrong by this many milliseconds.
+const AGE_ERROR_MS: u64 = 1_000;
+/// The time after which a subscription is planned again if it is stalled, or may be sparing a worker, in
+/// milliseconds. Either can end without a record.
+const STALL_CHECK_MS: u64 = 1_000;
+/// See `Planner::is_time_to_spare`.
+const SPARE_PERIODS: u64 = 10;
+
+/// Returns the size up to which messages share a record, in bytes. It is lower than usual if the store accepts
+/// only small records.
+pub fn record_bytes_max(config: &HubConfig) -> usize {
+    RECORD_BYTES_MAX.min(config.response_bytes_max)
+}
 
 /// Determines the work that is due for one subscription.
 pub struct Planner<'a> {
-    ctx: &'a LiveContext<'a>,
-    subscription: &'a Subscription,
-    buffer: &'a Buffer,
+    pub ctx: &'a LiveContext<'a>,
+    pub subscription: &'a Subscription,
+    pub buffer: &'a Buffer,
     /// The further leases that this gateway's records in flight are expected to make possible.
-    expected: Capacity,
+    pub expected: Capacity,
     /// No lease expires before this time.
-    grace_end: Time,
-    /// The messages before this offset must be dropped to bring the backlog within `backlog_bytes_max`. It is
-    /// 0 unless the subscription has `BacklogPolicy::Skip` and its backlog is larger than `skip_above_bytes`.
-    skip_before: Offset,
+    pub grace_end: Time,
 }
 
 /// The result of planning.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The record to append, if any.
-    pub record: Option<Body>,
-    /// Open messages that are needed now and must be read from the log.
-    pub open_to_read: BTreeSet<MessageRef>,
+    pub record: Option<SubscriptionRecord>,
+    /// Delayed messages that are needed now and must be read, in the order of their places.
+    pub retries_to_read: Vec<MessageRef>,
     /// True if the buffer should be filled with more waiting messages, because they are being delivered or
-    /// dropped.
+    /// are dying.
     pub needs_refill: bool,
-    /// The next time at which a lease, a backoff or a message's retention ends. `None` if there is no such
+    /// The next time at which a lease, a delay or a message's retention ends. `None` if there is no such
     /// time, or if `record` is set.
     pub deadline: Option<Time>,
 }
 
-impl<'a> Planner<'a> {
-    pub fn new(
-        ctx: &'a LiveContext<'a>,
-        subscription: &'a Subscription,
-        buffer: &'a Buffer,
-        expected: Capacity,
-        grace_end: Time,
-    ) -> Self {
-        let settings = subscription.settings();
-        let is_in_memory = ctx.config.is_log_in_memory;
-        let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
-            && ctx.state.backlog_bytes(subscription, is_in_memory) > skip_above_bytes(subscription);
-        let skip_before = match ctx.state.readable_log() {
-            Some(log) if must_skip => log.start_within(settings.backlog_bytes_max, is_in_memory),
-            Some(_) | None => Offset(0),
-        };
-        Self {
-            ctx,
-            subscription,
-            buffer,
-            expected,
-            grace_end,
-            skip_before,
-        }
-    }
+/// The delayed messages to deliver next.
+#[derive(Default)]
+struct Retries {
+    /// Their places. Those that need an exclusive lease come first, so that they get the idle workers.
+    places: Vec<MessageRef>,
+    /// The number of those.
+    exclusive_count: usize,
+    /// Set if a further message is due, but needs an exclusive lease and finds no idle worker: the time
+    /// since which it is due.
+    waiting_since: Option<Time>,
+}
 
-    /// Returns the plan. If several records are due, it has only the most urgent one. Records that end open
-    /// messages come before deliveries, because they make room under `outstanding_max`, the subscription's
-    /// limit on open messages.
+impl Planner<'_> {
+    /// Returns the plan. If several records are due, it has only the most urgent one.
     pub fn plan(&self) -> Plan {
-        let has_credit =
-            self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
+        let mut plan = Plan::default();
+        let has_credit = self.expected.credit > 0 || self.subscription.workers.has_credit();
+        plan.record = self.advance();
+        if plan.record.is_none() && has_credit {
+            plan.record = self.assign(&mut plan.retries_to_read);
+        }
+        if plan.record.is_none() {
+            plan.deadline = self.next_deadline();
+        }
         let is_overdue = self
-            .buffer
-            .first_published_at()
-            .is_some_and(|time| self.is_past_retention(time))
-            || self.subscription.cursor().offset < self.skip_before;
-        let mut open_to_read = BTreeSet::new();
-        let record = (self.skip_backlog())
-            .or_else(|| self.expire_leases())
-            .or_else(|| self.end_dead_messages(&mut open_to_read))
-            .or_else(|| has_credit.then(|| self.assign(&mut open_to_read)).flatten())
-            .or_else(|| self.move_cursor());
-        let deadline = if record.is_none() {
-            self.next_deadline()
-        } else {
-            None
-        };
-        let can_open = self.subscription.openable_count() + self.expected.openable_count > 0;
-        let needs_refill =
-            is_overdue || (has_credit && (can_open || has_spare_memory(self.ctx.budget)));
-        Plan {
-            record,
-            open_to_read,
-            needs_refill,
-            deadline,
+            .waiting_retention_end()
+            .is_some_and(|end| end <= self.ctx.now);
+        let has_room = self.lease_room() > 0 || has_spare_memory(self.ctx.budget);
+        plan.needs_refill = is_overdue || (has_credit && has_room);
+        plan
+    }
+
+    fn lease_room(&self) -> usize {
+        self.subscription.lease_room() + self.expected.lease_room
+    }
+
+    /// Returns the number of waiting messages that may be leased or may die.
+    fn open_room(&self) -> usize {
+        if self.subscription.is_stalled(self.ctx.budget) {
+            return 0;
         }
+        self.subscription.open_room() + self.expected.lease_room
     }
 
-    /// Returns the time at which a message has been kept for the subscription's `retention_seconds`, and so
-    /// expires. The gateway's downtime doesn't count, for two reasons. No worker could take the message
-    /// meanwhile. And a gateway that starts with its wall clock wrongly ahead sees the error as downtime,
-    /// which must not expire messages.
-    fn retention_end(&self, published_at: Time) -> Time {
-        let log = self.ctx.state.readable_log();
-        let downtime_ms = log.map_or(0, |log| log.restarts.downtime_ms_since(published_at));
-        published_at
-            .plus_ms(downtime_ms)
-            .plus_seconds(self.subscription.settings().retention_seconds.into())
+    /// Returns the time at which the retention of the message at `place` ends, counted from `since`. The
+    /// gateway's downtime doesn't count, for two reasons. No worker could take the message meanwhile. And a
+    /// gateway that starts with its wall clock wrongly ahead sees the error as downtime, which must not expire
+    /// messages.
+    fn retention_end(&self, place: MessageRef, since: Time) -> Time {
+        let seconds = self.subscription.retention_seconds_of(place);
+        self.ctx.state.starts.after_uptime(since, seconds)
     }
 
-    /// Returns the upper 64 bits of the epoch in which a message was published. They are part of its delivery
-    /// ids, by which workers recognise a repeated delivery, so they must not change with the log's epoch.
-    fn epoch_prefix_of(&self, message: &QueuedMessage) -> u64 {
-        let log = self.ctx.state.readable_log();
-        let ended = log.and_then(|log| log.restarts.ended_epoch_of(message.origin.offset));
-        ended.unwrap_or(self.ctx.epoch.prefix())
+    fn is_past_retention(&self, place: MessageRef, since: Time) -> bool {
+        self.retention_end(place, since) <= self.ctx.now
     }
 
-    fn is_past_retention(&self, published_at: Time) -> bool {
-        self.retention_end(published_at) <= self.ctx.now
-    }
-
-    /// Returns the reason why an open message is a dead letter now, or `None` if it is not one. A leased
-    /// message never is, even if it is past the subscription's retention.
-    fn dead_reason(&self, open: &OpenMessage) -> Option<DeadReason> {
-        match open.state {
-            OpenState::Dead(reason) => Some(reason),
-            OpenState::Backoff { .. } if self.is_past_retention(open.published_at) => {
-                Some(DeadReason::Expired)
-            }
-            OpenState::Backoff { .. } | OpenState::Leased { .. } => None,
-        }
-    }
-
-    /// Returns the size up to which messages share a record, in bytes. It is lower than usual if the store
-    /// accepts only small records.
-    fn record_bytes_max(&self) -> usize {
-        LEADER_RECORD_BYTES_MAX.min(self.ctx.config.response_bytes_max)
-    }
-
-    /// Returns the cursor to store in a record that leases or ends `messages`. Those may include any open
-    /// messages. Any waiting messages among them must be the oldest waiting ones, with none left out.
-    fn cursor_after(&self, messages: impl Iterator<Item = MessageRef>) -> MessageRef {
-        let waiting = messages.filter(|message| *message >= self.subscription.cursor());
-        self.buffer.cursor_after(waiting.count(), self.subscription)
-    }
-
-    /// Builds the body of an `Advanced` record that removes the messages in `ended` from the subscription,
-    /// and moves its cursor as far as possible. The record expires no leases.
-    fn advanced(&self, ended: Vec<MessageRef>) -> Box<Advanced> {
-        let subscription = self.subscription.name().clone();
-        let previous = self.subscription.previous();
-        let cursor = self.cursor_after(ended.iter().copied());
-        Box::new(Advanced {
-            subscription,
-            previous,
-            expired_through: Time(0),
-            ended,
-            cursor,
-        })
-    }
-
-    /// Returns an `Advanced` record that drops as many of `messages` as fit into one record, or `None` if
-    /// `messages` is empty.
-    fn skip(&self, messages: impl Iterator<Item = MessageRef>) -> Option<Body> {
-        let count_max = (self.record_bytes_max() / size_of::<MessageRef>()).max(1);
-        let ended: Vec<MessageRef> = messages.take(count_max).collect();
-        (!ended.is_empty())
-            .then(|| Body::Subscription(SubscriptionRecord::Advanced(self.advanced(ended))))
-    }
-
-    /// Returns the record that drops the messages before `skip_before`, even leased ones, if there are any.
-    fn skip_backlog(&self) -> Option<Body> {
-        let open = self.subscription.open().map(|open| open.delivery.message);
-        let messages = open.chain(self.buffer.waiting().map(|message| message.origin));
-        self.skip(messages.take_while(|message| message.offset < self.skip_before))
-    }
-
-    /// Returns the record that expires the leases which have run out, or `None` if there are none or
-    /// `grace_end` has not been reached.
-    fn expire_leases(&self) -> Option<Body> {
-        let now = self.ctx.now;
-        let has_run_out =
-            |open: &OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= now);
-        (self.grace_end <= now && self.subscription.open().any(has_run_out)).then(|| {
-            Body::Subscription(SubscriptionRecord::Advanced(Box::new(Advanced {
-                expired_through: now,
-                ..*self.advanced(Vec::new())
-            })))
-        })
-    }
-
-    /// Returns the record that ends dead letters, or `None` if there are none. They are the open messages
-    /// that have a `dead_reason`, followed by the waiting messages that are past the subscription's
-    /// retention.
-    ///
-    /// * If there is no dead letter group, or neither a subscription nor history keeps that group's messages,
-    ///   the record drops them.
-    /// * Otherwise it publishes them to that group, up to the first one that is not in memory.
-    /// * If they are to be published and the very first is not in memory, returns `None`, and adds the open
-    ///   ones to `open_to_read`.
-    fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
-        let open: Vec<_> = self
-            .subscription
-            .open()
-            .filter_map(|open| Some((open, self.dead_reason(open)?)))
-            .collect();
-        let mut waiting = self
-            .buffer
-            .waiting()
-            .take_while(|message| self.is_past_retention(message.published_at))
-            .peekable();
-        if open.is_empty() && waiting.peek().is_none() {
+    /// Returns the time at which the first waiting message dies, or an earlier one if that message is not in
+    /// memory. Returns `None` if there is none, or no room for it.
+    fn waiting_retention_end(&self) -> Option<Time> {
+        if self.open_room() == 0 {
             return None;
         }
-        let origins = open.iter().map(|(open, _)| open.delivery.message);
-        let subscriptions = self.ctx.state.subscriptions()?;
-        let rules = &self.ctx.state.rules;
-        let group = self.subscription.settings().dead_letter_group.as_ref();
-        let Some(group) = group.filter(|group| subscriptions.is_stored(group, rules)) else {
-            return self.skip(origins.chain(waiting.map(|message| message.origin)));
-        };
-        let open_letters = open.iter().map(|&(open, reason)| {
-            let message = self.buffer.open_message(open.delivery.message)?;
-            Some(DeadLetter {
-                message,
-                attempts: open.attempts,
-                reason,
-            })
-        });
-        let waiting_letters = waiting.map(|message| DeadLetter {
-            message,
-            attempts: 0,
-            reason: DeadReason::Expired,
-        });
-        let record = self.publish(
-            open_letters
-                .chain(waiting_letters.map(Some))
-                .map_while(|letter| letter),
-            group,
-        );
-        if record.is_none() {
-            open_to_read.extend(origins);
+        if let Some(first) = self.buffer.waiting().next() {
+            return Some(self.retention_end(first.origin, first.published_at));
         }
-        record
+        let backlog = &self.subscription.backlog;
+        Some(self.retention_end(backlog.cursor(), backlog.first_published_at()?))
     }
 
-    /// Returns a transaction that publishes as many of `letters` as one record can take, and removes them
-    /// from the subscription. Returns `None` if `letters` is empty.
-    fn publish(
-        &self,
-        letters: impl Iterator<Item = DeadLetter<'a>>,
-        group: &GroupName,
-    ) -> Option<Body> {
-        let mut letters = letters.take(TRANSACTION_MESSAGES_MAX).peekable();
-        // All messages of a transaction have the same user.
-        let user_id = letters.peek()?.message.user_id.clone();
-        let mut items = Vec::new();
-        let mut ended = Vec::new();
-        let mut bytes = 0;
-        for letter in letters.take_while(|letter| letter.message.user_id == user_id) {
-            let item = letter.to_item(self.subscription.name(), group, *self.ctx.epoch);
-            bytes += item.message.content_bytes() + group.as_str().len() + DEAD_LETTER_BYTES;
-            if bytes > self.record_bytes_max() && !items.is_empty() {
-                break;
-            }
-            items.push(item);
-            ended.push(letter.message.origin);
+    /// Returns the place and the time of the waiting message after the first `count`, if it is in memory.
+    fn waiting_after(&self, count: usize) -> Option<(MessageRef, Time)> {
+        let message = self.buffer.waiting().nth(count)?;
+        Some((message.origin, message.published_at))
+    }
+
+    /// Returns the record that ends the leases and the retention that have run out, or corrects the age of
+    /// the first waiting message. Returns `None` if there is nothing to do.
+    fn advance(&self) -> Option<SubscriptionRecord> {
+        let subscription = self.subscription;
+        let now = self.ctx.now;
+        let count_max = (record_bytes_max(self.ctx.config) / 4 / size_of::<AgedMessage>()).max(1);
+        let aged_open = self.aged_open(count_max);
+        let aged_waiting = self.aged_waiting(count_max);
+        let mut leases = subscription.leases.values();
+        let has_run_out = self.grace_end <= now && leases.any(|lease| lease.message.time <= now);
+        let next_waiting = self.waiting_after(aged_waiting.len());
+        let is_age_wrong = next_waiting
+            .zip(subscription.backlog.first_published_at())
+            .is_some_and(|((_, actual), stored)| actual.0.abs_diff(stored.0) >= AGE_ERROR_MS);
+        if !has_run_out && !is_age_wrong && aged_open.is_empty() && aged_waiting.is_empty() {
+            return None;
         }
-        let advanced = Some(self.advanced(ended));
-        Some(Body::Message(MessageRecord::Transaction(Transaction {
-            user_id,
-            items,
-            advanced,
-            ..Transaction::default()
+        Some(SubscriptionRecord::Advanced(Box::new(Advanced {
+            subscription: subscription.name().clone(),
+            previous: subscription.previous(),
+            expired_through: if has_run_out { now } else { Time(0) },
+            aged_open,
+            aged_waiting,
+            next_waiting,
         })))
     }
 
-    /// Returns an `Assigned` record with the open messages that are due for another attempt, followed by
-    /// waiting messages. Returns `None` if no message can be assigned. The record ends before the first
-    /// message that:
-    ///
-    /// * no worker has credit for, or that would exceed `outstanding_max`, even with the `expected` capacity;
-    /// * is past the subscription's retention;
-    /// * would make the record too large;
-    /// * was published in another epoch than the first message, because the record names only one epoch; or
-    /// * is not in memory. If that is the first due open message, all due ones are added to `open_to_read`,
-    ///   unless that set is already in use for dead letters.
-    fn assign(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
-        let is_due = |open: &&OpenMessage| {
-            matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
-                && self.dead_reason(open).is_none()
-        };
-        let due = || self.subscription.open().filter(is_due);
-        let retries = due().map(|open| {
-            Some((
-                self.buffer.open_message(open.delivery.message)?,
-                open.attempts + 1,
-            ))
-        });
-        let waiting = self
-            .buffer
-            .waiting()
-            .take(self.subscription.openable_count() + self.expected.openable_count);
-        let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
-        let mut picker = self.subscription.workers.picker();
-        let mut messages = Vec::new();
-        let mut bytes = 0;
-        let mut expected_credit = 0..self.expected.credit;
-        let mut epoch_prefix = None;
-        for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
-            let Some((message, attempt)) = candidate else {
-                if messages.is_empty() && open_to_read.is_empty() {
-                    open_to_read.extend(due().map(|open| open.delivery.message));
-                }
-                break;
-            };
-            let prefix = self.epoch_prefix_of(message);
-            if *epoch_prefix.get_or_insert(prefix) != prefix {
+    /// Returns up to `count_max` delayed messages, and as many dead letters, whose retention has ended.
+    fn aged_open(&self, count_max: usize) -> Vec<MessageRef> {
+        let mut aged = Vec::new();
+        for (&place, message) in self.subscription.delayed.by_place().iter().take(count_max) {
+            if !self.is_past_retention(place, message.published_at) {
                 break;
             }
-            bytes += message.encoded_bytes();
-            let fits = bytes <= self.record_bytes_max() || messages.is_empty();
-            if !fits
-                || (picker.pick(lease_bytes(message)).is_none() && expected_credit.next().is_none())
-            {
-                break;
-            }
-            messages.push(QueuedMessage {
-                attempt,
-                ..message.clone()
-            });
+            aged.push(place);
         }
+        for (died_at, place) in self.subscription.dead.by_time().take(count_max) {
+            if !self.is_past_retention(place, died_at) {
+                break;
+            }
+            aged.push(place);
+        }
+        aged
+    }
+
+    /// Returns up to `count_max` of the first waiting messages, whose retention has ended.
+    fn aged_waiting(&self, count_max: usize) -> Vec<AgedMessage> {
+        let mut aged = Vec::new();
+        for message in self.buffer.waiting().take(count_max.min(self.open_room())) {
+            if !self.is_past_retention(message.origin, message.published_at) {
+                break;
+            }
+            aged.push(AgedMessage::from(message));
+        }
+        aged
+    }
+
+    /// Returns the delayed messages that are due, as many as may be leased. Those that are lost are left out.
+    fn due_retries(&self) -> Retries {
+        let subscription = self.subscription;
+        let backlog = &subscription.backlog;
+        let mut retries = Retries::default();
+        // Counted only if needed, because that visits every worker.
+        let mut idle_count = None;
+        for (due_at, place) in subscription.delayed.by_time().take(RETRIES_EXAMINED_MAX) {
+            if due_at > self.ctx.now || retries.places.len() >= self.lease_room() {
+                break;
+            }
+            let extent = backlog.extent_of(place);
+            if extent.is_none_or(|extent| backlog.is_lost(extent)) {
+                continue;
+            }
+            let message = subscription.delayed.by_place().get(&place);
+            if !message.is_some_and(|message| subscription.needs_exclusive_lease(message)) {
+                retries.places.push(place);
+                continue;
+            }
+            let idle = *idle_count.get_or_insert_with(|| subscription.workers.idle_count());
+            if retries.exclusive_count >= idle {
+                retries.waiting_since.get_or_insert(due_at);
+                continue;
+            }
+            retries.places.insert(retries.exclusive_count, place);
+            retries.exclusive_count += 1;
+        }
+        retries
+    }
+
+    /// Returns true if a worker is to be spared now for a message that has been due since `due_at`. That is
+    /// done for one ack wait in every `SPARE_PERIODS`, because a worker that keeps renewing a lease does not
+    /// become idle, and must still get other messages.
+    fn is_time_to_spare(&self, due_at: Time) -> bool {
+        let period_ms = u64::from(self.subscription.settings().ack_wait_seconds.max(1)) * 1_000;
+        (self.ctx.now.0.saturating_sub(due_at.0) / period_ms).is_multiple_of(SPARE_PERIODS)
+    }
+
+    /// Returns the places of the first `retries`, as many as one read covers, in the order of their places.
+    fn one_read_of(&self, retries: &[MessageRef]) -> Vec<MessageRef> {
+        let mut places = Vec::new();
+        let mut extents = Vec::new();
+        for &place in retries {
+            let extent = self.subscription.backlog.extent_of(place);
+            if !extents.contains(&extent) {
+                extents.push(extent);
+            }
+            if extents.len() > READ_EXTENTS_MAX {
+                break;
+            }
+            places.push(place);
+        }
+        places.sort_unstable();
+        places
+    }
+
+    /// Returns an `Assigned` record with the delayed messages that are due, followed by waiting messages.
+    /// Returns `None` if no message can be assigned. Waiting messages don't overtake a due one that is not in
+    /// memory. If that stops all deliveries, this fills `retries_to_read`.
+    fn assign(&self, retries_to_read: &mut Vec<MessageRef>) -> Option<SubscriptionRecord> {
+        let subscription = self.subscription;
+        let retries = self.due_retries();
+        // No other message may take the idle worker that an exclusive lease has waited for.
+        if let Some(&first) = retries.places.first()
+            && retries.exclusive_count > 0
+            && self.buffer.retry(first).is_none()
+        {
+            retries_to_read.push(first);
+            return None;
+        }
+        let mut candidates = Vec::new();
+        for place in &retries.places {
+            candidates.extend(self.buffer.retry(*place));
+        }
+        if candidates.is_empty() && !retries.places.is_empty() {
+            *retries_to_read = self.one_read_of(&retries.places);
+            return None;
+        }
+        let retry_count = candidates.len();
+        let mut waiting_max = self.open_room().min(self.lease_room() - retry_count);
+        if retry_count < retries.places.len() || subscription.is_held_for_order() {
+            waiting_max = 0;
+        }
+        let waiting = self.buffer.waiting().take(waiting_max);
+        let candidates = candidates.into_iter().chain(waiting);
+        let spares_worker = retries
+            .waiting_since
+            .is_some_and(|since| self.is_time_to_spare(since));
+        let messages = self.fit(candidates, spares_worker);
         if messages.is_empty() {
             return None;
         }
-        epoch_prefix.map(|epoch_prefix| {
-            Body::Subscription(SubscriptionRecord::Assigned(Box::new(Assigned {
-                subscription: self.subscription.name().clone(),
-                previous: self.subscription.previous(),
-                epoch_prefix,
-                wait_seconds: self.subscription.settings().ack_wait_seconds,
-                cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
-                messages,
-            })))
-        })
+        let waiting_count = messages.len().saturating_sub(retry_count);
+        let state = self.ctx.state;
+        Some(SubscriptionRecord::Assigned(Box::new(Assigned {
+            subscription: subscription.name().clone(),
+            previous: subscription.previous(),
+            shift: state.starts.shift_at(state.applied()?),
+            wait_seconds: subscription.settings().ack_wait_seconds,
+            messages,
+            spares_worker,
+            next_waiting: self.waiting_after(waiting_count),
+        })))
     }
 
-    /// Returns a record that moves the cursor over a stretch of the log that has no message for the
-    /// subscription, so that the stretch can be trimmed. The log start rises by whole spans, so a move within
-    /// one span is not worth a record, unless it passes the newest message.
-    fn move_cursor(&self) -> Option<Body> {
-        let cursor = self.buffer.cursor_after(0, self.subscription);
-        let log = self.ctx.state.readable_log()?;
-        let old = self.subscription.cursor();
-        let is_worthwhile =
-            cursor > self.subscription.newest() || log.start_of_span_at(cursor.offset) > old.offset;
-        (cursor > old && is_worthwhile)
-            .then(|| Body::Subscription(SubscriptionRecord::Advanced(self.advanced(Vec::new()))))
+    /// Returns the first `candidates`, each with its attempt, as many as fit into a record and the workers are
+    /// expected to take.
+    fn fit<'m>(
+        &self,
+        candidates: impl Iterator<Item = &'m QueuedMessage>,
+        needs_idle_worker: bool,
+    ) -> Vec<QueuedMessage> {
+        let subscription = self.subscription;
+        let mut picker = subscription.workers.picker(needs_idle_worker);
+        // A pull that got other messages as it joins would never be seen idle.
+        let mut expected_credit = if needs_idle_worker {
+            0
+        } else {
+            self.expected.credit
+        };
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for message in candidates {
+            bytes += message.encoded_bytes();
+            if bytes > record_bytes_max(self.ctx.config) && !messages.is_empty() {
+                break;
+            }
+            let is_exclusive = subscription.is_exclusive(message);
+            if picker.pick(message.backlog_bytes(), is_exclusive).is_none() {
+                if expected_credit == 0 {
+                    break;
+                }
+                expected_credit -= 1;
+            }
+            let delayed = subscription.delayed.by_place().get(&message.origin);
+            messages.push(QueuedMessage {
+                attempt: delayed.map_or(0, |open| u32::from(open.attempts)) + 1,
+                ..message.clone()
+            });
+        }
+        messages
     }
 
     fn next_deadline(&self) -> Option<Time> {
-        let open = self.subscription.open().flat_map(|open| match open.state {
-            OpenState::Leased { until } => [Some(until.max(self.grace_end)), None],
-            OpenState::Backoff { until } => {
-                [Some(until), Some(self.retention_end(open.published_at))]
-            }
-            OpenState::Dead(_) => [None, None],
-        });
-        let waiting = self
-            .buffer
-            .first_published_at()
-            .map(|time| self.retention_end(time));
-        open.chain([waiting])
+        let subscription = self.subscription;
+        let now = self.ctx.now;
+        let leases = subscription.leases.values();
+        let lease_end = leases.map(|lease| lease.message.time).min();
+        let oldest_delayed = subscription.delayed.by_place().first_key_value();
+        let oldest_dead = subscription.dead.by_time().next();
+        let is_stalled = subscription.is_stalled(self.ctx.budget);
+        let first_due = subscription.delayed.by_time().next();
+        let may_be_sparing = lease_end.is_some() && first_due.is_some_and(|(time, _)| time <= now);
+        let deadlines = [
+            lease_end.map(|time| time.max(self.grace_end)),
+            subscription.delayed.next_time_after(now),
+            oldest_delayed.map(|(place, message)| self.retention_end(*place, message.published_at)),
+            oldest_dead.map(|(died_at, place)| self.retention_end(place, died_at)),
+            self.waiting_retention_end(),
+            (is_stalled || may_be_sparing).then(|| now.plus_ms(STALL_CHECK_MS)),
+        ];
+        deadlines
+            .into_iter()
             .flatten()
-            .filter(|time| *time > self.ctx.now)
+            .filter(|time| now < *time && *time < Time(u64::MAX))
             .min()
     }
-}
-
-/// Returns the size of the backlog above which `BacklogPolicy::Skip` drops messages, in bytes.
-///
-/// That size is `backlog_bytes_max`, plus an allowance while any message is leased. The allowance is the size
-/// of the leased messages plus `backlog_bytes_max / LEASE_ROOM_DIVISOR`, but at most `backlog_bytes_max`.
-///
-/// It is needed because the `Assigned` record that leases a message writes it to the log again, which
-/// enlarges the backlog. Without the allowance, delivering the oldest message of a full backlog would take
-/// the backlog over its limit. That very message would then be dropped, and workers could complete nothing.
-fn skip_above_bytes(subscription: &Subscription) -> u64 {
-    let limit = subscription.settings().backlog_bytes_max;
-    let leases = subscription.open().filter(|open| open.is_leased());
-    let leased_bytes = leases
-        .map(|open| u64::from(open.bytes))
-        .reduce(u64::saturating_add);
-    let room = leased_bytes.map_or(0, |bytes| bytes + limit / LEASE_ROOM_DIVISOR);
-    limit.saturating_add(room.min(limit))
 }

@@ -5,22 +5,21 @@
 //!
 //! * an `Assigned` record that leases messages to the pull;
 //! * the pull's `Leave` record, which is proposed when its wait ends; or
-//! * the deletion of the subscription.
+//! * the deletion of the subscription, or the end of the pull's producer epoch.
 //!
 //! The end of the wait does not itself answer the pull. If it did, an `Assigned` record in flight could still
 //! lease a message to the pull, and nobody would receive that message.
 
 use std::collections::BTreeMap;
 
+use crate::hub::context::RecordOptions;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
     CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest,
     PullResult, Purpose, Timer, ValidatedRecord, Verdict,
 };
-use crate::log::{
-    Body, MessageRef, Offset, SubscriptionError, SubscriptionRecord, Time, WorkerChange,
-};
+use crate::log::{Body, MessageRef, Offset, SubscriptionRecord, Time, WorkerChange};
 use crate::session::Rejection;
 use crate::wire::SubscriptionName;
 
@@ -73,6 +72,8 @@ impl Pulls {
             subscription,
             messages_max,
             wait_ms,
+            worker,
+            producer,
         } = request;
         if !ctx.role.is_live() {
             return answer(ctx, id, Err(CommandError::Unavailable));
@@ -84,6 +85,7 @@ impl Pulls {
             connection_id: None,
             credit: messages_max.clamp(1, PULL_MESSAGES_MAX),
             bytes_max: u64::MAX,
+            name: worker,
         }));
         if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
             return answer(ctx, id, Err(error_of(rejection)));
@@ -98,7 +100,11 @@ impl Pulls {
                 deadline: Some(deadline),
             },
         );
-        ctx.propose(body, Purpose::Feature(FeaturePurpose::Pull(id)));
+        let options = RecordOptions {
+            producer,
+            ..RecordOptions::default()
+        };
+        ctx.propose_with(body, options, Purpose::Feature(FeaturePurpose::Pull(id)));
     }
 
     /// Handles a pull's `Join` record that has been read back, or whose append has definitely failed, in
@@ -137,47 +143,37 @@ impl Pulls {
     }
 
     /// Answers the pulls whose workers a record has removed: with the messages that it has leased to them,
-    /// with no messages after a `Leave` record, or with `NotFound` if it has deleted their subscription.
+    /// with no messages after a `Leave` record, or with an error if it has dismissed them.
     pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.by_worker.is_empty() || !validated.takes_effect() {
             return;
         }
-        let Body::Subscription(record) = &validated.record.body else {
-            return;
-        };
+        let effects = ctx.state.subscriptions.last_record();
+        let body = &validated.record.body;
         let mut answers: BTreeMap<CommandId, PullResult> = BTreeMap::new();
-        match record {
-            SubscriptionRecord::Assigned(assigned) => {
-                let lessees = ctx
-                    .state
-                    .subscriptions()
-                    .into_iter()
-                    .flat_map(|all| &all.last_record().lessees);
-                for ((lessee, queued), part) in lessees.zip(&assigned.messages).zip(0..) {
-                    if let Some(id) = self.by_worker.get(&lessee.worker)
-                        && let Ok(messages) = answers.entry(*id).or_insert(Ok(Vec::new()))
-                    {
-                        let message = assigned.delivery(MessageRef {
-                            offset: validated.offset,
-                            part,
-                        });
-                        messages.extend(message.map(|message| (message, queued.published_at)));
-                    }
+        if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = body {
+            let offset = validated.offset;
+            for ((lessee, queued), part) in effects.lessees.iter().zip(&assigned.messages).zip(0..)
+            {
+                if let Some(id) = self.by_worker.get(&lessee.worker)
+                    && let Ok(messages) = answers.entry(*id).or_insert(Ok(Vec::new()))
+                    && let Some(message) = assigned.delivery(MessageRef { offset, part })
+                {
+                    messages.push((message, queued.published_at));
                 }
             }
-            SubscriptionRecord::Worker(WorkerChange::Leave { worker, .. }) => {
-                answers.extend(self.by_worker.get(worker).map(|id| (*id, Ok(Vec::new()))));
+        }
+        if let Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Leave {
+            worker, ..
+        })) = body
+            && let Some(id) = self.by_worker.get(worker)
+        {
+            answers.insert(*id, Ok(Vec::new()));
+        }
+        for dismissal in &effects.dismissed {
+            if let Some(id) = self.by_worker.get(&dismissal.worker.joined) {
+                answers.insert(*id, Err(error_of(dismissal.cause)));
             }
-            SubscriptionRecord::Changed(change) if change.settings.is_none() => {
-                let pulls = self
-                    .by_id
-                    .iter()
-                    .filter(|(_, pull)| pull.worker.is_some() && pull.subscription == change.name);
-                answers.extend(pulls.map(|(id, _)| (*id, Err(SubscriptionError::NotFound.into()))));
-            }
-            SubscriptionRecord::Changed(_)
-            | SubscriptionRecord::Worker(_)
-            | SubscriptionRecord::Advanced(_) => {}
         }
         for (id, outcome) in answers {
             self.finish(ctx, id, outcome);

@@ -3,37 +3,53 @@
 //! ```text
 //!            Assigned           complete
 //! waiting ------------> leased ----------> completed
-//!    |                  ^  |  \
-//!    |         Assigned |  |   `- deadLetter, or the last attempt fails --> dead
-//!    |                  |  v abandon, or the lease runs out                  |
-//!    |                 backoff                                               | Advanced
-//!    |                     | retention                                       v
-//!    `---- retention ------+--------------------------------> dead-lettered or skipped
+//!  ^  |                 ^  |  \
+//!  |  |        Assigned |  |   `- deadLetter, or the last attempt fails --.
+//!  |  |                 |  v abandon, or the lease runs out               |
+//!  |  |                delayed                                            |
+//!  |  |                    | retention                                    v     retention
+//!  |  `---- retention -----+-------------------------------------------> dead ------------> skipped
+//!  |                                                                      |
+//!  `------------------------------- Replayed -----------------------------'
 //! ```
 //!
-//! `Assigned` and `Advanced` are records of the leader. `complete`, `abandon` and `deadLetter` are a worker's
-//! settlements. "Retention" means that the message has become older than the subscription's
-//! `retention_seconds`. A skipped message is dropped without being published as a dead letter.
+//! `complete`, `abandon` and `deadLetter` are a worker's settlements. The leader ends leases and retention
+//! with an `Advanced` record. A purge skips messages in any state.
 //!
-//! Waiting messages are not stored here, only counted. They are the matching messages in the log from the
-//! cursor on.
+//! Leased, delayed and dead messages are called open, and each has a small entry here. Waiting messages are
+//! only counted, by the [`Backlog`].
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
+use super::backlog::Backlog;
+use super::parked::Parked;
 use super::workers::Workers;
 use crate::log::{
-    Advanced, Assigned, DeadReason, DeliveryId, MessageRef, Offset, OpenMessage, OpenState,
-    QueuedMessage, Settlement, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings,
-    Time,
+    Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
+    Item, Lease, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget, QueuedMessage,
+    ReasonRef, Settlement, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings, Time,
 };
-use crate::session::GroupPattern;
-use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
+use crate::session::{GroupPattern, MemoryBudget};
+use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName};
 
-/// The approximate memory of a subscription without its patterns and open messages, in bytes.
+/// The number of open messages at which a subscription starts no further one. All gateways must lease the
+/// same messages, so changing this number needs a new record version.
+pub const OPEN_MESSAGES_MAX: usize = 100_000;
+/// The number of delayed and dead messages that a subscription may have even if memory is short.
+const PARKED_MESSAGES_RESERVED: usize = 1_000;
+
+/// The approximate memory of a subscription without its patterns, messages and workers, in bytes.
 const SUBSCRIPTION_BYTES: usize = 1_024;
-/// The approximate memory of an open message, in bytes.
-const OPEN_MESSAGE_BYTES: usize = 200;
+/// The approximate memory of a lease, in bytes.
+const LEASE_BYTES: usize = 256;
+/// The approximate memory of a delayed or dead message, in bytes.
+const PARKED_MESSAGE_BYTES: usize = 160;
+/// The approximate memory of an extent's entry, in bytes.
+const EXTENT_ENTRY_BYTES: usize = 256;
+/// The approximate memory of a worker, in bytes.
+const WORKER_BYTES: usize = 200;
 /// The approximate ratio of a group pattern's memory to the length of its text. The memory includes the
 /// parsed pattern, and its entry in the `PrefixIndex` that finds subscriptions by group name.
 const PATTERN_SIZE_FACTOR: usize = 8;
@@ -67,6 +83,8 @@ pub struct Lessee {
     pub worker: Offset,
     /// The session, or `None` for a pull.
     pub connection_id: Option<ConnectionId>,
+    /// The worker's name, if it has given one.
+    pub name: Option<WorkerName>,
 }
 
 /// A named queue over groups. [`SubscriptionCheckpoint`] describes the fields.
@@ -77,31 +95,26 @@ pub struct Subscription {
     patterns: Patterns,
     created: Offset,
     previous: Offset,
-    cursor: MessageRef,
-    newest: MessageRef,
-    waiting: u64,
+    earlier_retention: EarlierRetention,
     counts: SubscriptionCounts,
-    open: BTreeMap<MessageRef, OpenMessage>,
+    pub(super) backlog: Backlog,
+    pub(super) leases: BTreeMap<DeliveryId, Lease>,
+    pub(super) delayed: Parked,
+    pub(super) dead: Parked,
     pub(super) workers: Workers,
 }
 
-/// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` open
-/// messages, the most that the subscription may have, so that processing a backlog never needs more.
+/// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` leases, so
+/// that processing a backlog needs no more.
 pub fn reserved_bytes(settings: &SubscriptionSettings) -> usize {
     let pattern_bytes: usize = settings.groups.iter().map(String::len).sum();
     SUBSCRIPTION_BYTES
         + pattern_bytes * PATTERN_SIZE_FACTOR
-        + settings.outstanding_max as usize * OPEN_MESSAGE_BYTES
-}
-
-/// Returns the size of a message's payload and metadata, in bytes. While the message is leased, this size
-/// counts against its worker's `bytes_max`.
-pub fn lease_bytes(message: &QueuedMessage) -> u32 {
-    u32::try_from(message.content_bytes()).unwrap_or(u32::MAX)
+        + settings.outstanding_max as usize * LEASE_BYTES
 }
 
 impl Subscription {
-    /// Creates a subscription for the `Subscription` record at offset `created`. The subscription takes the
+    /// Creates a subscription for the `Changed` record at offset `created`. The subscription takes the
     /// messages from offset `start` on.
     pub fn new(
         name: SubscriptionName,
@@ -114,83 +127,50 @@ impl Subscription {
             settings,
             created,
             previous: created,
-            cursor: if start < created {
-                MessageRef::at(start)
-            } else {
-                MessageRef::after(created)
-            },
-            newest: MessageRef::at(created),
-            waiting: 0,
+            earlier_retention: EarlierRetention::default(),
             counts: SubscriptionCounts::default(),
-            open: Vec::new(),
+            backlog: Backlog::initial(created, start),
+            leases: BTreeMap::new(),
+            delayed: BTreeMap::new(),
+            dead: BTreeMap::new(),
             workers: Vec::new(),
         })
     }
 
     pub fn restore(stored: SubscriptionCheckpoint) -> Self {
-        let SubscriptionCheckpoint {
-            name,
-            settings,
-            created,
-            previous,
-            cursor,
-            newest,
-            waiting,
-            counts,
-            ..
-        } = stored;
         let mut workers = Workers::restore(&stored.workers);
-        for open in stored.open.iter().filter(|open| open.is_leased()) {
-            if let Some(id) = &open.connection_id {
-                workers.add_lease(id, open.bytes);
-            }
+        for lease in stored.leases.values() {
+            workers.add_lease(lease);
         }
-        let open = stored
-            .open
-            .into_iter()
-            .map(|open| (open.delivery.message, open))
-            .collect();
-        let patterns = Patterns::new(&settings);
         Self {
-            name,
-            settings,
-            patterns,
-            created,
-            previous,
-            cursor,
-            newest,
-            waiting,
-            counts,
-            open,
+            name: stored.name,
+            patterns: Patterns::new(&stored.settings),
+            settings: stored.settings,
+            created: stored.created,
+            previous: stored.previous,
+            earlier_retention: stored.earlier_retention,
+            counts: stored.counts,
+            backlog: Backlog::restore(stored.backlog, stored.created),
+            leases: stored.leases,
+            delayed: Parked::restore(stored.delayed),
+            dead: Parked::restore(stored.dead),
             workers,
         }
     }
 
     pub fn to_checkpoint(&self) -> SubscriptionCheckpoint {
-        let Self {
-            created,
-            previous,
-            cursor,
-            newest,
-            waiting,
-            counts,
-            ..
-        } = *self;
-        let name = self.name.clone();
-        let settings = self.settings.clone();
-        let open = self.open().cloned().collect();
-        let workers = self.workers.iter().cloned().collect();
         SubscriptionCheckpoint {
-            name,
-            settings,
-            created,
-            previous,
-            cursor,
-            newest,
-            waiting,
-            counts,
-            open,
-            workers,
+            name: self.name.clone(),
+            settings: self.settings.clone(),
+            created: self.created,
+            previous: self.previous,
+            earlier_retention: self.earlier_retention,
+            counts: self.counts,
+            backlog: self.backlog.to_checkpoint(),
+            leases: self.leases.clone(),
+            delayed: self.delayed.by_place().clone(),
+            dead: self.dead.by_place().clone(),
+            workers: self.workers.iter().cloned().collect(),
         }
     }
 
@@ -212,101 +192,127 @@ impl Subscription {
         self.created
     }
 
-    /// Returns the offset of the leader's last record for the subscription, or else of the record that
-    /// created it. The leader's next record is ignored unless it names this offset.
+    /// Returns the offset that the leader's next record must name: see [`Assigned::previous`].
     pub fn previous(&self) -> Offset {
         self.previous
-    }
-
-    pub fn cursor(&self) -> MessageRef {
-        self.cursor
-    }
-
-    /// Returns the place of the newest message, or else of the record that created the subscription.
-    pub fn newest(&self) -> MessageRef {
-        self.newest
     }
 
     pub fn counts(&self) -> SubscriptionCounts {
         self.counts
     }
 
-    /// Returns true if the cursor is past the newest message, so that no message waits. No record is then
-    /// needed to advance the cursor: it jumps to the next matching message when that message is published.
-    pub fn is_caught_up(&self) -> bool {
-        self.cursor > self.newest
+    /// Returns the approximate memory of the subscription, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        reserved_bytes(&self.settings)
+            + self.parked_count() * PARKED_MESSAGE_BYTES
+            + self.backlog.extent_count() * EXTENT_ENTRY_BYTES
+            + self.workers.len() * WORKER_BYTES
     }
 
-    /// Returns the number of waiting messages, not counting those that were published before the subscription
-    /// was created.
-    ///
-    /// Once the cursor is past the newest message, the result is 0 even if `self.waiting` is not. The two
-    /// differ only if a bug has moved the cursor over a message. That message then counts as received, but
-    /// not as waiting, open or ended, which `SubscriptionStatus::imbalance` detects.
-    pub fn waiting(&self) -> u64 {
-        if self.is_caught_up() { 0 } else { self.waiting }
+    /// Returns the number of messages that count against `backlog_max`: all but the dead letters.
+    pub fn unfinished_count(&self) -> u64 {
+        self.backlog.waiting() + (self.leases.len() + self.delayed.len()) as u64
     }
 
-    /// Returns the number of waiting and open messages.
-    pub fn backlog(&self) -> u64 {
-        self.waiting() + self.open.len() as u64
+    fn parked_count(&self) -> usize {
+        self.delayed.len() + self.dead.len()
     }
 
-    /// Returns the open messages, oldest first.
-    pub fn open(&self) -> impl Iterator<Item = &OpenMessage> {
-        self.open.values()
+    /// Returns the number of further leases that `outstanding_max` allows.
+    pub fn lease_room(&self) -> usize {
+        (self.settings.outstanding_max as usize).saturating_sub(self.leases.len())
     }
 
-    /// Returns the number of further messages that `outstanding_max` allows to be open.
-    pub fn openable_count(&self) -> usize {
-        (self.settings.outstanding_max as usize).saturating_sub(self.open.len())
+    /// Returns the number of further messages that may be opened.
+    pub fn open_room(&self) -> usize {
+        OPEN_MESSAGES_MAX.saturating_sub(self.leases.len() + self.parked_count())
     }
 
-    /// Returns the first offset that the subscription still needs, if it needs any.
-    pub fn first_needed(&self) -> Option<Offset> {
-        let cursor = (!self.is_caught_up()).then_some(&self.cursor);
-        self.open.keys().next().or(cursor).map(|place| place.offset)
+    /// Returns true if no waiting message may be leased, because it would overtake a delayed one.
+    pub fn is_held_for_order(&self) -> bool {
+        self.settings.outstanding_max == 1 && self.delayed.len() > 0
     }
 
-    /// Returns the message of a delivery, if the message is still leased under that delivery. A lease that
-    /// has run out stays current until a record expires it.
-    pub fn leased(&self, delivery: DeliveryId) -> Option<&OpenMessage> {
-        let open = self.open.get(&delivery.message)?;
-        (open.delivery == delivery && open.is_leased()).then_some(open)
+    /// Returns true if the subscription must open no further message, because too many are delayed or dead.
+    /// The limit is lower while this gateway's memory for hub-wide state is three quarters full, so that
+    /// failing messages leave room for other state.
+    pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
+        let count = self.parked_count();
+        count >= OPEN_MESSAGES_MAX
+            || (count >= PARKED_MESSAGES_RESERVED
+                && budget.hub_state_bytes() >= budget.hub_state_bytes_max() / 4 * 3)
     }
 
-    pub(super) fn set_settings(&mut self, settings: SubscriptionSettings) {
+    /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.
+    pub fn is_degraded(&self, budget: &MemoryBudget) -> bool {
+        self.is_stalled(budget) || self.backlog.lost().next().is_some()
+    }
+
+    /// Returns true if the next attempt of a delayed message needs a worker to itself. Its lease has run out
+    /// before, so it may be what kills workers, or may have shared a worker with such a message. Its last
+    /// attempt must tell which.
+    pub fn needs_exclusive_lease(&self, message: &OpenMessage) -> bool {
+        message.has_expired && u32::from(message.attempts) + 1 >= self.settings.deliveries_max
+    }
+
+    /// Returns the retention of the message at `place`, in seconds.
+    pub fn retention_seconds_of(&self, place: MessageRef) -> u32 {
+        let seconds = self.settings.retention_seconds;
+        if place.offset < self.earlier_retention.before {
+            return seconds.max(self.earlier_retention.seconds);
+        }
+        seconds
+    }
+
+    /// Returns all open messages with their places, in no particular order.
+    pub fn open_messages(&self) -> impl Iterator<Item = (MessageRef, &OpenMessage)> {
+        let leased = self.leases.values();
+        let leased = leased.map(|lease| (lease.origin, &lease.message));
+        let parked = self.delayed.by_place().iter().chain(self.dead.by_place());
+        leased.chain(parked.map(|(place, message)| (*place, message)))
+    }
+
+    /// Returns the number of messages in an extent, in all states.
+    pub fn message_count_in(&self, extent: &Extent) -> u64 {
+        let range = extent.id.first..=extent.id.last;
+        let leased = self.leases.values();
+        let open = leased.filter(|lease| range.contains(&lease.origin)).count()
+            + self.delayed.by_place().range(range.clone()).count()
+            + self.dead.by_place().range(range).count();
+        extent.waiting + open as u64
+    }
+
+    /// Replaces the settings, by the record at `offset`. The stored messages keep at least the retention
+    /// that they had.
+    pub(super) fn set_settings(&mut self, settings: SubscriptionSettings, offset: Offset) {
+        if settings.retention_seconds < self.settings.retention_seconds {
+            let oldest = self.backlog.extents().next();
+            self.earlier_retention = EarlierRetention {
+                before: offset,
+                seconds: oldest.map_or(0, |extent| self.retention_seconds_of(extent.id.first)),
+            };
+        }
         self.settings = settings;
     }
 
     /// Postpones the end of every current lease by `extra_ms`.
     pub(super) fn extend_leases(&mut self, extra_ms: u64) {
-        for open in self.open.values_mut() {
-            if let OpenState::Leased { until } = &mut open.state {
-                *until = until.plus_ms(extra_ms);
-            }
+        for lease in self.leases.values_mut() {
+            lease.message.time = lease.message.time.plus_ms(extra_ms);
         }
     }
 
-    /// Counts a message that has been published to one of the subscription's groups.
-    pub(super) fn receive(&mut self, message: MessageRef) {
-        if self.is_caught_up() {
-            self.cursor = message;
-        }
-        self.newest = message;
-        self.waiting += 1;
+    /// Adds a message to the end of the queue. `sealed_at` is as for [`Backlog::add_message`].
+    pub(super) fn receive(&mut self, place: MessageRef, bytes: u32, time: Time, sealed_at: Offset) {
+        self.backlog.add_message(place, bytes, time, sealed_at);
         self.counts.received += 1;
     }
 
-    /// Moves the cursor past `message`, the first waiting message. A message that was published before the
-    /// subscription was created has not been counted yet, so it counts as received now.
-    fn take_waiting(&mut self, message: MessageRef) {
-        if message.offset > self.created {
-            self.waiting = self.waiting.saturating_sub(1);
-        } else {
-            self.counts.received += 1;
-        }
-        self.cursor = message.next();
+    /// Adds messages from before the subscription's creation: see [`Backlog::advance_import`].
+    pub(super) fn import(&mut self, pages: &[Extent], published_at: Time, next: MessageRef) {
+        let waiting = self.backlog.waiting();
+        self.backlog.advance_import(pages, published_at, next);
+        self.counts.received += self.backlog.waiting().saturating_sub(waiting);
     }
 
     /// Applies the `Assigned` record at `offset`, and returns the worker of each message that is leased.
@@ -318,155 +324,323 @@ impl Subscription {
         assigned: &Assigned,
         time: Time,
     ) -> Vec<Lessee> {
-        let lessees = self.choose_workers(&assigned.messages);
-        let until = time.plus_seconds(assigned.wait_seconds.into());
-        for (message, Lessee { connection_id, .. }) in assigned.messages.iter().zip(&lessees) {
-            let open = OpenMessage {
-                delivery: assigned.delivery_id(message, offset),
-                attempts: message.attempt,
-                published_at: message.published_at,
-                bytes: lease_bytes(message),
-                connection_id: connection_id.clone(),
-                state: OpenState::Leased { until },
+        let mut lessees = self.choose_workers(assigned);
+        let mut leased_count = 0;
+        for (queued, lessee) in assigned.messages.iter().zip(&lessees) {
+            let Some(mut message) = self.take_for_lease(queued) else {
+                break;
             };
-            if let Some(id) = &connection_id {
-                self.workers.add_lease(id, open.bytes);
-            }
+            let is_exclusive = self.needs_exclusive_lease(&message);
             self.counts.delivered += 1;
-            match self.open.insert(message.origin, open) {
-                Some(_) => self.counts.redelivered += 1,
-                None => self.take_waiting(message.origin),
-            }
+            self.counts.redelivered += u64::from(message.attempts > 0);
+            message.attempts = message.attempts.saturating_add(1);
+            message.time = time.plus_seconds(assigned.wait_seconds.into());
+            let lease = Lease {
+                origin: queued.origin,
+                message,
+                is_exclusive,
+                connection_id: lessee.connection_id.clone(),
+                worker: lessee.name.clone(),
+            };
+            self.workers.add_lease(&lease);
+            self.leases
+                .insert(assigned.delivery_id(queued, offset), lease);
+            leased_count += 1;
         }
+        lessees.truncate(leased_count);
         self.workers
             .mark_served(lessees.iter().map(|lessee| lessee.worker));
-        if lessees.len() == assigned.messages.len() {
-            self.cursor = self.cursor.max(assigned.cursor);
-        }
-        self.previous = offset;
+
+        let cursor = self.backlog.cursor();
+        let mut unleased = assigned.messages[leased_count..].iter();
+        let first_waiting = unleased.find(|message| message.origin >= cursor);
+        let first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
+        self.finish_leader_record(offset, first_waiting.or(assigned.next_waiting));
         lessees
     }
 
-    /// Chooses a worker for each message, up to the first that can't be leased.
-    fn choose_workers(&self, messages: &[QueuedMessage]) -> Vec<Lessee> {
-        let mut picker = self.workers.picker();
-        let mut openable_count = self.openable_count();
-        let mut last = None;
-        let choose = |message: &QueuedMessage| {
-            let is_available = match self.open.get(&message.origin) {
-                Some(open) => matches!(open.state, OpenState::Backoff { .. }),
-                None => {
-                    openable_count = openable_count.checked_sub(1)?;
-                    message.origin >= self.cursor
-                }
+    /// Chooses a worker for each of a record's messages, up to the first that no worker can take.
+    fn choose_workers(&self, assigned: &Assigned) -> Vec<Lessee> {
+        let mut picker = self.workers.picker(assigned.spares_worker);
+        let mut lessees = Vec::new();
+        for queued in assigned.messages.iter().take(self.lease_room()) {
+            let Some(worker) = picker.pick(queued.backlog_bytes(), self.is_exclusive(queued))
+            else {
+                break;
             };
-            let is_in_order = last.replace(message.origin) < Some(message.origin);
-            let worker = picker.pick(lease_bytes(message))?;
-            if !is_available || !is_in_order {
-                return None;
-            }
-            Some(Lessee {
+            lessees.push(Lessee {
                 worker: worker.joined,
                 connection_id: worker.connection_id.clone(),
-            })
-        };
-        messages.iter().map_while(choose).collect()
+                name: worker.name.clone(),
+            });
+        }
+        lessees
     }
 
-    /// Applies a settlement whose lease is current.
-    pub(super) fn settle(&mut self, settlement: &Settlement, time: Time) {
-        let message = settlement.delivery.message;
-        match settlement.outcome {
-            Outcome::Complete => self.counts.completed += u64::from(self.close(message)),
-            Outcome::Abandon => self.abandon(message, settlement.delay_seconds, time),
-            Outcome::DeadLetter => self.set_state(message, OpenState::Dead(DeadReason::Rejected)),
-            Outcome::Renew => {
-                let until = time.plus_seconds(self.settings.ack_wait_seconds.into());
-                self.set_state(message, OpenState::Leased { until });
-            }
-        }
+    /// Like `needs_exclusive_lease`, for a message that may also be waiting.
+    pub fn is_exclusive(&self, queued: &QueuedMessage) -> bool {
+        let delayed = self.delayed.by_place().get(&queued.origin);
+        delayed.is_some_and(|message| self.needs_exclusive_lease(message))
     }
 
-    /// Applies the leader's record at `offset`, which expires leases, ends messages and moves the cursor.
-    /// `is_dead_lettered` is true if the record also publishes the ended messages as dead letters. Otherwise
-    /// they count as skipped.
-    pub(super) fn advance(
-        &mut self,
-        offset: Offset,
-        advanced: &Advanced,
-        is_dead_lettered: bool,
-        time: Time,
-    ) {
-        let has_run_out = |open: &&OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= advanced.expired_through);
-        let expired: Vec<MessageRef> = self
-            .open()
-            .filter(has_run_out)
-            .map(|open| open.delivery.message)
-            .collect();
-        self.counts.expired_leases += expired.len() as u64;
-        for message in expired {
-            self.abandon(message, None, time);
+    /// Takes a delayed message, or else the first waiting one. Returns `None` if it may not be leased.
+    fn take_for_lease(&mut self, queued: &QueuedMessage) -> Option<OpenMessage> {
+        if let Some(message) = self.delayed.remove(queued.origin) {
+            return Some(message);
         }
-        for &message in &advanced.ended {
-            if message >= self.cursor {
-                self.take_waiting(message);
-            } else if !self.close(message) {
-                // The message is no longer open: its worker completed it while the leader's record was in
-                // flight.
-                continue;
-            }
-            *if is_dead_lettered {
-                &mut self.counts.dead_lettered
-            } else {
-                &mut self.counts.skipped
-            } += 1;
+        if self.is_held_for_order() {
+            return None;
         }
-        self.cursor = self.cursor.max(advanced.cursor);
+        self.open(AgedMessage::from(queued))
+    }
+
+    /// Opens the first waiting message. Returns `None` if it is not waiting, or too many messages are open.
+    fn open(&mut self, waiting: AgedMessage) -> Option<OpenMessage> {
+        let AgedMessage {
+            origin,
+            serial,
+            published_at,
+            bytes,
+        } = waiting;
+        if self.open_room() == 0 || !self.backlog.open(origin, bytes, published_at) {
+            return None;
+        }
+        Some(OpenMessage {
+            serial,
+            published_at,
+            time: published_at,
+            bytes,
+            attempts: 0,
+            has_expired: false,
+            cause: None,
+            reason: None,
+        })
+    }
+
+    fn finish_leader_record(&mut self, offset: Offset, first_waiting: Option<(MessageRef, Time)>) {
+        if let Some((place, published_at)) = first_waiting {
+            self.backlog.set_first_waiting(place, published_at);
+        }
         self.previous = offset;
     }
 
-    /// Ends a failed attempt. The message becomes a dead letter if it has had `deliveries_max` attempts.
-    /// Otherwise its next attempt is due `delay_seconds` after `time`, or, if that is `None`, after the
-    /// subscription's backoff.
-    fn abandon(&mut self, message: MessageRef, delay_seconds: Option<u32>, time: Time) {
-        let Some(&OpenMessage { attempts, .. }) = self.open.get(&message) else {
+    /// Applies a settlement whose lease is current. `place` is the settlement's place in the log, and
+    /// `sealed_at` is as for [`Backlog::add_reason`].
+    pub(super) fn settle(
+        &mut self,
+        settlement: &Settlement,
+        place: MessageRef,
+        time: Time,
+        sealed_at: Offset,
+    ) {
+        let Some(mut lease) = self.end_lease(settlement.delivery) else {
             return;
         };
-        let state = if attempts >= self.settings.deliveries_max {
-            OpenState::Dead(DeadReason::DeliveriesExceeded)
-        } else {
-            let delay = delay_seconds.unwrap_or_else(|| self.settings.backoff_after(attempts));
-            OpenState::Backoff {
-                until: time.plus_seconds(delay.into()),
-            }
-        };
-        self.set_state(message, state);
-    }
-
-    /// Sets an open message's state. If that ends a lease, the lease no longer counts against its session's
-    /// credit.
-    fn set_state(&mut self, message: MessageRef, state: OpenState) {
-        let Some(open) = self.open.get_mut(&message) else {
-            return;
-        };
-        if !matches!(state, OpenState::Leased { .. }) {
-            return_credit(&mut self.workers, open);
+        if let Some(text) = &settlement.reason
+            && settlement.outcome != Outcome::Complete
+        {
+            self.set_reason(&mut lease.message, text, place, sealed_at);
         }
-        open.state = state;
+        match settlement.outcome {
+            Outcome::Complete => {
+                self.release(lease.origin, &lease.message);
+                self.counts.completed += 1;
+            }
+            Outcome::Abandon => self.abandon(lease, settlement.delay_seconds, time),
+            Outcome::DeadLetter => {
+                self.bury(lease.origin, lease.message, DeathCause::Rejected, time)
+            }
+            Outcome::Renew => {
+                lease.message.time = time.plus_seconds(self.settings.ack_wait_seconds.into());
+                self.workers.add_lease(&lease);
+                self.leases.insert(settlement.delivery, lease);
+            }
+        }
     }
 
-    /// Removes an open message. Returns false if it is not open.
-    fn close(&mut self, message: MessageRef) -> bool {
-        self.open
-            .remove(&message)
-            .inspect(|open| return_credit(&mut self.workers, open))
-            .is_some()
+    fn set_reason(
+        &mut self,
+        message: &mut OpenMessage,
+        text: &str,
+        place: MessageRef,
+        sealed_at: Offset,
+    ) {
+        let Ok(part) = u16::try_from(place.part) else {
+            return;
+        };
+        let Some(bytes) = NonZeroU16::new(Item::reason_bytes(text)) else {
+            return;
+        };
+        self.release_reason(message);
+        self.backlog
+            .add_reason(place, bytes.get().into(), sealed_at);
+        message.reason = Some(ReasonRef {
+            offset: place.offset,
+            part,
+            bytes,
+        });
+    }
+
+    /// Applies the `Advanced` record at `offset`.
+    pub(super) fn advance(&mut self, offset: Offset, advanced: &Advanced, time: Time) {
+        for &place in &advanced.aged_open {
+            if let Some(message) = self.delayed.remove(place) {
+                self.bury(place, message, DeathCause::Expired, time);
+            } else if let Some(message) = self.dead.remove(place) {
+                self.release(place, &message);
+                self.counts.skipped += 1;
+            }
+        }
+        let mut next_waiting = advanced.next_waiting;
+        for &aged in &advanced.aged_waiting {
+            let Some(message) = self.open(aged) else {
+                next_waiting = Some((aged.origin, aged.published_at));
+                break;
+            };
+            self.bury(aged.origin, message, DeathCause::Expired, time);
+        }
+        for mut lease in self.end_leases(|lease| lease.message.time <= advanced.expired_through) {
+            self.counts.expired_leases += 1;
+            lease.message.has_expired = true;
+            self.abandon(lease, None, time);
+        }
+        self.finish_leader_record(offset, next_waiting);
+    }
+
+    /// Ends a failed attempt. The message dies if it has had `deliveries_max` attempts. Otherwise its next
+    /// attempt is due `delay_seconds` after `time`, or, if that is `None`, after the subscription's backoff.
+    fn abandon(&mut self, lease: Lease, delay_seconds: Option<u32>, time: Time) {
+        let mut message = lease.message;
+        let attempts = u32::from(message.attempts);
+        if attempts >= self.settings.deliveries_max {
+            return self.bury(lease.origin, message, DeathCause::DeliveriesExceeded, time);
+        }
+        let delay = delay_seconds.unwrap_or_else(|| self.settings.backoff_after(attempts));
+        message.time = time.plus_seconds(delay.into());
+        self.delayed.insert(lease.origin, message);
+    }
+
+    /// Makes a message a dead letter.
+    fn bury(&mut self, place: MessageRef, mut message: OpenMessage, cause: DeathCause, time: Time) {
+        message.time = time;
+        message.cause = Some(cause);
+        self.dead.insert(place, message);
+        self.counts.dead_lettered += 1;
+    }
+
+    /// Removes a dead letter, because a copy of it is put at the end of the queue.
+    pub(super) fn remove_replayed(&mut self, place: MessageRef) {
+        if let Some(message) = self.dead.remove(place) {
+            self.release(place, &message);
+            self.counts.replayed += 1;
+        }
+    }
+
+    /// Applies the purge at `offset`, and returns the number of messages that it drops.
+    pub(super) fn purge(&mut self, offset: Offset, target: &PurgeTarget) -> u64 {
+        let count = match target {
+            PurgeTarget::State(MessageState::Waiting) => self.backlog.purge_waiting(offset),
+            PurgeTarget::State(MessageState::Leased) => self.drop_leases(|_| true),
+            PurgeTarget::State(MessageState::Delayed) => {
+                let delayed = std::mem::take(&mut self.delayed);
+                self.release_all(&delayed)
+            }
+            PurgeTarget::State(MessageState::Dead) => {
+                let dead = std::mem::take(&mut self.dead);
+                self.release_all(&dead)
+            }
+            PurgeTarget::Lost(extents) => self.give_up(extents),
+        };
+        self.counts.skipped += count;
+        self.previous = offset;
+        count
+    }
+
+    /// Drops extents with their messages, and returns the number of those.
+    fn give_up(&mut self, extents: &[ExtentId]) -> u64 {
+        let mut count = 0;
+        let mut dropped = Parked::default();
+        for &id in extents {
+            let Some(&Extent { waiting, .. }) = self.backlog.get(id) else {
+                continue;
+            };
+            self.backlog.remove(id.first);
+            for parked in [&mut self.delayed, &mut self.dead] {
+                while let Some((&place, _)) = parked.by_place().range(id.first..=id.last).next()
+                    && let Some(message) = parked.remove(place)
+                {
+                    dropped.insert(place, message);
+                }
+            }
+            count += waiting + self.drop_leases(|lease| id.contains(lease.origin));
+        }
+        count += self.release_all(&dropped);
+
+        // Messages in other extents may have had their reasons in these.
+        let leased = self
+            .leases
+            .values_mut()
+            .map(|lease| &mut lease.message.reason);
+        for reason in leased
+            .chain(self.delayed.reasons_mut())
+            .chain(self.dead.reasons_mut())
+        {
+            reason.take_if(|stored| self.backlog.extent_of(stored.place()).is_none());
+        }
+        count
+    }
+
+    fn drop_leases(&mut self, is_dropped: impl Fn(&Lease) -> bool) -> u64 {
+        let leases = self.end_leases(is_dropped);
+        for lease in &leases {
+            self.release(lease.origin, &lease.message);
+        }
+        leases.len() as u64
+    }
+
+    fn end_lease(&mut self, delivery: DeliveryId) -> Option<Lease> {
+        let lease = self.leases.remove(&delivery)?;
+        self.workers.remove_lease(&lease);
+        Some(lease)
+    }
+
+    fn end_leases(&mut self, is_ended: impl Fn(&Lease) -> bool) -> Vec<Lease> {
+        let mut ended = Vec::new();
+        for (_, lease) in self.leases.extract_if(.., |_, lease| is_ended(lease)) {
+            self.workers.remove_lease(&lease);
+            ended.push(lease);
+        }
+        ended
+    }
+
+    fn release_all(&mut self, messages: &Parked) -> u64 {
+        for (place, message) in messages.by_place() {
+            self.release(*place, message);
+        }
+        messages.len() as u64
+    }
+
+    /// Frees the stored items of a message that has ended.
+    fn release(&mut self, place: MessageRef, message: &OpenMessage) {
+        self.backlog.release(place, message.bytes);
+        self.release_reason(message);
+    }
+
+    fn release_reason(&mut self, message: &OpenMessage) {
+        if let Some(reason) = message.reason {
+            self.backlog
+                .release(reason.place(), reason.bytes.get().into());
+        }
     }
 }
 
-/// If a message is leased to a session, stops counting it against that session's credit.
-fn return_credit(workers: &mut Workers, open: &OpenMessage) {
-    if let (OpenState::Leased { .. }, Some(id)) = (open.state, &open.connection_id) {
-        workers.remove_lease(id, open.bytes);
+impl From<&QueuedMessage> for AgedMessage {
+    fn from(message: &QueuedMessage) -> Self {
+        Self {
+            origin: message.origin,
+            serial: message.key.serial,
+            published_at: message.published_at,
+            bytes: message.backlog_bytes(),
+        }
     }
 }

@@ -7,7 +7,7 @@ use crate::session::GroupPattern;
 
 /// The maximum number of group patterns in a subscription.
 pub const SUBSCRIPTION_PATTERNS_MAX: usize = 10;
-/// The highest value of `outstanding_max`, the setting that limits a subscription's open messages.
+/// The highest value of `outstanding_max`, the setting that limits a subscription's leases.
 pub const OUTSTANDING_MAX: u32 = 1_000;
 /// The highest value of `deliveries_max`, the setting that limits the delivery attempts per message.
 pub const DELIVERIES_MAX: u32 = 100;
@@ -36,12 +36,9 @@ pub enum SettingsError {
     /// `backoff_seconds` has more than `DELIVERIES_MAX` delays.
     #[error("'backoffSeconds' may have at most {DELIVERIES_MAX} delays.")]
     BackoffCount,
-    /// `backlog_max` is 0, which would refuse every publish.
-    #[error("'backlogMax' must be at least 1.")]
-    EmptyBacklog,
-    /// The subscription would get its own dead letters.
-    #[error("'deadLetterGroup' must not match 'groups'.")]
-    DeadLetterLoop,
+    /// The limit with this name is 0, which would refuse every publish.
+    #[error("'{0}' must be at least 1.")]
+    EmptyBacklog(&'static str),
 }
 
 impl SubscriptionSettings {
@@ -54,20 +51,16 @@ impl SubscriptionSettings {
             return Err(SettingsError::PatternCount);
         }
         for (index, text) in self.groups.iter().enumerate() {
-            let pattern = GroupPattern::parse(text).ok_or(SettingsError::Pattern(index))?;
-            if self
-                .dead_letter_group
-                .as_ref()
-                .is_some_and(|group| pattern.matches_name(group.as_str()))
-            {
-                return Err(SettingsError::DeadLetterLoop);
-            }
+            GroupPattern::parse(text).ok_or(SettingsError::Pattern(index))?;
         }
         if self.backoff_seconds.len() > DELIVERIES_MAX as usize {
             return Err(SettingsError::BackoffCount);
         }
         if self.backlog_max == Some(0) {
-            return Err(SettingsError::EmptyBacklog);
+            return Err(SettingsError::EmptyBacklog("backlogMax"));
+        }
+        if self.backlog_bytes_max == 0 {
+            return Err(SettingsError::EmptyBacklog("backlogBytesMax"));
         }
         let longest_backoff = self.backoff_seconds.iter().copied().max().unwrap_or(0);
         let numbers = [

@@ -6,7 +6,8 @@
 
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, Offset, SubscriptionRecord, WorkerChange};
-use crate::wire::{ConnectionId, SubscriptionName};
+use crate::session::Rejection;
+use crate::wire::{AckError, ConnectionId, Downstream, ErrorName, SubscriptionName};
 
 /// Handles a record that this gateway proposed and has read back. Does nothing unless the record has made a
 /// session a worker. Then there are two cases:
@@ -43,6 +44,27 @@ pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         session.has_workers = true;
     } else {
         propose_leave(ctx, subscription.clone(), validated.offset);
+    }
+}
+
+/// Tells the sessions on this gateway that the last record has dismissed their workers.
+pub fn tell_dismissed(ctx: &mut LiveContext) {
+    for dismissal in &ctx.state.subscriptions.last_record().dismissed {
+        let id = dismissal.worker.connection_id.as_ref();
+        let Some(session) = id.and_then(|id| ctx.sessions.find_live(id)) else {
+            continue;
+        };
+        let error = if dismissal.cause == Rejection::Fenced {
+            dismissal.cause.to_ack_error()
+        } else {
+            AckError::new(ErrorName::NotFound, "The subscription has been deleted.")
+        };
+        let subscription = dismissal.subscription.to_string();
+        let notice = Downstream::Unsubscribed {
+            subscription,
+            error,
+        };
+        ctx.wakers.extend(session.outbox.lock().reply(notice));
     }
 }
 

@@ -1,19 +1,20 @@
 //! All subscriptions of a hub, and the validation of their records. This is hub-wide state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::index::PrefixIndex;
-use super::queue::{Lessee, Patterns, Subscription, reserved_bytes};
+use super::queue::{Lessee, Subscription, reserved_bytes};
+use super::read::queued_bytes;
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
-use crate::hub::features::rules::HubRules;
+use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, State, StoredState, require_memory};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, BootId, ClusterRecord, HubCheckpoint, MessageRecord, MessageRef, Offset, Settlement,
-    SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
-    SubscriptionStart, Time, Transaction, Worker, WorkerChange,
+    Body, BootId, ClusterRecord, Extent, HubCheckpoint, MessageRecord, MessageRef, NewPage, Offset,
+    Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange, SubscriptionError,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, SubscriptionsCheckpoint, Time,
+    Transaction, Worker, WorkerChange,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::{ConnectionId, GroupName, SubscriptionName};
@@ -22,9 +23,6 @@ use crate::wire::{ConnectionId, GroupName, SubscriptionName};
 /// number needs a new record version.
 pub const SUBSCRIPTIONS_MAX: usize = 1_000;
 
-/// The approximate memory of a worker, in bytes.
-const WORKER_BYTES: usize = 160;
-
 /// A hub's subscriptions. Each is identified by the offset of the record that created it.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
@@ -32,8 +30,18 @@ pub struct Subscriptions {
     ids: BTreeMap<SubscriptionName, Offset>,
     /// Finds the subscriptions whose patterns may match a group's name.
     index: PrefixIndex,
-    reserved_bytes: usize,
-    worker_count: usize,
+    /// True once the hub has had a subscription. Until then, records cause no work here.
+    is_used: bool,
+    /// See [`SubscriptionsCheckpoint::sealed_at`].
+    sealed_at: Offset,
+    /// See [`SubscriptionsCheckpoint::page_barrier`].
+    page_barrier: Offset,
+    /// The sum of the subscriptions' `memory_bytes`.
+    memory_bytes: usize,
+    /// The sum of the sizes of their backlogs.
+    backlog_bytes: u64,
+    /// The number of pages that have gone out of use since this state was created or restored.
+    freed_pages: u64,
     last_record: RecordEffects,
     /// The steps spent on matching group names against patterns since the last call of `take_steps`.
     steps: usize,
@@ -51,6 +59,18 @@ pub struct RecordEffects {
     /// For an `Assigned` record, the worker that each message was leased to, in order. If the list is shorter
     /// than the record's messages, the remaining messages were not leased.
     pub lessees: Vec<Lessee>,
+    /// The workers that the record has removed for good, and that must be told.
+    pub dismissed: Vec<Dismissal>,
+    /// For a purge or a replay, the number of its messages.
+    pub message_count: Option<u64>,
+}
+
+/// A worker whose subscription has been deleted, or whose producer epoch has been fenced.
+#[derive(Debug)]
+pub struct Dismissal {
+    pub subscription: SubscriptionName,
+    pub worker: Worker,
+    pub cause: Rejection,
 }
 
 impl RecordEffects {
@@ -58,6 +78,18 @@ impl RecordEffects {
         self.changed.clear();
         self.received.clear();
         self.lessees.clear();
+        self.dismissed.clear();
+        self.message_count = None;
+    }
+
+    fn dismiss(&mut self, subscription: &SubscriptionName, workers: Vec<Worker>, cause: Rejection) {
+        for worker in workers {
+            self.dismissed.push(Dismissal {
+                subscription: subscription.clone(),
+                worker,
+                cause,
+            });
+        }
     }
 }
 
@@ -69,12 +101,22 @@ impl From<SubscriptionError> for IgnoreReason {
 
 impl State for Subscriptions {
     fn save(&self, checkpoint: &mut HubCheckpoint) {
-        checkpoint.subscriptions = self.iter().map(Subscription::to_checkpoint).collect();
+        checkpoint.subscriptions = self.is_used.then(|| SubscriptionsCheckpoint {
+            all: self.iter().map(Subscription::to_checkpoint).collect(),
+            sealed_at: self.sealed_at,
+            page_barrier: self.page_barrier,
+        });
     }
 
     fn restore(stored: &StoredState) -> Option<Self> {
         let mut subscriptions = Self::default();
-        for checkpoint in &stored.hub.subscriptions {
+        let Some(stored) = &stored.hub.subscriptions else {
+            return Some(subscriptions);
+        };
+        subscriptions.is_used = true;
+        subscriptions.sealed_at = stored.sealed_at;
+        subscriptions.page_barrier = stored.page_barrier;
+        for checkpoint in &stored.all {
             subscriptions.insert(Subscription::restore(checkpoint.clone()));
         }
         Some(subscriptions)
@@ -112,7 +154,7 @@ impl State for Subscriptions {
         };
         match record {
             SubscriptionRecord::Changed(change) => {
-                Ok(all.check_change(entry.offset, change, log_start(state, entry), &state.rules)?)
+                all.check_change(entry.offset, change, log_start(state, entry))
             }
             SubscriptionRecord::Worker(change) => Ok(all.check_worker(change)?),
             SubscriptionRecord::Assigned(assigned) => {
@@ -121,12 +163,20 @@ impl State for Subscriptions {
             SubscriptionRecord::Advanced(advanced) => {
                 all.check_previous(&advanced.subscription, advanced.previous)
             }
+            SubscriptionRecord::Paged(paged) => all.check_pages(paged),
+            SubscriptionRecord::Replayed(replayed) => all.check_replay(replayed),
+            SubscriptionRecord::Purged(purged) => {
+                all.get(&purged.subscription)
+                    .ok_or(SubscriptionError::NotFound)?;
+                Ok(())
+            }
+            SubscriptionRecord::Sealed | SubscriptionRecord::Checked(_) => Ok(()),
         }
     }
 
     #[inline]
     fn apply(state: &mut HubState, entry: &Entry) {
-        if state.subscriptions().is_some() || matches!(entry.record.body, Body::Subscription(_)) {
+        if state.subscriptions.is_used || matches!(entry.record.body, Body::Subscription(_)) {
             let log_start = log_start(state, entry);
             state
                 .subscriptions
@@ -139,12 +189,19 @@ impl State for Subscriptions {
     }
 
     fn share_bytes(&self) -> usize {
-        self.reserved_bytes + self.worker_count * WORKER_BYTES
+        self.memory_bytes
     }
 
     fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.steps)
     }
+}
+
+fn require(condition: bool) -> Result<(), IgnoreReason> {
+    if condition {
+        return Ok(());
+    }
+    Err(IgnoreReason::ConditionFailed)
 }
 
 /// Returns the first offset that can be read, which is the earliest at which a new subscription may start.
@@ -169,31 +226,33 @@ impl HubState {
     pub fn subscriptions(&self) -> Option<&Subscriptions> {
         (self.subscriptions.len() > 0).then_some(&self.subscriptions)
     }
-
-    /// Returns the size of a subscription's backlog, as counted against its `backlog_bytes_max`. This is the
-    /// larger of two amounts, both for the part of the log that the subscription keeps from being trimmed:
-    ///
-    /// * The approximate size of that part, in bytes. If `is_log_in_memory`, each record has an overhead.
-    /// * A charge for each range of ignored records in that part. The skip list keeps these ranges in memory,
-    ///   and the charge makes the backlog limit bound their number too. `SKIPPED_RANGES_MAX` ranges are
-    ///   charged half of `backlog_bytes_max`.
-    pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
-        let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else {
-            return 0;
-        };
-        let range_bytes = subscription
-            .settings()
-            .backlog_bytes_max
-            .div_ceil(2 * SKIPPED_RANGES_MAX as u64);
-        let skip_list_bytes = range_bytes.saturating_mul(log.skipped_ranges_from(offset) as u64);
-        log.bytes_from(offset, is_log_in_memory)
-            .max(skip_list_bytes)
-    }
 }
 
 impl Subscriptions {
     pub fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    /// Returns true if the hub has, or once had, a subscription.
+    #[inline]
+    pub fn is_used(&self) -> bool {
+        self.is_used
+    }
+
+    pub fn sealed_at(&self) -> Offset {
+        self.sealed_at
+    }
+
+    pub fn page_barrier(&self) -> Offset {
+        self.page_barrier
+    }
+
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog_bytes
+    }
+
+    pub fn freed_pages(&self) -> u64 {
+        self.freed_pages
     }
 
     /// Returns the subscriptions in the order of their creation.
@@ -241,15 +300,28 @@ impl Subscriptions {
         })
     }
 
-    /// Returns true if a group's messages are kept, because a subscription takes them or the group has a
-    /// history rule.
-    pub fn is_stored(&self, group: &GroupName, rules: &HubRules) -> bool {
-        self.matching(group).next().is_some() || rules.history_rule(group.as_str()).is_some()
+    /// Returns the first offset of the log that any subscription still needs. The log start never passes it
+    /// (R13).
+    pub fn first_needed(&self) -> Option<Offset> {
+        self.iter()
+            .filter_map(|found| found.backlog.first_needed())
+            .min()
     }
 
-    /// Returns the first offset that any subscription still needs. The log start never passes it (R13).
-    pub fn first_needed(&self) -> Option<Offset> {
-        self.iter().filter_map(Subscription::first_needed).min()
+    /// Like `first_needed`, but lost extents count too.
+    pub fn first_in_log(&self) -> Option<Offset> {
+        let firsts = self
+            .iter()
+            .filter_map(|found| found.backlog.in_log().next());
+        firsts.map(|extent| extent.id.first.offset).min()
+    }
+
+    /// Returns true if an extent that is not sealed begins before `offset`.
+    pub fn has_unsealed_before(&self, offset: Offset) -> bool {
+        let mut firsts = self
+            .iter()
+            .filter_map(|found| found.backlog.first_in_log_after(self.sealed_at));
+        firsts.any(|first| first < offset)
     }
 
     /// Returns the changes that the last validated record has made.
@@ -261,15 +333,18 @@ impl Subscriptions {
     fn apply_record(&mut self, entry: &Entry, log_start: Offset, time: Time) {
         self.last_record.clear();
         let Entry { offset, record, .. } = *entry;
-        let boot = record.key.append.boot;
-        if let Body::Subscription(record) = &record.body {
-            self.apply_own_record(offset, boot, record, log_start, time);
+        // Messages come before settlements, because they have the lower places.
+        if let Some(source) = MessageSource::published_by(&record.body) {
+            self.receive(offset, source, record.time);
         }
         if let Body::Message(MessageRecord::Transaction(transaction)) = &record.body {
-            self.apply_transaction(offset, transaction, time);
+            self.settle(offset, transaction, time);
         }
-        if let Some(source) = MessageSource::published_by(&record.body) {
-            self.receive(offset, source);
+        if let Body::Subscription(own) = &record.body {
+            self.apply_own_record(entry, own, log_start, time);
+        }
+        if let Body::Producer(producer) = &record.body {
+            self.fence(producer.name_hash);
         }
         if let Some(downtime_ms) = entry.downtime_ms() {
             for subscription in self.by_id.values_mut() {
@@ -277,25 +352,25 @@ impl Subscriptions {
             }
         }
         if let Some(gone_boot) = entry.gone_boot {
-            self.remove_workers(|other| other == gone_boot);
+            self.end_boots(offset, |other| other == gone_boot);
         }
         if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
-            self.remove_workers(|other| other != boot);
+            self.end_boots(offset, |other| other != record.key.append.boot);
         }
     }
 
-    /// Applies a record that concerns only subscriptions, and that `boot` has appended at `offset`.
+    /// Applies a record that concerns only subscriptions.
     fn apply_own_record(
         &mut self,
-        offset: Offset,
-        boot: BootId,
+        entry: &Entry,
         record: &SubscriptionRecord,
         log_start: Offset,
         time: Time,
     ) {
+        let offset = entry.offset;
         match record {
             SubscriptionRecord::Changed(change) => self.change(offset, change, log_start),
-            SubscriptionRecord::Worker(change) => self.change_worker(offset, boot, change),
+            SubscriptionRecord::Worker(change) => self.change_worker(entry, change),
             SubscriptionRecord::Assigned(assigned) => {
                 let lessees = self.update(&assigned.subscription, |found| {
                     found.assign(offset, assigned, time)
@@ -304,8 +379,29 @@ impl Subscriptions {
             }
             SubscriptionRecord::Advanced(advanced) => {
                 self.update(&advanced.subscription, |found| {
-                    found.advance(offset, advanced, false, time)
+                    found.advance(offset, advanced, time)
                 });
+            }
+            SubscriptionRecord::Sealed => self.sealed_at = offset,
+            SubscriptionRecord::Paged(paged) => self.commit_pages(offset, paged),
+            SubscriptionRecord::Checked(checked) => {
+                self.update(&checked.subscription, |found| {
+                    for extent in &checked.extents {
+                        found.backlog.set_lost(*extent, checked.is_lost);
+                    }
+                });
+            }
+            SubscriptionRecord::Replayed(replayed) => {
+                self.replay(offset, replayed, entry.record.time)
+            }
+            SubscriptionRecord::Purged(purged) => {
+                self.last_record.message_count = self.update(&purged.subscription, |found| {
+                    found.purge(offset, &purged.target)
+                });
+                // A page in flight may have messages that are given up here.
+                if let PurgeTarget::Lost(_) = purged.target {
+                    self.page_barrier = offset;
+                }
             }
         }
     }
@@ -316,109 +412,163 @@ impl Subscriptions {
         offset: Offset,
         change: &SubscriptionChange,
         log_start: Offset,
-        rules: &HubRules,
-    ) -> Result<(), SubscriptionError> {
+    ) -> Result<(), IgnoreReason> {
         let Some(settings) = &change.settings else {
             return Ok(());
         };
-        let existing = self.get(&change.name);
-        if existing.is_some_and(|existing| !has_same_groups(existing.settings(), settings)) {
-            return Err(SubscriptionError::GroupsChanged);
+        if let Some(existing) = self.get(&change.name) {
+            if !has_same_groups(existing.settings(), settings) {
+                return Err(SubscriptionError::GroupsChanged.into());
+            }
+            return require(
+                change
+                    .replaces
+                    .as_ref()
+                    .is_none_or(|old| old == existing.settings()),
+            );
         }
-        if let Some(group) = &settings.dead_letter_group
-            && !self.is_stored(group, rules)
-        {
-            return Err(SubscriptionError::DeadLettersNotKept);
-        }
-        if self.has_dead_letter_cycle(settings) {
-            return Err(SubscriptionError::DeadLetterCycle);
-        }
-        if existing.is_some() {
-            return Ok(());
+        if change.replaces.is_some() {
+            return Err(SubscriptionError::NotFound.into());
         }
         if self.len() >= SUBSCRIPTIONS_MAX {
-            return Err(SubscriptionError::TooManySubscriptions);
+            return Err(SubscriptionError::TooManySubscriptions.into());
         }
         let start = first_offset(change.start, offset, log_start);
         if !(log_start..=offset).contains(&start) {
-            return Err(SubscriptionError::Compacted);
+            return Err(SubscriptionError::Compacted.into());
         }
         Ok(())
     }
 
     /// Applies a record that has passed `check_change`.
     fn change(&mut self, offset: Offset, change: &SubscriptionChange, log_start: Offset) {
-        let existing = self.remove(&change.name);
         let Some(settings) = change.settings.clone() else {
-            return;
+            return self.delete(&change.name);
         };
-        if let Some(mut subscription) = existing {
-            subscription.set_settings(settings);
-            self.insert(subscription);
-        } else {
-            let start = first_offset(change.start, offset, log_start);
-            self.insert(Subscription::new(
-                change.name.clone(),
-                settings,
-                offset,
-                start,
-            ));
+        if self.ids.contains_key(&change.name) {
+            self.update(&change.name, |found| found.set_settings(settings, offset));
+            return;
         }
-    }
-
-    /// Returns true if a subscription with these settings could get its own dead letters back, directly or as
-    /// the dead letters of other subscriptions. Such messages would circle for ever, and multiply wherever
-    /// two subscriptions take them. The backlog limits would not stop that, because they don't apply to the
-    /// publishing of dead letters.
-    fn has_dead_letter_cycle(&self, settings: &SubscriptionSettings) -> bool {
-        let patterns = Patterns::new(settings);
-        let mut seen = BTreeSet::new();
-        let mut groups: Vec<&GroupName> = settings.dead_letter_group.iter().collect();
-        while let Some(group) = groups.pop() {
-            if patterns.matches(group) {
-                return true;
-            }
-            let next = self
-                .matching(group)
-                .filter_map(|other| other.settings().dead_letter_group.as_ref());
-            groups.extend(next.filter(|group| seen.insert(*group)));
-        }
-        false
+        let start = first_offset(change.start, offset, log_start);
+        self.insert(Subscription::new(
+            change.name.clone(),
+            settings,
+            offset,
+            start,
+        ));
+        self.is_used = true;
+        // The new subscription's import must take no further items.
+        self.sealed_at = offset;
     }
 
     fn insert(&mut self, subscription: Subscription) {
         let id = subscription.created();
         self.index.insert(id, &subscription.settings().groups);
-        self.reserved_bytes += reserved_bytes(subscription.settings());
-        self.worker_count += subscription.workers.len();
+        self.memory_bytes += subscription.memory_bytes();
+        self.backlog_bytes += subscription.backlog.bytes();
         self.ids.insert(subscription.name().clone(), id);
         self.by_id.insert(id, subscription);
         self.last_record.changed.push(id);
     }
 
-    fn remove(&mut self, name: &SubscriptionName) -> Option<Subscription> {
-        let id = self.ids.remove(name)?;
-        let subscription = self.by_id.remove(&id)?;
+    fn delete(&mut self, name: &SubscriptionName) {
+        let Some(mut subscription) = self.ids.remove(name).and_then(|id| self.by_id.remove(&id))
+        else {
+            return;
+        };
+        let id = subscription.created();
         self.index.remove(id, &subscription.settings().groups);
-        self.reserved_bytes -= reserved_bytes(subscription.settings());
-        self.worker_count -= subscription.workers.len();
+        self.memory_bytes -= subscription.memory_bytes();
+        self.backlog_bytes -= subscription.backlog.bytes();
+        self.freed_pages += subscription.backlog.page_count() as u64;
         self.last_record.changed.push(id);
-        Some(subscription)
+        let workers = subscription.workers.remove_where(|_| true);
+        let cause = Rejection::Subscription(SubscriptionError::NotFound);
+        self.last_record.dismiss(name, workers, cause);
     }
 
-    /// Calls `update` on a subscription, and lists the subscription as changed in `last_record`. Returns
-    /// `None` if it does not exist.
+    /// Like `update_by_id`, for the subscription with this name.
     fn update<T>(
         &mut self,
         name: &SubscriptionName,
         update: impl FnOnce(&mut Subscription) -> T,
     ) -> Option<T> {
-        let subscription = self.by_id.get_mut(self.ids.get(name)?)?;
-        self.worker_count -= subscription.workers.len();
+        self.update_by_id(*self.ids.get(name)?, update)
+    }
+
+    /// Calls `update` on a subscription, keeps the sums up to date, and lists the subscription as changed in
+    /// `last_record`. Returns `None` if it does not exist.
+    fn update_by_id<T>(
+        &mut self,
+        id: Offset,
+        update: impl FnOnce(&mut Subscription) -> T,
+    ) -> Option<T> {
+        let subscription = self.by_id.get_mut(&id)?;
+        self.memory_bytes -= subscription.memory_bytes();
+        self.backlog_bytes -= subscription.backlog.bytes();
         let result = update(subscription);
-        self.worker_count += subscription.workers.len();
-        self.last_record.changed.push(subscription.created());
+        self.memory_bytes += subscription.memory_bytes();
+        self.backlog_bytes += subscription.backlog.bytes();
+        self.freed_pages += subscription.backlog.take_freed_pages();
+        self.last_record.changed.push(id);
         Some(result)
+    }
+
+    /// Checks that pages are not outdated, and that their ranges and counts are possible.
+    fn check_pages(&self, paged: &Paged) -> Result<(), IgnoreReason> {
+        for NewPage { extent, .. } in &paged.pages {
+            require(extent.id.first <= extent.id.last && extent.id.last.offset <= self.sealed_at)?;
+            require(extent.waiting.max(extent.needed_bytes()) <= u32::MAX.into())?;
+        }
+        require(paged.planned_at >= self.page_barrier)
+    }
+
+    /// Applies the `Paged` record at `offset`.
+    fn commit_pages(&mut self, offset: Offset, paged: &Paged) {
+        self.page_barrier = offset;
+        if let Some(import) = &paged.import {
+            let pages: Vec<Extent> = paged.pages.iter().map(|page| page.extent).collect();
+            let imported = self.update_by_id(import.subscription, |found| {
+                found.import(&pages, import.published_at, import.next)
+            });
+            self.freed_pages += u64::from(imported.is_none());
+            return;
+        }
+        for page in &paged.pages {
+            let merged =
+                self.update_by_id(page.subscription, |found| found.backlog.merge(&page.extent));
+            self.freed_pages += u64::from(merged.is_none());
+        }
+    }
+
+    /// Checks that a replay names distinct dead letters.
+    fn check_replay(&self, replayed: &Replayed) -> Result<(), IgnoreReason> {
+        let subscription = self
+            .by_id(replayed.subscription)
+            .ok_or(SubscriptionError::NotFound)?;
+        let dead = subscription.dead.by_place();
+        let messages = &replayed.messages;
+        require(messages.is_sorted_by(|a, b| a.origin < b.origin))?;
+        require(
+            messages
+                .iter()
+                .all(|message| dead.contains_key(&message.origin)),
+        )
+    }
+
+    /// Applies the replay at `offset`, whose timestamp is `time`.
+    fn replay(&mut self, offset: Offset, replayed: &Replayed, time: Time) {
+        let id = replayed.subscription;
+        for (message, part) in replayed.messages.iter().zip(0..) {
+            self.update_by_id(id, |found| found.remove_replayed(message.origin));
+            self.add_message(
+                id,
+                MessageRef { offset, part },
+                message.backlog_bytes(),
+                time,
+            );
+        }
+        self.last_record.message_count = Some(replayed.messages.len() as u64);
     }
 
     /// Checks that a worker can join. Leaving never fails.
@@ -438,21 +588,24 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Applies the `Worker` record that `boot` has appended at `offset`, which adds or removes a worker.
-    fn change_worker(&mut self, offset: Offset, boot: BootId, change: &WorkerChange) {
+    /// Applies a `Worker` record, which adds or removes a worker.
+    fn change_worker(&mut self, entry: &Entry, change: &WorkerChange) {
         match change {
-            &WorkerChange::Join {
-                ref subscription,
-                ref connection_id,
+            WorkerChange::Join {
+                subscription,
+                connection_id,
                 credit,
                 bytes_max,
+                name,
             } => {
                 let worker = Worker {
-                    joined: offset,
-                    boot,
+                    joined: entry.offset,
+                    boot: entry.record.key.append.boot,
                     connection_id: connection_id.clone(),
-                    credit,
-                    bytes_max,
+                    credit: *credit,
+                    bytes_max: *bytes_max,
+                    name: name.clone(),
+                    producer: entry.record.producer,
                 };
                 self.update(subscription, |found| found.workers.add(worker));
             }
@@ -475,82 +628,101 @@ impl Subscriptions {
         }
     }
 
-    /// Removes the workers that were added by boots which are gone. The workers' leases stay valid.
-    fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
-        for found in self.by_id.values_mut() {
-            found.workers.remove_where(|worker| is_gone(worker.boot));
+    /// Removes the workers of the boots that the record at `offset` ends, and keeps those boots' pages from
+    /// being committed. The workers' leases stay valid.
+    fn end_boots(&mut self, offset: Offset, is_gone: impl Fn(BootId) -> bool) {
+        self.page_barrier = offset;
+        // If the log was damaged meanwhile, new messages must not be given up together with the lost ones.
+        self.sealed_at = offset;
+        let ids: Vec<Offset> = self.by_id.keys().copied().collect();
+        for id in ids {
+            self.update_by_id(id, |found| {
+                found.workers.remove_where(|worker| is_gone(worker.boot))
+            });
         }
-        self.worker_count = self
-            .iter()
-            .map(|subscription| subscription.workers.len())
-            .sum();
     }
 
-    /// Checks that a record of the leader is not outdated. Each such record names, as `previous`, the offset
-    /// of the leader's last record for the subscription, or of the subscription's creation if there was none.
-    /// Fails if the subscription does not exist, or if another record of the leader has taken effect for it
-    /// since `previous`. The record was then planned from an old state, and must be ignored (R14).
+    /// Dismisses the workers of a producer that has a new epoch or is removed. They could settle nothing, and
+    /// would only use up attempts.
+    fn fence(&mut self, name_hash: u64) {
+        let is_fenced = |worker: &Worker| {
+            worker
+                .producer
+                .is_some_and(|epoch| epoch.name_hash == name_hash)
+        };
+        let affected = self
+            .iter()
+            .filter(|found| found.workers.iter().any(is_fenced));
+        let names: Vec<SubscriptionName> = affected.map(|found| found.name().clone()).collect();
+        for name in names {
+            let workers = self.update(&name, |found| found.workers.remove_where(is_fenced));
+            self.last_record
+                .dismiss(&name, workers.unwrap_or_default(), Rejection::Fenced);
+        }
+    }
+
+    /// Checks that a record of the leader is not outdated: see [`Assigned::previous`](crate::log::Assigned).
     fn check_previous(
         &self,
         name: &SubscriptionName,
         previous: Offset,
     ) -> Result<(), IgnoreReason> {
-        match self.get(name) {
-            Some(subscription) if subscription.previous() == previous => Ok(()),
-            Some(_) | None => Err(IgnoreReason::ConditionFailed),
-        }
+        require(
+            self.get(name)
+                .is_some_and(|found| found.previous() == previous),
+        )
     }
 
-    /// Checks a transaction's conditions on subscriptions:
-    ///
-    /// * Its settlements must be well-formed, and each must name a lease that is still current.
-    /// * If it has `advanced`, it is the leader's transaction for publishing dead letters, and must pass
-    ///   `check_previous`.
+    /// Checks that a transaction's settlements are well-formed, and that each names a current lease. A lease
+    /// that has run out stays current until a record expires it.
     fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
         let settlements = &transaction.settlements;
         let is_current = |settlement: &Settlement| {
             self.get(&settlement.subscription)
-                .is_some_and(|subscription| subscription.leased(settlement.delivery).is_some())
+                .is_some_and(|found| found.leases.contains_key(&settlement.delivery))
         };
         if !settlements.iter().all(is_current) || Settlement::validate_all(settlements).is_err() {
             return Err(SubscriptionError::Stale.into());
         }
-        match &transaction.advanced {
-            Some(advanced) => self.check_previous(&advanced.subscription, advanced.previous),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Applies the settlements of a transaction that takes effect. If the transaction publishes dead letters,
-    /// also removes those messages from the subscription in which they died.
-    fn apply_transaction(&mut self, offset: Offset, transaction: &Transaction, time: Time) {
-        for settlement in &transaction.settlements {
+    /// Applies the settlements of the transaction at `offset`.
+    fn settle(&mut self, offset: Offset, transaction: &Transaction, time: Time) {
+        let sealed_at = self.sealed_at;
+        let parts = transaction.items.len() as u32..;
+        for (settlement, part) in transaction.settlements.iter().zip(parts) {
             self.update(&settlement.subscription, |found| {
-                found.settle(settlement, time)
-            });
-        }
-        if let Some(advanced) = &transaction.advanced {
-            self.update(&advanced.subscription, |found| {
-                found.advance(offset, advanced, true, time)
+                found.settle(settlement, MessageRef { offset, part }, time, sealed_at)
             });
         }
     }
 
-    /// Adds the messages of the record at `offset` to the subscriptions that take them.
-    fn receive(&mut self, offset: Offset, source: MessageSource<'_>) {
+    /// Adds the messages of the record at `offset`, whose timestamp is `time`, to the subscriptions that take
+    /// them.
+    fn receive(&mut self, offset: Offset, source: MessageSource<'_>, time: Time) {
         for (part, group) in source.queued_parts() {
             for id in self.index.candidates(group.as_str()) {
-                let Some(subscription) = self.by_id.get_mut(&id) else {
+                let Some(subscription) = self.by_id.get(&id) else {
                     continue;
                 };
                 self.steps += subscription.settings().groups.len() * group.as_str().len();
                 if subscription.patterns().matches(group) {
-                    subscription.receive(MessageRef { offset, part });
-                    self.last_record.changed.push(id);
-                    self.last_record.received.push((id, part));
+                    self.add_message(
+                        id,
+                        MessageRef { offset, part },
+                        queued_bytes(source, part),
+                        time,
+                    );
                 }
             }
         }
+    }
+
+    fn add_message(&mut self, id: Offset, place: MessageRef, bytes: u32, time: Time) {
+        let sealed_at = self.sealed_at;
+        self.update_by_id(id, |found| found.receive(place, bytes, time, sealed_at));
+        self.last_record.received.push((id, place.part));
     }
 }
 

@@ -3,8 +3,10 @@
 use super::queue::Subscription;
 use crate::hub::HubState;
 use crate::log::{
-    LogEpoch, Offset, OpenMessage, Position, SubscriptionCounts, SubscriptionSettings, Worker,
+    DeliveryId, Lease, LogEpoch, Offset, Position, SubscriptionCounts, SubscriptionSettings, Time,
+    Worker,
 };
+use crate::session::MemoryBudget;
 use crate::wire::SubscriptionName;
 
 /// A subscription's settings and counts, as one gateway has folded them.
@@ -16,34 +18,40 @@ pub struct SubscriptionStatus {
     pub settings: SubscriptionSettings,
     /// The offset of the record that created the subscription.
     pub created: Offset,
-    /// A position up to and including which all of the subscription's messages have ended. A message ends
-    /// when it is completed, published as a dead letter, or skipped, which means dropped.
+    /// A position up to and including which all of the subscription's messages are completed, dead or
+    /// skipped.
     pub position: Position,
     /// The number of messages that no worker has got yet. Those that were published before the subscription
-    /// was created are not counted.
+    /// was created count once the leader has copied them.
     pub waiting: u64,
-    /// The number of open messages: `leased`, `dead`, and those that wait for their next attempt.
-    pub outstanding: u64,
+    /// The hub's time at which the oldest waiting message was published, if one waits.
+    pub oldest_waiting: Option<Time>,
     /// The number of messages that workers have now.
     pub leased: u64,
-    /// The number of messages that wait to be published as dead letters.
+    /// The number of messages that wait for their next attempt.
+    pub delayed: u64,
+    /// The number of dead letters.
     pub dead: u64,
+    /// The number of messages, among all those, that are known to be unreadable. It is at least 1 while any
+    /// part of the backlog is.
+    pub lost: u64,
+    /// True if the subscription starts no further message, because too many are delayed or dead.
+    pub is_stalled: bool,
     /// The number of subscribed sessions and waiting pulls.
     pub workers: u64,
     /// The totals since the subscription's creation.
     pub counts: SubscriptionCounts,
-    /// The approximate size of the log from `position` on, in bytes. Its limit is
-    /// `settings.backlog_bytes_max`.
+    /// The size of the messages and of their reasons, in bytes. Its limit is `settings.backlog_bytes_max`.
     pub backlog_bytes: u64,
 }
 
-/// A subscription's status, with its open messages and its workers.
+/// A subscription's status, with its leases and its workers. Tests compare it with their models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubscriptionDetails {
     /// The settings and counts.
     pub status: SubscriptionStatus,
-    /// The open messages, oldest first.
-    pub open: Vec<OpenMessage>,
+    /// The leases, in the order of their ids.
+    pub leases: Vec<(DeliveryId, Lease)>,
     /// The workers, starting with the one that has waited longest.
     pub workers: Vec<Worker>,
 }
@@ -53,48 +61,73 @@ impl SubscriptionStatus {
         subscription: &Subscription,
         state: &HubState,
         epoch: LogEpoch,
-        is_log_in_memory: bool,
+        budget: &MemoryBudget,
     ) -> Self {
-        let ended_through = subscription
-            .first_needed()
-            .map(|offset| Offset(offset.0.saturating_sub(1)));
+        let backlog = &subscription.backlog;
+        let mut lost = 0;
+        for extent in backlog.lost() {
+            lost += subscription.message_count_in(extent);
+            // An import, or an extent with only reasons, counts no message.
+            lost = lost.max(1);
+        }
+        let ended_through = match first_unfinished(subscription) {
+            Some(offset) => Offset(offset.0.saturating_sub(1)),
+            None => state.applied().unwrap_or_default(),
+        };
         Self {
             name: subscription.name().clone(),
             settings: subscription.settings().clone(),
             created: subscription.created(),
-            position: Position::new(epoch, ended_through.or(state.applied()).unwrap_or_default()),
-            waiting: subscription.waiting(),
-            outstanding: subscription.backlog() - subscription.waiting(),
-            leased: subscription.open().filter(|open| open.is_leased()).count() as u64,
-            dead: subscription.open().filter(|open| open.is_dead()).count() as u64,
+            position: Position::new(epoch, ended_through),
+            waiting: backlog.waiting(),
+            oldest_waiting: backlog.first_published_at(),
+            leased: subscription.leases.len() as u64,
+            delayed: subscription.delayed.len() as u64,
+            dead: subscription.dead.len() as u64,
+            lost,
+            is_stalled: subscription.is_stalled(budget),
             workers: subscription.workers.len() as u64,
             counts: subscription.counts(),
-            backlog_bytes: state.backlog_bytes(subscription, is_log_in_memory),
+            backlog_bytes: backlog.bytes(),
         }
     }
 
-    /// Returns the number of messages by which the counts fail to balance. It is 0 if each message that the
-    /// subscription has received is in exactly one of these states: waiting, open, completed, dead-lettered
-    /// or skipped.
-    pub fn imbalance(&self) -> u64 {
-        let SubscriptionCounts {
-            received,
-            completed,
-            dead_lettered,
-            skipped,
-            ..
-        } = self.counts;
-        received.abs_diff(self.waiting + self.outstanding + completed + dead_lettered + skipped)
+    /// Returns the number of messages that are leased or delayed.
+    pub fn outstanding(&self) -> u64 {
+        self.leased + self.delayed
     }
+
+    /// Returns the number of messages by which the counts fail to balance. It is 0 if each message that the
+    /// subscription has received is in exactly one of these states: waiting, leased, delayed, dead, completed,
+    /// replayed or skipped.
+    pub fn imbalance(&self) -> u64 {
+        let counts = self.counts;
+        let stored = self.waiting + self.outstanding() + self.dead;
+        let ended = counts.completed + counts.replayed + counts.skipped;
+        counts.received.abs_diff(stored + ended)
+    }
+}
+
+/// Returns an offset before which no message is waiting, leased or delayed, or `None` if none is.
+fn first_unfinished(subscription: &Subscription) -> Option<Offset> {
+    let backlog = &subscription.backlog;
+    let is_waiting = backlog.waiting() > 0 || backlog.import().is_some();
+    let extent = backlog.extents_from(backlog.cursor()).next();
+    let first_waiting = extent.map(|extent| extent.id.first.max(backlog.cursor()));
+    let places = [
+        is_waiting.then_some(first_waiting).flatten(),
+        subscription.leases.values().map(|lease| lease.origin).min(),
+        subscription.delayed.by_place().keys().next().copied(),
+    ];
+    places.into_iter().flatten().min().map(|place| place.offset)
 }
 
 impl SubscriptionDetails {
     pub(in crate::hub) fn new(subscription: &Subscription, status: SubscriptionStatus) -> Self {
-        let workers = subscription.workers.iter().cloned().collect();
         Self {
             status,
-            open: subscription.open().cloned().collect(),
-            workers,
+            leases: subscription.leases.clone().into_iter().collect(),
+            workers: subscription.workers.iter().cloned().collect(),
         }
     }
 }

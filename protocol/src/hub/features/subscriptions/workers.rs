@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
 
-use crate::log::{Offset, Worker};
+use crate::log::{Lease, Offset, Worker};
 use crate::wire::ConnectionId;
 
 /// The maximum number of workers of a subscription. All gateways must ignore the same records, so changing
@@ -26,6 +26,8 @@ pub struct Workers {
 struct Load {
     leases: u32,
     bytes: u64,
+    /// True if the only lease is exclusive.
+    is_exclusive: bool,
 }
 
 impl Load {
@@ -33,13 +35,15 @@ impl Load {
         Self {
             leases: self.leases + 1,
             bytes: self.bytes + u64::from(bytes),
+            ..self
         }
     }
 
-    /// Returns true if the number of these leases is within the worker's `credit`, and the total size of
-    /// their messages is within its `bytes_max`. The size is not checked if there is only one lease.
-    fn fits(self, worker: &Worker) -> bool {
-        self.leases <= worker.credit && (self.leases == 1 || self.bytes <= worker.bytes_max)
+    /// Returns true if a worker with this load may get a message of `bytes` bytes. The size is not checked
+    /// if the worker has no lease.
+    fn allows(self, worker: &Worker, bytes: u32) -> bool {
+        let fits = self.leases == 0 || self.bytes + u64::from(bytes) <= worker.bytes_max;
+        fits && self.leases < worker.credit && !self.is_exclusive
     }
 }
 
@@ -94,17 +98,20 @@ impl Workers {
         self.queue.push_back(worker);
     }
 
-    pub fn remove_where(&mut self, is_removed: impl Fn(&Worker) -> bool) {
-        let Self {
-            queue, sessions, ..
-        } = self;
-        queue.retain(|worker| {
-            let is_removed = is_removed(worker);
-            if is_removed && let Some(id) = &worker.connection_id {
-                sessions.remove(id);
+    /// Removes the workers for which `is_removed` returns true, and returns them.
+    pub fn remove_where(&mut self, is_removed: impl Fn(&Worker) -> bool) -> Vec<Worker> {
+        let mut removed = Vec::new();
+        self.queue.retain(|worker| {
+            if !is_removed(worker) {
+                return true;
             }
-            !is_removed
+            if let Some(id) = &worker.connection_id {
+                self.sessions.remove(id);
+            }
+            removed.push(worker.clone());
+            false
         });
+        removed
     }
 
     /// Notes that the workers in `served` have got messages. Each is identified by the offset of its `Join`
@@ -118,20 +125,24 @@ impl Workers {
         }
     }
 
-    /// Counts a lease against a session's credit. `bytes` is the size of the leased message.
-    pub fn add_lease(&mut self, id: &ConnectionId, bytes: u32) {
-        let load = self.loads.entry(id.clone()).or_default();
-        *load = load.plus(bytes);
+    /// Counts a lease against its session's credit, if it has a session.
+    pub fn add_lease(&mut self, lease: &Lease) {
+        if let Some(id) = &lease.connection_id {
+            let load = self.loads.entry(id.clone()).or_default();
+            *load = load.plus(lease.message.bytes);
+            load.is_exclusive = lease.is_exclusive;
+        }
     }
 
     /// Reverses `add_lease`.
-    pub fn remove_lease(&mut self, id: &ConnectionId, bytes: u32) {
+    pub fn remove_lease(&mut self, lease: &Lease) {
+        let Some(id) = &lease.connection_id else {
+            return;
+        };
         match self.loads.get_mut(id) {
             Some(load) if load.leases > 1 => {
-                *load = Load {
-                    leases: load.leases - 1,
-                    bytes: load.bytes.saturating_sub(bytes.into()),
-                };
+                load.leases -= 1;
+                load.bytes = load.bytes.saturating_sub(lease.message.bytes.into());
             }
             Some(_) | None => {
                 self.loads.remove(id);
@@ -139,12 +150,40 @@ impl Workers {
         }
     }
 
-    /// Starts choosing the workers for one record's messages.
-    pub fn picker(&self) -> Picker<'_> {
+    fn load_of(&self, worker: &Worker) -> Load {
+        let id = worker.connection_id.as_ref();
+        id.and_then(|id| self.loads.get(id))
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Returns true if any worker may get another message.
+    pub fn has_credit(&self) -> bool {
+        self.iter()
+            .any(|worker| self.load_of(worker).allows(worker, 0))
+    }
+
+    /// Returns the number of workers without a lease.
+    pub fn idle_count(&self) -> usize {
+        self.iter()
+            .filter(|worker| self.load_of(worker).leases == 0)
+            .count()
+    }
+
+    /// Starts choosing the workers for one record's messages. If `spares_worker` is true, the session with the
+    /// fewest leases is chosen only for an exclusive one. It becomes idle in time, while the others go on.
+    pub fn picker(&self, spares_worker: bool) -> Picker<'_> {
+        let mut spared = None;
+        if spares_worker {
+            let sessions = self.iter().filter(|worker| worker.connection_id.is_some());
+            spared = sessions.min_by_key(|worker| (self.load_of(worker).leases, worker.joined));
+        }
         Picker {
-            loads: &self.loads,
+            workers: self,
             unserved: self.queue.iter(),
             served: VecDeque::new(),
+            spared: spared.map(|worker| worker.joined),
+            exclusive: BTreeSet::new(),
         }
     }
 }
@@ -153,35 +192,45 @@ impl Workers {
 /// predict the fold's choice.
 #[derive(Debug)]
 pub struct Picker<'a> {
-    loads: &'a BTreeMap<ConnectionId, Load>,
+    workers: &'a Workers,
     /// The workers that `pick` has not tried yet, in queue order.
     unserved: vec_deque::Iter<'a, Worker>,
     /// The workers that `pick` has chosen, each with its load including the messages it was chosen for. They
     /// get further turns once `unserved` is exhausted.
     served: VecDeque<(&'a Worker, Load)>,
+    /// The id of the worker that may get only an exclusive lease.
+    spared: Option<Offset>,
+    /// The ids of the workers that have been chosen for an exclusive lease.
+    exclusive: BTreeSet<Offset>,
 }
 
 impl<'a> Picker<'a> {
-    /// Returns the next worker whose `credit` and `bytes_max` allow a message of `bytes` bytes, and counts
-    /// that message against the worker in later picks. A worker that can't take the message is not tried
-    /// again by this picker. Returns `None` if no worker is left.
-    pub fn pick(&mut self, bytes: u32) -> Option<&'a Worker> {
+    /// Returns the next worker that may get a message of `bytes` bytes, and counts that message against the
+    /// worker in later picks. Returns `None` if no worker is left. An exclusive lease goes to a worker without
+    /// any. A worker that can't take an ordinary one is not tried again by this picker.
+    pub fn pick(&mut self, bytes: u32, is_exclusive: bool) -> Option<&'a Worker> {
+        if is_exclusive {
+            return self.pick_idle();
+        }
         loop {
             let (worker, load) = match self.unserved.next() {
-                Some(worker) => {
-                    let load = worker
-                        .connection_id
-                        .as_ref()
-                        .and_then(|id| self.loads.get(id));
-                    (worker, load.copied().unwrap_or_default())
-                }
+                Some(worker) => (worker, self.workers.load_of(worker)),
                 None => self.served.pop_front()?,
             };
-            let load = load.plus(bytes);
-            if load.fits(worker) {
-                self.served.push_back((worker, load));
+            let id = worker.joined;
+            let is_taken = self.spared == Some(id) || self.exclusive.contains(&id);
+            if !is_taken && load.allows(worker, bytes) {
+                self.served.push_back((worker, load.plus(bytes)));
                 return Some(worker);
             }
         }
+    }
+
+    fn pick_idle(&mut self) -> Option<&'a Worker> {
+        let worker = self.unserved.clone().find(|worker| {
+            self.workers.load_of(worker).leases == 0 && !self.exclusive.contains(&worker.joined)
+        })?;
+        self.exclusive.insert(worker.joined);
+        Some(worker)
     }
 }

@@ -449,12 +449,12 @@ fn a_fenced_producer_adds_nothing_to_its_streams_and_starts_none() {
             is_removed: false,
         }))
     };
-    let Ok(CommandOutcome::NewEpoch { offset, .. }) = world.execute(fence()) else {
+    let Ok(CommandOutcome::NewEpoch { serial, .. }) = world.execute(fence()) else {
         panic!()
     };
     let producer = Some(ProducerEpoch {
         name_hash: 7,
-        offset: offset.0,
+        serial,
     });
     let zombie = world.open_with(NewSession {
         producer,

@@ -1,14 +1,14 @@
 //! Leases, credit, and the number of writes that a delivery takes.
 
 use super::*;
-use crate::log::FailureCertainty;
+use crate::log::{DeathCause, FailureCertainty};
 
 #[test]
 fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
     let settings = SubscriptionSettings {
         deliveries_max: 4,
         backoff_seconds: vec![2, 5],
-        ..with_dead_letters()
+        ..over("g")
     };
     let mut world = world_with(settings);
     world.publish_to("g", "a");
@@ -24,14 +24,9 @@ fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
         assert_eq!(job.attempt(), attempt);
     }
     world.pass_ms(ACK_WAIT_MS);
-    assert_eq!(
-        world
-            .pull_one("dead")
-            .0
-            .metadata
-            .get_ignoring_case("reason"),
-        Some("deliveriesMax")
-    );
+    let dead = world.list(MessageState::Dead)[0].open.unwrap();
+    assert_eq!(dead.cause, Some(DeathCause::DeliveriesExceeded));
+    assert_eq!(dead.attempts, 4);
     let counts = world.status("q").counts;
     assert_eq!(
         (
@@ -97,7 +92,10 @@ fn a_settlement_that_is_fenced_of_another_epoch_or_repeated_changes_nothing() {
     let current = job.settlement(Outcome::Complete);
     let foreign = Settlement {
         delivery: DeliveryId {
-            epoch_prefix: 1,
+            key: MessageKey {
+                epoch_prefix: 1,
+                ..current.delivery.key
+            },
             ..current.delivery
         },
         ..current.clone()
@@ -148,11 +146,12 @@ fn sessions_take_turns_within_their_credit() {
 fn only_a_sessions_first_lease_may_exceed_its_byte_limit() {
     let mut world = world_with(over("g"));
     let alice = world.open("alice");
-    ["too large", "1", "23", "4"]
-        .into_iter()
-        .for_each(|text| world.publish_to("g", text));
-    world.add_worker("alice", 9, 3);
-    assert_eq!(summaries(&world.jobs_of(&alice)), ["too large/1"]);
+    for text in [numbered(0, 100).as_str(), "1", "23", "4"] {
+        world.publish_to("g", text);
+    }
+    // A message counts as 49 bytes plus its text.
+    world.add_worker("alice", 9, 101);
+    assert_eq!(world.jobs_of(&alice).len(), 1);
     world
         .execute(world.jobs_of(&alice)[0].settle(Outcome::Complete))
         .unwrap();
@@ -170,7 +169,7 @@ fn a_completion_and_the_next_delivery_share_a_write_and_need_no_read() {
     (0..5).for_each(|number| world.publish_to("g", &number.to_string()));
     for number in 0..4 {
         world.command(world.jobs_of(&alice)[number].settle(Outcome::Complete));
-        assert_eq!((world.appends.len(), world.scans.len()), (2, 0));
+        assert_eq!((world.appends.len(), world.io.len()), (2, 0));
         world.store();
         world.store();
         world.apply();
@@ -305,7 +304,7 @@ fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
         ack_wait_seconds: 600,
         backoff_seconds: vec![600],
         outstanding_max: 2,
-        ..with_dead_letters()
+        ..over("g")
     };
     for has_restarted in [false, true] {
         let mut world = world_with(settings.clone());
@@ -317,17 +316,17 @@ fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
         world.pass_ms(59_999);
         world.publish_to("g", "new");
         if has_restarted {
+            world.trim();
             world.restart_from_checkpoint();
             world.commit_all();
         }
         assert_eq!(world.status("q").counts.dead_lettered, 0);
         world.pass_ms(1);
-        let letters = world.pull("dead", 9);
-        assert_eq!(summaries(&letters), ["backoff/1", "waiting/1"]);
-        assert_eq!(
-            letters[1].0.metadata.get_ignoring_case("reason"),
-            Some("retention")
-        );
+        let letters = world.list(MessageState::Dead);
+        assert_eq!(texts(&letters), ["backoff", "waiting"]);
+        for letter in letters {
+            assert_eq!(letter.open.unwrap().cause, Some(DeathCause::Expired));
+        }
         world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
         assert_eq!(summaries(&world.pull("q", 9)), ["new/1"]);
     }

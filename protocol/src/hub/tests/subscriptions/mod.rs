@@ -2,25 +2,36 @@
 
 mod backlog;
 mod dead_letters;
+mod failing_jobs;
+mod imports;
 mod leases;
+mod loss;
 mod model;
+mod operators;
+mod pages;
 mod races;
 mod restarts;
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::{
-    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, PullRequest,
-    SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
+    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, ListError,
+    ListedMessage, Listing, MessageList, PullRequest, SUBSCRIPTIONS_MAX, SettingsError,
+    SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
-    Body, BootId, DeliveryId, MessageRecord, Offset, Proposer, Record, Selection, Sent, Settlement,
+    Body, BootId, DeliveryId, MessageKey, MessageRecord, MessageRef, MessageState, Offset,
+    Producer, ProducerEpoch, Proposer, PurgeTarget, Record, Selection, Sent, Settlement,
     SettlementError, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
     SubscriptionStart, TransactionItem, WorkerChange,
 };
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
 
+const KIB: usize = 1 << 10;
 const CREATED: CommandResult = Ok(CommandOutcome::Created {
     is_duplicate: false,
 });
@@ -42,26 +53,89 @@ fn over(pattern: &str) -> SubscriptionSettings {
     }
 }
 
-/// Like `over("g")`, with the dead letter group `dead`.
-fn with_dead_letters() -> SubscriptionSettings {
-    SubscriptionSettings {
-        dead_letter_group: Some(group("dead")),
-        ..over("g")
-    }
-}
-
 fn put(subscription: &str, settings: SubscriptionSettings, start: SubscriptionStart) -> Action {
     Action::put_subscription(name(subscription), settings, start)
 }
 
-/// Returns a hub with the subscription `q`. If that has a dead letter group, `dead` subscribes to it.
+/// Returns a hub with the subscription `q`.
 fn world_with(settings: SubscriptionSettings) -> World {
     let mut world = World::new();
-    if settings.dead_letter_group.is_some() {
-        world.create("dead", over("dead"));
-    }
     world.create("q", settings);
     world
+}
+
+/// Returns two gateways with the subscription `q`. `A` is the leader.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(2);
+    assert_eq!(
+        cluster.execute(B, put("q", over("g"), SubscriptionStart::New)),
+        CREATED
+    );
+    cluster
+}
+
+/// Starts a new epoch of the only producer.
+pub(super) fn fence(world: &mut World) -> Option<ProducerEpoch> {
+    let name_hash = 7;
+    let result = world.execute(Action::Append(Body::Producer(Producer {
+        name_hash,
+        is_removed: false,
+    })));
+    let Ok(CommandOutcome::NewEpoch { serial, .. }) = result else {
+        panic!("{result:?}")
+    };
+    Some(ProducerEpoch { name_hash, serial })
+}
+
+pub(super) fn subscription_summary(record: &SubscriptionRecord) -> String {
+    match record {
+        SubscriptionRecord::Changed(change) => format!("subscription {}", change.name),
+        SubscriptionRecord::Worker(WorkerChange::Join { .. }) => "worker joined".to_owned(),
+        SubscriptionRecord::Worker(_) => "worker left".to_owned(),
+        SubscriptionRecord::Assigned(assigned) => format!("assigned {}", assigned.messages.len()),
+        SubscriptionRecord::Advanced(_) => "advanced".to_owned(),
+        SubscriptionRecord::Sealed => "sealed".to_owned(),
+        SubscriptionRecord::Paged(paged) => format!("paged {}", paged.pages.len()),
+        SubscriptionRecord::Checked(_) => "checked".to_owned(),
+        SubscriptionRecord::Replayed(replayed) => format!("replayed {}", replayed.messages.len()),
+        SubscriptionRecord::Purged(_) => "purged".to_owned(),
+    }
+}
+
+/// Returns a text that has `number`, followed by `bytes` spaces.
+fn numbered(number: usize, bytes: usize) -> String {
+    format!("{number}{}", " ".repeat(bytes))
+}
+
+fn number_of(job: &Job) -> usize {
+    let mut digits = job.0.payload.bytes.split(|byte| *byte == b' ');
+    String::from_utf8_lossy(digits.next().unwrap())
+        .parse()
+        .unwrap()
+}
+
+fn purge(state: MessageState) -> Action {
+    Action::purge(name("q"), PurgeTarget::State(state))
+}
+
+/// Returns the number of messages that a purge or a replay reports.
+fn count_of(result: CommandResult) -> u64 {
+    let Ok(CommandOutcome::Counted(count)) = result else {
+        panic!("{result:?}")
+    };
+    count
+}
+
+/// Returns the text of each message.
+fn texts(messages: &[ListedMessage]) -> Vec<String> {
+    let jobs = messages
+        .iter()
+        .map(|listed| Job(listed.message.to_message()));
+    jobs.map(|job| job.text().trim_end().to_owned()).collect()
+}
+
+fn keys(messages: &[ListedMessage]) -> Vec<MessageKey> {
+    messages.iter().map(|listed| listed.message.key).collect()
 }
 
 /// A message that a worker has got.
@@ -86,12 +160,30 @@ impl Job {
             delivery: id,
             outcome,
             delay_seconds: None,
+            reason: None,
         }
+    }
+
+    fn key(&self) -> MessageKey {
+        self.settlement(Outcome::Complete).delivery.key
+    }
+
+    fn settle_because(&self, outcome: Outcome, reason: &str) -> Action {
+        let settlement = Settlement {
+            reason: Some(reason.to_owned()),
+            ..self.settlement(outcome)
+        };
+        Action::transact(Vec::new(), vec![settlement])
     }
 
     fn settle(&self, outcome: Outcome) -> Action {
         Action::transact(Vec::new(), vec![self.settlement(outcome)])
     }
+}
+
+fn settle_all(jobs: &[Job], outcome: Outcome) -> Action {
+    let settlements = jobs.iter().map(|job| job.settlement(outcome));
+    Action::transact(Vec::new(), settlements.collect())
 }
 
 /// Returns each job as `TEXT/ATTEMPT`.
@@ -125,15 +217,41 @@ impl World {
         self.execute(send_action(to_group(to), text)).unwrap();
     }
 
-    /// Starts a pull without storing any append.
-    fn start_pull(&mut self, subscription: &str, messages_max: u32) -> CommandId {
-        let id = CommandId(self.next_id());
-        let request = PullRequest {
-            id,
+    /// Publishes each number to `g` in a record of its own, padded with `bytes` spaces.
+    fn publish_numbers(&mut self, numbers: Range<usize>, bytes: usize) {
+        for number in numbers {
+            self.publish_to("g", &numbered(number, bytes));
+        }
+    }
+
+    /// Publishes this number of tiny messages to `g`, in few records.
+    fn publish_many(&mut self, count: usize) {
+        let items = vec![item("g", "0"); count];
+        for chunk in items.chunks(100) {
+            self.execute(Action::transact(chunk.to_vec(), Vec::new()))
+                .unwrap();
+        }
+    }
+
+    fn pull_request(&mut self, subscription: &str, messages_max: u32) -> PullRequest {
+        PullRequest {
+            id: CommandId(self.next_id()),
             subscription: name(subscription),
             messages_max,
             wait_ms: PULL_WAIT_MS,
-        };
+            worker: None,
+            producer: None,
+        }
+    }
+
+    /// Starts a pull without storing any append.
+    fn start_pull(&mut self, subscription: &str, messages_max: u32) -> CommandId {
+        let request = self.pull_request(subscription, messages_max);
+        self.submit_pull(request)
+    }
+
+    fn submit_pull(&mut self, request: PullRequest) -> CommandId {
+        let id = request.id;
         self.handle(Input::Pull(Box::new(request)));
         id
     }
@@ -161,6 +279,102 @@ impl World {
 
     fn pull_one(&mut self, subscription: &str) -> Job {
         self.pull(subscription, 1).pop().expect("a message")
+    }
+
+    /// Pulls and completes messages until none is left, and returns their numbers.
+    fn drain(&mut self, subscription: &str) -> Vec<usize> {
+        let mut numbers = Vec::new();
+        loop {
+            let jobs = self.pull(subscription, 100);
+            if jobs.is_empty() {
+                return numbers;
+            }
+            numbers.extend(jobs.iter().map(number_of));
+            self.execute(settle_all(&jobs, Outcome::Complete)).unwrap();
+        }
+    }
+
+    /// Pulls all messages of `q` and settles them with `deadLetter`.
+    fn reject_all(&mut self) {
+        loop {
+            let jobs = self.pull("q", 100);
+            if jobs.is_empty() {
+                return;
+            }
+            self.execute(settle_all(&jobs, Outcome::DeadLetter))
+                .unwrap();
+        }
+    }
+
+    fn finish(&self, mut listing: Listing) -> Result<MessageList, ListError> {
+        self.read(&mut listing.read, usize::MAX);
+        listing.finish()
+    }
+
+    /// Returns the messages of `q` that are in `state`, in the steps that a limit of `count_max` causes.
+    fn list_steps(
+        &self,
+        state: MessageState,
+        count_max: usize,
+    ) -> Result<Vec<Vec<ListedMessage>>, ListError> {
+        let mut steps = Vec::new();
+        let mut next = Some(MessageRef::default());
+        while let Some(from) = next {
+            let listing = self
+                .hub
+                .backlogs()
+                .list_messages(&name("q"), state, from, count_max);
+            let list = self.finish(listing.unwrap())?;
+            next = list.next;
+            steps.push(list.messages);
+        }
+        Ok(steps)
+    }
+
+    fn list(&self, state: MessageState) -> Vec<ListedMessage> {
+        self.list_steps(state, 100).unwrap().concat()
+    }
+
+    /// Returns the actions that replay the dead letters of `q`: all, or those that have one of `keys`.
+    fn plan_replay(&self, keys: Option<&BTreeSet<MessageKey>>) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let mut next = Some(MessageRef::default());
+        while let Some(from) = next {
+            let listing =
+                self.hub
+                    .backlogs()
+                    .list_for_replay(&name("q"), from, self.log_end(), keys);
+            let list = self.finish(listing.unwrap()).unwrap();
+            next = list.next;
+            actions.extend(list.to_replay(keys));
+        }
+        actions
+    }
+
+    /// Executes the actions of `plan_replay`, and returns the number of replayed messages.
+    fn replay(&mut self, keys: Option<&BTreeSet<MessageKey>>) -> u64 {
+        let mut count = 0;
+        for action in self.plan_replay(keys) {
+            count += count_of(self.execute(action));
+        }
+        count
+    }
+
+    /// Reads all that `q` has stored, and returns the action that gives up what is unreadable.
+    fn plan_give_up(&self) -> Action {
+        let mut lost = Vec::new();
+        let mut next = Some(MessageRef::default());
+        while let Some(from) = next {
+            let (mut read, after) = self.hub.backlogs().check_backlog(&name("q"), from).unwrap();
+            self.read(&mut read, usize::MAX);
+            lost.extend(read.lost_extents().into_iter().map(|(_, extent)| extent));
+            next = after;
+        }
+        Action::purge(name("q"), PurgeTarget::Lost(lost))
+    }
+
+    fn give_up(&mut self) -> u64 {
+        count_of(self.execute(self.plan_give_up()))
     }
 
     fn pass_ms(&mut self, ms: u64) {
@@ -191,18 +405,22 @@ impl World {
         }));
     }
 
+    /// Makes a session a worker of `q`, without committing what follows from that.
+    fn join_worker(&mut self, id: &str, credit: u32, bytes_max: u64) {
+        let join = WorkerChange::Join {
+            subscription: name("q"),
+            connection_id: Some(ConnectionId::new(id)),
+            credit,
+            bytes_max,
+            name: None,
+        };
+        self.store_foreign(Body::Subscription(SubscriptionRecord::Worker(join)));
+        self.apply();
+    }
+
     /// Makes a session a worker of `q`.
     fn add_worker(&mut self, id: &str, credit: u32, bytes_max: u64) {
-        let connection_id = Some(ConnectionId::new(id));
-        self.store_foreign(Body::Subscription(SubscriptionRecord::Worker(
-            WorkerChange::Join {
-                subscription: name("q"),
-                connection_id,
-                credit,
-                bytes_max,
-            },
-        )));
-        self.apply();
+        self.join_worker(id, credit, bytes_max);
         self.commit_all();
     }
 
@@ -260,17 +478,20 @@ fn settings_are_valid_up_to_their_limits() {
             ..over("g")
         }
         .validate(),
-        Err(SettingsError::EmptyBacklog)
+        Err(SettingsError::EmptyBacklog("backlogMax"))
     );
-    let looping = SubscriptionSettings {
-        groups: vec!["g".to_owned(), "d*".to_owned()],
-        ..with_dead_letters()
+    let no_bytes = SubscriptionSettings {
+        backlog_bytes_max: 0,
+        ..over("g")
     };
-    assert_eq!(looping.validate(), Err(SettingsError::DeadLetterLoop));
+    assert_eq!(
+        no_bytes.validate(),
+        Err(SettingsError::EmptyBacklog("backlogBytesMax"))
+    );
 }
 
 #[test]
-fn delivery_ids_have_one_spelling() {
+fn delivery_ids_and_keys_have_one_spelling() {
     let text = "00000000000000ab.17.2.40";
     assert_eq!(DeliveryId::parse(text).unwrap().to_string(), text);
     for bad in [
@@ -283,6 +504,10 @@ fn delivery_ids_have_one_spelling() {
         assert_eq!(DeliveryId::parse(bad), None, "{bad}");
     }
     assert_eq!(DeliveryId::parse(&format!("{text}.1")), None);
+    assert_eq!(DeliveryId::parse("00000000000000ab.17.2.040"), None);
+    let key = DeliveryId::parse(text).unwrap().key;
+    assert_eq!(MessageKey::parse("00000000000000ab.17.2"), Some(key));
+    assert_eq!(MessageKey::parse(text), None);
 }
 
 #[test]
@@ -294,6 +519,7 @@ fn a_transaction_settles_a_limited_number_of_distinct_leases() {
             delivery,
             outcome: Outcome::Abandon,
             delay_seconds,
+            reason: Some("r".repeat(1_024)),
         }
     };
     let many: Vec<_> = (0..101)
@@ -311,6 +537,14 @@ fn a_transaction_settles_a_limited_number_of_distinct_leases() {
     assert_eq!(
         Settlement::validate_all(&[settlement(1, Some(43_201))]),
         Err(SettlementError::DelayTooLong)
+    );
+    let verbose = Settlement {
+        reason: Some("é".repeat(512) + "r"),
+        ..settlement(1, None)
+    };
+    assert_eq!(
+        Settlement::validate_all(&[verbose]),
+        Err(SettlementError::ReasonTooLong)
     );
 }
 
@@ -334,8 +568,6 @@ fn a_put_replaces_all_settings_but_the_groups_and_keeps_the_messages() {
         world.execute(put("q", over("h"), SubscriptionStart::New)),
         Err(SubscriptionError::GroupsChanged.into())
     );
-    let result = world.execute(put("q", with_dead_letters(), SubscriptionStart::New));
-    assert_eq!(result, Err(SubscriptionError::DeadLettersNotKept.into()));
     assert_eq!(world.status("q").settings, changed);
     assert_eq!(summaries(&world.pull("q", 9)), ["a/1"]);
 }
@@ -477,87 +709,4 @@ fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted(
         (0, None)
     );
     assert!(!world.hub.has_lasting_state(world.now) && world.hub.is_idle());
-}
-
-#[test]
-fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
-    let mut world = world_with(SubscriptionSettings {
-        groups: vec!["g*".to_owned()],
-        ..with_dead_letters()
-    });
-    let full: Vec<_> = (0..8)
-        .map(|number| (format!("k{number}"), "v".repeat(1_022)))
-        .collect();
-    let own = Metadata::new([("attempts", "old"), ("k", "v")]).unwrap();
-    let full = Metadata::new(full).unwrap();
-    for metadata in [own, full.clone()] {
-        world
-            .execute(Action::send(Sent {
-                metadata,
-                ..item("gé%", "a").message
-            }))
-            .unwrap();
-    }
-    let alice = world.open_with(new_session_with_user(
-        "alice",
-        crate::wire::Subprotocol::JsonReliable,
-        "ada",
-    ));
-    world.round_trip(&alice, publish(1, "g", "b"));
-    let jobs = world.pull("q", 3);
-    let settlements = jobs
-        .iter()
-        .map(|job| job.settlement(Outcome::DeadLetter))
-        .collect();
-    world
-        .execute(Action::transact(Vec::new(), settlements))
-        .unwrap();
-
-    let letters = world.pull("dead", 9);
-    assert_eq!(summaries(&letters), ["a/1", "a/1", "b/1"]);
-    let position = format!("0000000000000000.{}", jobs[0].0.revision.unwrap());
-    let expected = [
-        ("attempts", "1"),
-        ("k", "v"),
-        ("position", &position),
-        ("reason", "deadLetter"),
-        ("source-group", "g%C3%A9%25"),
-        ("subscription", "q"),
-    ];
-    assert_eq!(letters[0].0.metadata.iter().collect::<Vec<_>>(), expected);
-    assert_eq!(letters[1].0.metadata.len(), full.len() + 5);
-    let has_user = |job: &Job| {
-        matches!(
-            job.0.sender,
-            crate::wire::Sender::Group {
-                user_id: Some(_),
-                ..
-            }
-        )
-    };
-    assert_eq!(
-        letters.iter().map(has_user).collect::<Vec<_>>(),
-        [false, false, true]
-    );
-    assert_eq!(world.status("q").counts.dead_lettered, 3);
-}
-
-#[test]
-fn a_dead_letter_that_nothing_would_store_counts_as_skipped() {
-    let mut world = world_with(with_dead_letters());
-    world
-        .execute(Action::delete_subscription(name("dead")))
-        .unwrap();
-    world.publish_to("g", "a");
-    let job = world.pull_one("q");
-    world.execute(job.settle(Outcome::DeadLetter)).unwrap();
-    let status = world.status("q");
-    assert_eq!(
-        (
-            status.counts.dead_lettered,
-            status.counts.skipped,
-            status.outstanding
-        ),
-        (0, 1, 0)
-    );
 }

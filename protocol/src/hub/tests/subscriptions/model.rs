@@ -1,26 +1,37 @@
-//! Compares a subscription with a naive queue, under random requests, waits and restarts.
+//! Compares a subscription with a naive queue, under random requests, waits, trims and restarts.
 
 use proptest::collection::vec;
+use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::*;
 use crate::log::Time;
+use MessageState::{Dead, Delayed, Leased, Waiting};
 
 const RETENTION_SECONDS: u64 = 60;
 const BACKOFF_SECONDS: [u32; 2] = [0, 7];
+/// The size with which a reason counts without its text. A message counts its group's name too.
+const ITEM_BYTES: usize = 48;
 
 #[derive(Debug, Clone)]
 enum Step {
     /// Publishes this many messages in one transaction, each of this size.
     Publish(usize, usize),
     Pull(u32),
-    /// Settles any delivery so far, with an optional delay in seconds.
-    Settle(Index, Outcome, Option<u32>),
+    /// Settles a recent delivery, with an optional delay in seconds and an optional reason.
+    Settle(Index, Outcome, Option<u32>, Option<String>),
+    /// Replays one dead letter, or all.
+    Replay(Option<Index>),
+    Purge(MessageState),
     WaitSeconds(u64),
+    Trim,
+    /// Starts a copy and serves this many of its reads and writes, so that the next step races with it.
+    StartCopy(usize),
     Restart {
         from_checkpoint: bool,
     },
+    CompareListings,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -30,222 +41,353 @@ fn step() -> impl Strategy<Value = Step> {
         Outcome::DeadLetter,
         Outcome::Renew,
     ]);
+    let sizes = select(vec![0, 0, 0, 0, 100_000, 300_000]);
     prop_oneof![
-        4 => (1..4_usize, select(vec![0, 0, 0, 300_000])).prop_map(|(count, bytes)| Step::Publish(count, bytes)),
-        6 => (1..4_u32).prop_map(Step::Pull),
-        8 => (any::<Index>(), outcome, proptest::option::of(0..9_u32))
-            .prop_map(|(index, outcome, delay)| Step::Settle(index, outcome, delay)),
-        4 => (1..15_u64).prop_map(Step::WaitSeconds),
-        1 => any::<bool>().prop_map(|from_checkpoint| Step::Restart { from_checkpoint }),
+        8 => (1..4_usize, sizes).prop_map(|(count, bytes)| Step::Publish(count, bytes)),
+        12 => (1..4_u32).prop_map(Step::Pull),
+        16 => (any::<Index>(), outcome, option::of(0..9_u32), option::of("[a-z]{0,9}"))
+            .prop_map(|(index, outcome, delay, reason)| Step::Settle(index, outcome, delay, reason)),
+        2 => option::of(any::<Index>()).prop_map(Step::Replay),
+        1 => select(MessageState::ALL.to_vec()).prop_map(Step::Purge),
+        8 => (1..15_u64).prop_map(Step::WaitSeconds),
+        8 => Just(Step::Trim),
+        4 => (0..3_usize).prop_map(Step::StartCopy),
+        3 => any::<bool>().prop_map(|from_checkpoint| Step::Restart { from_checkpoint }),
+        3 => Just(Step::CompareListings),
     ]
-}
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum State {
-    Waiting,
-    LeasedUntil(Time),
-    DueAt(Time),
-    Completed,
-    Dead,
 }
 
 #[derive(Debug)]
 struct Task {
+    /// The number in the message's text. A replayed message keeps it.
+    number: usize,
+    /// The size of the text, in bytes.
+    bytes: usize,
     published_at: Time,
+    /// `None` once the message has ended.
+    state: Option<MessageState>,
+    /// The time at which its lease or delay ends, or at which it died.
+    time: Time,
     attempts: u32,
-    state: State,
+    has_expired: bool,
+    reason: Option<String>,
 }
 
-/// Every message ever published, by number.
-struct NaiveQueue {
+impl Task {
+    fn new(number: usize, bytes: usize, now: Time) -> Self {
+        Self {
+            number,
+            bytes,
+            published_at: now,
+            state: Some(Waiting),
+            time: now,
+            attempts: 0,
+            has_expired: false,
+            reason: None,
+        }
+    }
+
+    fn enter(&mut self, state: MessageState, time: Time) {
+        self.state = Some(state);
+        self.time = time;
+    }
+
+    fn fail(&mut self, deliveries_max: u32, delay: Option<u32>, now: Time) {
+        if self.attempts == deliveries_max {
+            return self.enter(Dead, now);
+        }
+        let delay = delay.unwrap_or(BACKOFF_SECONDS[usize::from(self.attempts > 1)]);
+        self.enter(Delayed, now.plus_seconds(delay.into()));
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        let reason_bytes = self
+            .reason
+            .as_ref()
+            .map_or(0, |text| ITEM_BYTES + text.len());
+        ITEM_BYTES + "g".len() + self.bytes + reason_bytes
+    }
+}
+
+/// A subscription, and the naive queue that it must behave like.
+struct Model {
+    world: World,
+    settings: SubscriptionSettings,
+    /// Every message ever published or replayed, in the order of the queue.
     tasks: Vec<Task>,
-    deliveries_max: u32,
-    outstanding_max: usize,
+    /// Every delivery, with the index of its task.
+    jobs: Vec<(usize, Job)>,
     started_at: Time,
+    completed: u64,
+    skipped: u64,
 }
 
-impl NaiveQueue {
-    fn count(&self, is_counted: impl Fn(State) -> bool) -> u64 {
-        self.tasks
-            .iter()
-            .filter(|task| is_counted(task.state))
-            .count() as u64
-    }
-
-    fn outstanding(&self) -> u64 {
-        self.count(|state| matches!(state, State::LeasedUntil(_) | State::DueAt(_)))
-    }
-
-    /// Returns the numbers of the messages that can be delivered, in order.
-    fn available(&self, now: Time) -> Vec<usize> {
-        let numbers = || 0..self.tasks.len();
-        let due = numbers().filter(
-            |number| matches!(self.tasks[*number].state, State::DueAt(time) if time <= now),
-        );
-        let waiting = numbers().filter(|number| self.tasks[*number].state == State::Waiting);
-        due.chain(waiting.take(self.outstanding_max - self.outstanding() as usize))
+impl Model {
+    /// Returns the indexes of the tasks in `state`.
+    fn indexes(&self, state: MessageState) -> Vec<usize> {
+        let indexes = 0..self.tasks.len();
+        indexes
+            .filter(|index| self.tasks[*index].state == Some(state))
             .collect()
     }
 
-    fn fail(&mut self, number: usize, delay: Option<u32>, now: Time) {
-        let task = &mut self.tasks[number];
-        let delay = delay.unwrap_or(BACKOFF_SECONDS[usize::from(task.attempts > 1)]);
-        let is_last = task.attempts == self.deliveries_max;
-        task.state = if is_last {
-            State::Dead
-        } else {
-            State::DueAt(now.plus_seconds(delay.into()))
-        };
+    /// Returns the indexes of the tasks of which one must be delivered next.
+    fn available(&self) -> Vec<usize> {
+        let outstanding_max = self.settings.outstanding_max as usize;
+        if self.indexes(Leased).len() == outstanding_max {
+            return Vec::new();
+        }
+        let mut due = self.indexes(Delayed);
+        let is_held = outstanding_max == 1 && !due.is_empty();
+        due.retain(|index| self.tasks[*index].time <= self.world.now);
+        if is_held || !due.is_empty() {
+            return due;
+        }
+        self.indexes(Waiting).into_iter().take(1).collect()
     }
 
-    fn expire(&mut self, now: Time) {
-        for number in 0..self.tasks.len() {
-            let is_in_grace = now < self.started_at.plus_ms(ACK_WAIT_MS);
-            if matches!(self.tasks[number].state, State::LeasedUntil(time) if time <= now && !is_in_grace)
-            {
-                self.fail(number, None, now);
+    fn publish(&mut self, count: usize, bytes: usize) {
+        let mut items = Vec::new();
+        for _ in 0..count {
+            let number = self.tasks.len();
+            let text = numbered(number, bytes);
+            items.extend([item("g", &text), item("other", "x")]);
+            self.tasks
+                .push(Task::new(number, text.len(), self.world.now));
+        }
+        self.world
+            .execute(Action::transact(items, Vec::new()))
+            .unwrap();
+    }
+
+    /// A pull may get fewer messages than it asks for, but gets one if any is available.
+    fn pull(&mut self, count_max: u32) {
+        let jobs = self.world.pull("q", count_max);
+        let count = jobs.len();
+        assert!(count <= count_max as usize);
+        assert_eq!(count == 0, self.available().is_empty());
+        for job in jobs {
+            let mut available = self.available().into_iter();
+            let index = available.find(|index| self.tasks[*index].number == number_of(&job));
+            let index = index.expect("a message that is available");
+            let task = &mut self.tasks[index];
+            task.attempts += 1;
+            task.enter(Leased, self.world.now.plus_ms(ACK_WAIT_MS));
+            assert_eq!(job.attempt(), task.attempts);
+            let is_exclusive = task.has_expired && task.attempts == self.settings.deliveries_max;
+            assert!(count == 1 || !is_exclusive);
+            for (other, earlier) in &self.jobs {
+                assert_eq!(earlier.key() == job.key(), *other == index);
+                assert_eq!(earlier.key() < job.key(), *other < index);
             }
-            let task = &mut self.tasks[number];
-            let is_old = task.published_at.plus_seconds(RETENTION_SECONDS) <= now;
-            if is_old && matches!(task.state, State::Waiting | State::DueAt(_)) {
-                task.state = State::Dead;
+            self.jobs.push((index, job));
+        }
+    }
+
+    fn settle(
+        &mut self,
+        pick: Index,
+        outcome: Outcome,
+        delay_seconds: Option<u32>,
+        reason: Option<String>,
+    ) {
+        if self.jobs.is_empty() {
+            return;
+        }
+        let now = self.world.now;
+        let (index, job) = pick.get(&self.jobs[self.jobs.len().saturating_sub(5)..]);
+        let settlement = Settlement {
+            delay_seconds,
+            reason: reason.clone(),
+            ..job.settlement(outcome)
+        };
+        let result = self
+            .world
+            .execute(Action::transact(Vec::new(), vec![settlement]));
+        let task = &mut self.tasks[*index];
+        if task.attempts != job.attempt() || task.state != Some(Leased) {
+            assert_eq!(result, STALE);
+            return;
+        }
+        assert_eq!(result, Ok(CommandOutcome::Executed));
+        task.reason = reason.or(task.reason.take());
+        match outcome {
+            Outcome::Complete => {
+                task.state = None;
+                self.completed += 1;
+            }
+            Outcome::DeadLetter => task.enter(Dead, now),
+            Outcome::Renew => task.enter(Leased, now.plus_ms(ACK_WAIT_MS)),
+            Outcome::Abandon => task.fail(self.settings.deliveries_max, delay_seconds, now),
+        }
+    }
+
+    fn replay(&mut self, pick: Option<Index>) {
+        let mut dead = self.indexes(Dead);
+        let mut chosen = None;
+        if let Some(pick) = pick
+            && !dead.is_empty()
+        {
+            let at = pick.index(dead.len());
+            chosen = Some(BTreeSet::from([keys(&self.world.list(Dead))[at]]));
+            dead = vec![dead[at]];
+        }
+        assert_eq!(self.world.replay(chosen.as_ref()), dead.len() as u64);
+        for index in dead {
+            let old = &mut self.tasks[index];
+            old.state = None;
+            let new = Task::new(old.number, old.bytes, self.world.now);
+            self.tasks.push(new);
+        }
+    }
+
+    fn purge(&mut self, state: MessageState) {
+        let purged = self.indexes(state);
+        assert_eq!(
+            count_of(self.world.execute(purge(state))),
+            purged.len() as u64
+        );
+        for index in purged {
+            self.tasks[index].state = None;
+            self.skipped += 1;
+        }
+    }
+
+    fn start_copy(&mut self, io_count: usize) {
+        self.world.allow_trim();
+        for _ in 0..io_count {
+            self.world.commit_appends();
+            if !self.world.io.is_empty() {
+                self.world.serve_io();
             }
         }
     }
-}
 
-fn number_of(job: &Job) -> usize {
-    job.text().trim_end().parse().unwrap()
+    fn restart(&mut self, from_checkpoint: bool) {
+        if from_checkpoint {
+            self.world.restart_from_checkpoint();
+        } else {
+            self.world.restart();
+        }
+        self.world.commit_all();
+        self.started_at = self.world.now;
+    }
+
+    fn expire(&mut self) {
+        let now = self.world.now;
+        let is_in_grace = now < self.started_at.plus_ms(ACK_WAIT_MS);
+        for task in &mut self.tasks {
+            if task.state == Some(Leased) && task.time <= now && !is_in_grace {
+                task.has_expired = true;
+                task.fail(self.settings.deliveries_max, None, now);
+            }
+            let is_old = task.published_at.plus_seconds(RETENTION_SECONDS) <= now;
+            if is_old && matches!(task.state, Some(Waiting | Delayed)) {
+                task.enter(Dead, now);
+            }
+            if task.state == Some(Dead) && task.time.plus_seconds(RETENTION_SECONDS) <= now {
+                task.state = None;
+                self.skipped += 1;
+            }
+        }
+    }
+
+    fn compare_listings(&self) {
+        for state in MessageState::ALL {
+            let mut listed = Vec::new();
+            for entry in self.world.list_steps(state, 2).unwrap().concat() {
+                let attempts = entry.open.map_or(0, |open| u32::from(open.attempts));
+                listed.push((
+                    number_of(&Job(entry.message.to_message())),
+                    attempts,
+                    entry.reason,
+                ));
+            }
+            let tasks = self
+                .indexes(state)
+                .into_iter()
+                .map(|index| &self.tasks[index]);
+            let expected = tasks.map(|task| (task.number, task.attempts, task.reason.clone()));
+            assert_eq!(listed, Vec::from_iter(expected), "{state:?}");
+        }
+    }
+
+    fn compare_status(&self) {
+        let status = self.world.status("q");
+        assert_eq!(
+            [status.waiting, status.leased, status.delayed, status.dead],
+            MessageState::ALL.map(|state| self.indexes(state).len() as u64)
+        );
+        assert_eq!(status.counts.completed, self.completed);
+        assert_eq!(status.counts.skipped, self.skipped);
+        assert_eq!(status.lost, 0);
+        let stored = self.tasks.iter().filter(|task| task.state.is_some());
+        assert_eq!(
+            status.backlog_bytes as usize,
+            stored.map(Task::backlog_bytes).sum::<usize>()
+        );
+        let oldest = self.tasks.iter().find(|task| task.state == Some(Waiting));
+        assert_eq!(status.oldest_waiting, oldest.map(|task| task.published_at));
+
+        let stored = self.world.stored_pages();
+        let in_use = self.world.pages_in_use();
+        assert!(in_use.iter().all(|id| stored.contains(id)));
+        assert!(
+            stored == in_use || !self.world.hub.is_idle(),
+            "an orphan stays"
+        );
+    }
+
+    fn apply(&mut self, step: Step) {
+        match step {
+            Step::Publish(count, bytes) => self.publish(count, bytes),
+            Step::Pull(count_max) => self.pull(count_max),
+            Step::Settle(pick, outcome, delay, reason) => self.settle(pick, outcome, delay, reason),
+            Step::Replay(pick) => self.replay(pick),
+            Step::Purge(state) => self.purge(state),
+            Step::WaitSeconds(seconds) => self.world.pass_ms(seconds * 1_000),
+            Step::Trim => self.world.trim(),
+            Step::StartCopy(io_count) => self.start_copy(io_count),
+            Step::Restart { from_checkpoint } => self.restart(from_checkpoint),
+            Step::CompareListings => self.compare_listings(),
+        }
+        self.expire();
+        self.compare_status();
+    }
 }
 
 fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
-    let mut world = World::new();
-    world.create(
-        "dead",
-        SubscriptionSettings {
-            outstanding_max: 1_000,
-            ..over("dead")
-        },
-    );
-    let backoff_seconds = BACKOFF_SECONDS.to_vec();
-    let retention_seconds = RETENTION_SECONDS as u32;
     let settings = SubscriptionSettings {
         deliveries_max,
         outstanding_max,
-        backoff_seconds,
-        retention_seconds,
-        ..with_dead_letters()
+        backoff_seconds: BACKOFF_SECONDS.to_vec(),
+        retention_seconds: RETENTION_SECONDS as u32,
+        ..over("g")
     };
-    world.create("q", settings);
-    let mut queue = NaiveQueue {
+    let mut model = Model {
+        world: world_with(settings.clone()),
+        settings,
         tasks: Vec::new(),
-        deliveries_max,
-        outstanding_max: outstanding_max as usize,
-        started_at: world.now,
+        jobs: Vec::new(),
+        started_at: START,
+        completed: 0,
+        skipped: 0,
     };
-    let mut jobs: Vec<Job> = Vec::new();
+    // Its messages are copied in the same passes over the log.
+    model.world.create("bystander", over("other"));
     for step in steps {
-        let now = world.now;
-        let lease_end = world.now.plus_ms(ACK_WAIT_MS);
-        match step {
-            Step::Publish(count, bytes) => {
-                let texts = (queue.tasks.len()..)
-                    .take(count)
-                    .map(|number| format!("{number}{}", " ".repeat(bytes)));
-                let items = texts
-                    .flat_map(|text| [item("g", &text), item("other", "x")])
-                    .collect();
-                world.execute(Action::transact(items, Vec::new())).unwrap();
-                queue.tasks.extend((0..count).map(|_| Task {
-                    published_at: now,
-                    attempts: 0,
-                    state: State::Waiting,
-                }));
-            }
-            Step::Pull(count_max) => {
-                // A pull may get fewer messages than it asks for, but gets one if any is available.
-                let available = queue.available(now);
-                let pulled = world.pull("q", count_max);
-                let numbers: Vec<usize> = pulled.iter().map(number_of).collect();
-                assert!(
-                    available.starts_with(&numbers) && numbers.len() <= count_max as usize,
-                    "{numbers:?} {available:?}"
-                );
-                assert_eq!(numbers.is_empty(), available.is_empty());
-                for job in &pulled {
-                    let task = &mut queue.tasks[number_of(job)];
-                    (task.attempts, task.state) =
-                        (task.attempts + 1, State::LeasedUntil(lease_end));
-                    assert_eq!(job.attempt(), task.attempts);
-                }
-                jobs.extend(pulled);
-            }
-            Step::Settle(index, outcome, delay_seconds) if !jobs.is_empty() => {
-                let job = index.get(&jobs[jobs.len().saturating_sub(5)..]);
-                let number = number_of(job);
-                let settlement = Settlement {
-                    delay_seconds,
-                    ..job.settlement(outcome)
-                };
-                let task = &mut queue.tasks[number];
-                let is_current =
-                    task.attempts == job.attempt() && matches!(task.state, State::LeasedUntil(_));
-                let result = world.execute(Action::transact(Vec::new(), vec![settlement]));
-                assert_eq!(
-                    result,
-                    if is_current {
-                        Ok(CommandOutcome::Executed)
-                    } else {
-                        STALE
-                    }
-                );
-                match outcome {
-                    _ if !is_current => {}
-                    Outcome::Complete => task.state = State::Completed,
-                    Outcome::DeadLetter => task.state = State::Dead,
-                    Outcome::Renew => task.state = State::LeasedUntil(lease_end),
-                    Outcome::Abandon => queue.fail(number, delay_seconds, now),
-                }
-            }
-            Step::Settle(..) => {}
-            Step::WaitSeconds(seconds) => world.pass_ms(seconds * 1_000),
-            Step::Restart { from_checkpoint } => {
-                if from_checkpoint {
-                    world.restart_from_checkpoint()
-                } else {
-                    world.restart()
-                }
-                world.commit_all();
-                queue.started_at = now;
-            }
-        }
-        queue.expire(world.now);
-        let status = world.status("q");
-        let expected = [State::Waiting, State::Completed, State::Dead]
-            .map(|state| queue.count(|other| other == state));
-        assert_eq!(
-            [
-                status.waiting,
-                status.counts.completed,
-                status.counts.dead_lettered
-            ],
-            expected
-        );
-        assert_eq!(
-            (status.outstanding, status.counts.skipped),
-            (queue.outstanding(), 0)
-        );
+        model.apply(step);
     }
-    let pulls = std::iter::repeat_with(|| world.pull("dead", 100))
-        .take_while(|letters| !letters.is_empty());
-    let mut dead: Vec<usize> = pulls.flatten().map(|letter| number_of(&letter)).collect();
-    dead.sort_unstable();
-    assert_eq!(
-        dead,
-        (0..queue.tasks.len())
-            .filter(|number| queue.tasks[*number].state == State::Dead)
-            .collect::<Vec<_>>()
-    );
+    model.apply(Step::Trim);
+    model.compare_listings();
+    for state in MessageState::ALL {
+        model.apply(Step::Purge(state));
+    }
+    model
+        .world
+        .execute(Action::delete_subscription(name("bystander")))
+        .unwrap();
+    assert_eq!(model.world.swept_page_count(), 0);
 }
 
 proptest! {
@@ -256,7 +398,7 @@ proptest! {
     fn a_subscription_behaves_like_a_naive_queue(
         deliveries_max in 1..4_u32,
         outstanding_max in 1..6_u32,
-        steps in vec(step(), 0..100),
+        steps in vec(step(), 0..150),
     ) {
         run(deliveries_max, outstanding_max, steps);
     }

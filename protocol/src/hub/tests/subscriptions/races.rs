@@ -1,19 +1,8 @@
 //! Races between the leader's records and those of requests and of other gateways. The log's order decides
 //! each.
 
-use super::super::cluster::{A, B, Cluster};
 use super::*;
-use crate::log::{HistoryRecord, SubscriptionChange, SubscriptionRecord};
-
-/// Returns two gateways with the subscription `q`. `A` is the leader.
-fn cluster() -> Cluster {
-    let mut cluster = Cluster::new(2);
-    assert_eq!(
-        cluster.execute(B, put("q", over("g"), SubscriptionStart::New)),
-        CREATED
-    );
-    cluster
-}
+use crate::log::{HistoryRecord, SubscriptionChange};
 
 fn pull_one(cluster: &mut Cluster, node: usize) -> Job {
     let pull = cluster[node].start_pull("q", 1);
@@ -112,6 +101,48 @@ fn a_pull_fails_if_its_subscription_is_missing_or_deleted_or_its_record_is_not_s
 }
 
 #[test]
+fn a_pull_fails_and_takes_no_attempt_if_its_producer_is_fenced_before_or_while_it_waits() {
+    let mut world = world_with(over("g"));
+    let start_as = |world: &mut World, producer| {
+        let request = world.pull_request("q", 1);
+        let id = world.submit_pull(PullRequest {
+            producer,
+            ..request
+        });
+        world.commit_all();
+        id
+    };
+    let old = fence(&mut world);
+    let waiting = start_as(&mut world, old);
+    let new = fence(&mut world);
+    world.publish_to("g", "a");
+    let late = start_as(&mut world, old);
+    for pull in [waiting, late] {
+        assert_eq!(world.pull_results[&pull], Err(CommandError::ProducerFenced));
+    }
+    let current = start_as(&mut world, new);
+    assert_eq!(summaries(&world.pulled(current).unwrap()), ["a/1"]);
+}
+
+#[test]
+fn a_delivery_that_was_planned_before_a_purge_delivers_nothing() {
+    let mut cluster = cluster();
+    let pull = cluster[B].start_pull("q", 1);
+    cluster.commit_all();
+    cluster[A].command(send_action(to_group("g"), "purged"));
+    cluster.store_next_append(A);
+    cluster.catch_up_all();
+    let command = cluster[B].command(purge(MessageState::Waiting));
+    cluster.store_next_append(B);
+    assert_eq!(cluster.store_next_append(A), ["assigned 1"]);
+    cluster
+        .execute(A, send_action(to_group("g"), "new"))
+        .unwrap();
+    assert_eq!(count_of(cluster[B].command_results[&command]), 1);
+    assert_eq!(summaries(&cluster[B].pulled(pull).unwrap()), ["new/1"]);
+}
+
+#[test]
 fn records_for_a_deleted_subscription_do_not_affect_a_new_one_of_the_same_name() {
     let mut world = world_with(over("g"));
     let alice = world.open("alice");
@@ -127,6 +158,7 @@ fn records_for_a_deleted_subscription_do_not_affect_a_new_one_of_the_same_name()
         name: name("q"),
         settings: None,
         start: SubscriptionStart::New,
+        replaces: None,
     };
     world.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
         deletion,
@@ -229,6 +261,7 @@ impl World {
             name: name(subscription),
             settings: Some(over("g")),
             start,
+            replaces: None,
         };
         self.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
             change,

@@ -1,17 +1,19 @@
 //! The checkpoint parts in `protocol/tests/fixtures`. Neighbouring fields have different values, so
 //! that a swap shows.
 
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    DeliveryId, EndedStream, OpenStream, PresenceKind, PresenceNotification, ProducerEpoch,
-    Refusal, RequestDigest, Rules, Stream, SubscriptionSettings, TokenExpiry,
+    DeliveryId, EndedStream, Extent, ExtentId, MessageKey, OpenStream, PageId, PresenceKind,
+    PresenceNotification, ProducerEpoch, Refusal, RequestDigest, Rules, Stream,
+    SubscriptionSettings, TokenExpiry,
 };
 use crate::wire::{
     Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
-    StreamOptions, StreamPart, SubscriptionName,
+    StreamOptions, StreamPart, SubscriptionName, WorkerName,
 };
 
 #[test]
@@ -168,16 +170,10 @@ pub(super) fn hub() -> HubCheckpoint {
             deletions: [("a".to_owned(), 7)].into(),
             last_message: 8,
             earlier_deletions: [(9, "b".to_owned())].into(),
-            ended_epochs: [(10, 11)].into(),
-            downtimes: vec![Downtime {
-                offset: 12,
-                end: 13,
-                duration_ms: 14,
-            }],
         }),
         producers: vec![ProducerEpoch {
             name_hash: 9,
-            offset: 4,
+            serial: 4,
         }],
         counts: PublishCounts {
             published: 8,
@@ -194,38 +190,57 @@ pub(super) fn hub() -> HubCheckpoint {
             start_offset: Offset(3),
             next_number: 4,
         }],
-        subscriptions: vec![subscription()],
+        subscriptions: Some(SubscriptionsCheckpoint {
+            all: vec![subscription()],
+            sealed_at: Offset(10),
+            page_barrier: Offset(11),
+        }),
+        starts: vec![Start {
+            offset: Offset(12),
+            time: Time(13),
+            shift: 14,
+            downtime_ms: 15,
+            ended_epoch_prefix: Some(16),
+        }],
     }
 }
 
-fn subscription() -> SubscriptionCheckpoint {
-    let open = |state| OpenMessage {
-        delivery: DeliveryId {
-            epoch_prefix: 0,
-            message: place(5),
-            lease: Offset(6),
-        },
-        attempts: 2,
+pub(super) fn subscription() -> SubscriptionCheckpoint {
+    let open = |cause| OpenMessage {
+        serial: 1,
         published_at: Time(3),
+        time: Time(9),
         bytes: 4,
-        connection_id: Some(ConnectionId::new("c")),
-        state,
+        attempts: 2,
+        has_expired: true,
+        cause,
+        reason: Some(ReasonRef {
+            offset: Offset(5),
+            part: 6,
+            bytes: NonZeroU16::new(7).unwrap(),
+        }),
     };
-    let states = [
-        OpenState::Leased { until: Time(9) },
-        OpenState::Backoff { until: Time(9) },
-        OpenState::Dead(DeadReason::Rejected),
-        OpenState::Dead(DeadReason::DeliveriesExceeded),
-        OpenState::Dead(DeadReason::Expired),
-    ];
+    let key = MessageKey {
+        epoch_prefix: 3,
+        serial: 4,
+        part: 5,
+    };
+    let lease = Lease {
+        origin: place(5),
+        message: open(None),
+        is_exclusive: true,
+        connection_id: Some(ConnectionId::new("c")),
+        worker: Some(WorkerName::new("w").unwrap()),
+    };
     SubscriptionCheckpoint {
         name: SubscriptionName::new("q").unwrap(),
         settings: SubscriptionSettings::default(),
         created: Offset(1),
         previous: Offset(6),
-        cursor: place(7),
-        newest: place(8),
-        waiting: 2,
+        earlier_retention: EarlierRetention {
+            before: Offset(7),
+            seconds: 8,
+        },
         counts: SubscriptionCounts {
             received: 1,
             delivered: 2,
@@ -234,15 +249,54 @@ fn subscription() -> SubscriptionCheckpoint {
             dead_lettered: 5,
             skipped: 6,
             expired_leases: 7,
+            replayed: 8,
         },
-        open: states.map(open).to_vec(),
+        backlog: backlog(),
+        leases: [(DeliveryId { key, lease: 6 }, lease)].into(),
+        delayed: [(place(6), open(None))].into(),
+        dead: [
+            (place(2), open(Some(DeathCause::Rejected))),
+            (place(3), open(Some(DeathCause::DeliveriesExceeded))),
+            (place(4), open(Some(DeathCause::Expired))),
+        ]
+        .into(),
         workers: vec![Worker {
             joined: Offset(2),
             boot: BootId(3),
             connection_id: None,
             credit: 4,
             bytes_max: 5,
+            name: Some(WorkerName::new("w").unwrap()),
+            producer: Some(ProducerEpoch {
+                name_hash: 6,
+                serial: 7,
+            }),
         }],
+    }
+}
+
+fn backlog() -> BacklogCheckpoint {
+    let extent = |first, page| Extent {
+        id: ExtentId {
+            first: place(first),
+            last: place(first + 5),
+            page,
+        },
+        stored_bytes: 9,
+        waiting: 2,
+        waiting_bytes: 3,
+        open_bytes: 4,
+    };
+    let page = PageId {
+        planned_at: Offset(10),
+        boot: BootId(11),
+        number: 12,
+    };
+    BacklogCheckpoint {
+        cursor: place(7),
+        first_published_at: Time(8),
+        extents: vec![extent(2, Some(page)), extent(8, None)],
+        lost: vec![place(2)],
     }
 }
 
@@ -326,7 +380,7 @@ fn session() -> SessionCheckpoint {
         },
         producer: Some(ProducerEpoch {
             name_hash: 9,
-            offset: 300,
+            serial: 300,
         }),
         unconfirmed: vec![(Offset(300), key(1)), (Offset(302), key(2))],
         invocations: vec![key(3)],

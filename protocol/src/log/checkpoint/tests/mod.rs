@@ -279,10 +279,13 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
         requests,
         chunk_offsets,
         vec(node(), 0..3),
+        option::of(subscriptions()),
+        vec(start(), 0..3),
     );
     parts.prop_map(
-        |(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
-            subscriptions: Vec::new(),
+        |(time, proposers, requests, chunk_offsets, nodes, subscriptions, starts)| HubCheckpoint {
+            subscriptions,
+            starts,
             history: HistoryCheckpoint::default(),
             chunk_hashes: (0..u64::from(CHUNKS))
                 .filter(|_| !nodes.is_empty())
@@ -300,6 +303,67 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             rules: Default::default(),
         },
     )
+}
+
+fn start() -> impl Strategy<Value = Start> {
+    any::<([u64; 4], Option<u64>)>().prop_map(
+        |([offset, time, shift, downtime_ms], ended_epoch_prefix)| Start {
+            offset: Offset(offset),
+            time: Time(time),
+            shift,
+            downtime_ms,
+            ended_epoch_prefix,
+        },
+    )
+}
+
+fn open_message() -> impl Strategy<Value = OpenMessage> {
+    let causes = vec![
+        DeathCause::Rejected,
+        DeathCause::DeliveriesExceeded,
+        DeathCause::Expired,
+    ];
+    let reason = (any::<(u64, u16)>(), 1_u16..).prop_map(|((offset, part), bytes)| ReasonRef {
+        offset: Offset(offset),
+        part,
+        bytes: bytes.try_into().unwrap(),
+    });
+    (
+        any::<([u64; 3], u32, u8, bool)>(),
+        option::of(select(causes)),
+        option::of(reason),
+    )
+        .prop_map(
+            |(([serial, published_at, time], bytes, attempts, has_expired), cause, reason)| {
+                OpenMessage {
+                    serial,
+                    published_at: Time(published_at),
+                    time: Time(time),
+                    bytes,
+                    attempts,
+                    has_expired,
+                    cause,
+                    reason,
+                }
+            },
+        )
+}
+
+fn subscriptions() -> impl Strategy<Value = SubscriptionsCheckpoint> {
+    let place = any::<u64>().prop_map(|offset| MessageRef::at(Offset(offset)));
+    let subscription = prop::collection::btree_map(place, open_message(), 0..4).prop_map(|dead| {
+        SubscriptionCheckpoint {
+            dead,
+            ..fixtures::subscription()
+        }
+    });
+    (vec(subscription, 0..3), any::<(u64, u64)>()).prop_map(|(all, (sealed_at, page_barrier))| {
+        SubscriptionsCheckpoint {
+            all,
+            sealed_at: Offset(sealed_at),
+            page_barrier: Offset(page_barrier),
+        }
+    })
 }
 
 fn node() -> impl Strategy<Value = NodeCheckpoint> {

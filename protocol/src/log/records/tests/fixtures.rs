@@ -1,8 +1,7 @@
 //! The records in `protocol/tests/fixtures/records.txt`.
 
 use super::*;
-use crate::log::MessageRef;
-use crate::wire::{ErrorName, Outcome, StreamError, StreamId, StreamOptions, SubscriptionName};
+use crate::wire::{ErrorName, StreamError, StreamId, StreamOptions};
 
 /// Returns each fixture's name and the record that it encodes.
 pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
@@ -26,7 +25,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         extension_records(),
         history_records(),
         stream_records(),
-        subscription_records(),
+        subscriptions::expected_records(),
     ]
     .concat()
 }
@@ -593,7 +592,7 @@ fn extension_records() -> Vec<(&'static str, Record)> {
     };
     let producer = Some(ProducerEpoch {
         name_hash,
-        offset: 300,
+        serial: 300,
     });
     let ack_floor = |session, expired| AckFloor {
         session: Offset(session),
@@ -826,136 +825,6 @@ fn stream_records() -> Vec<(&'static str, Record)> {
             ),
         ),
     ]
-}
-
-fn subscription_records() -> Vec<(&'static str, Record)> {
-    let plain_record = |body| fixture_record(2, 1, None, None, body);
-    let name = || SubscriptionName::new("q").unwrap();
-    let c1 = || ConnectionId::new("c-1");
-    let settings = SubscriptionSettings {
-        groups: vec!["jobs.*".to_owned()],
-        ack_wait_seconds: 300,
-        deliveries_max: 3,
-        backoff_seconds: vec![30, 120],
-        outstanding_max: 64,
-        dead_letter_group: Some(group_name("dead")),
-        retention_seconds: 600,
-        backlog_max: Some(1_000),
-        backlog_bytes_max: 4_096,
-        on_backlog_full: BacklogPolicy::Skip,
-    };
-    let change = |settings, start| {
-        Body::Subscription(SubscriptionRecord::Changed(Box::new(SubscriptionChange {
-            name: name(),
-            settings,
-            start,
-        })))
-    };
-    let origin = MessageRef {
-        offset: Offset(17),
-        part: 2,
-    };
-    let previous = Offset(300);
-    let messages = vec![QueuedMessage {
-        origin,
-        published_at: Time(1_000),
-        attempt: 2,
-        group: group_name("jobs.a"),
-        user_id: Some(UserId::new("ada")),
-        payload: Payload {
-            kind: PayloadKind::Text,
-            bytes: "hi".into(),
-        },
-        metadata: Metadata::new([("k", "v")]).unwrap(),
-    }];
-    let cursor = origin.next();
-    let assigned = Assigned {
-        subscription: name(),
-        previous,
-        epoch_prefix: 0xab,
-        wait_seconds: 30,
-        messages,
-        cursor,
-    };
-    let advanced = Box::new(Advanced {
-        subscription: name(),
-        previous,
-        expired_through: Time(2_000),
-        ended: vec![origin],
-        cursor,
-    });
-    let delivery = DeliveryId {
-        epoch_prefix: 0xab,
-        message: origin,
-        lease: Offset(40),
-    };
-    let settlements = vec![Settlement {
-        subscription: name(),
-        delivery,
-        outcome: Outcome::Abandon,
-        delay_seconds: Some(60),
-    }];
-    let join = WorkerChange::Join {
-        subscription: name(),
-        connection_id: Some(c1()),
-        credit: 8,
-        bytes_max: 1_024,
-    };
-    let bodies = [
-        (
-            "subscription",
-            change(Some(settings.clone()), SubscriptionStart::After(Offset(7))),
-        ),
-        (
-            "subscription-first",
-            change(Some(settings), SubscriptionStart::First),
-        ),
-        ("subscription-deleted", change(None, SubscriptionStart::New)),
-        (
-            "worker-join",
-            Body::Subscription(SubscriptionRecord::Worker(join)),
-        ),
-        (
-            "worker-unsubscribe",
-            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Unsubscribe {
-                subscription: name(),
-                connection_id: c1(),
-            })),
-        ),
-        (
-            "worker-leave",
-            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Leave {
-                subscription: name(),
-                worker: previous,
-            })),
-        ),
-        (
-            "assigned",
-            Body::Subscription(SubscriptionRecord::Assigned(Box::new(assigned))),
-        ),
-        (
-            "advanced",
-            Body::Subscription(SubscriptionRecord::Advanced(advanced.clone())),
-        ),
-        (
-            "transaction-dead-letters",
-            Body::Message(MessageRecord::Transaction(Transaction {
-                advanced: Some(advanced),
-                ..Transaction::default()
-            })),
-        ),
-        (
-            "transaction-settlement",
-            Body::Message(MessageRecord::Transaction(Transaction {
-                settlements,
-                ..Transaction::default()
-            })),
-        ),
-    ];
-    bodies
-        .into_iter()
-        .map(|(name, body)| (name, plain_record(body)))
-        .collect()
 }
 
 pub(super) fn fixture_record(

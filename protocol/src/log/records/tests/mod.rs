@@ -6,12 +6,13 @@ use proptest::prelude::*;
 use super::*;
 use crate::filter::Filter;
 use crate::log::tests::{check, replace};
-use crate::log::{BootId, Offset};
+use crate::log::{BootId, DeathCause, Offset};
 use crate::wire::{Metadata, Outcome, Payload, PayloadKind, Subprotocol, UserId};
 use strategies::record;
 
 mod fixtures;
 mod strategies;
+mod subscriptions;
 
 const END_REASONS: [EndReason; 7] = [
     EndReason::ClientClosed,
@@ -123,7 +124,12 @@ fn stored_numbers_never_change() {
         Refusal::TooManyPermissionEntries,
         Refusal::TooManyGroups,
     ]);
-    assert_numbered_in_order(&[BacklogPolicy::Refuse, BacklogPolicy::Skip]);
+    assert_numbered_in_order(&MessageState::ALL);
+    assert_numbered_in_order(&[
+        DeathCause::Rejected,
+        DeathCause::DeliveriesExceeded,
+        DeathCause::Expired,
+    ]);
     assert_numbered_in_order(&[
         PresenceKind::Joined,
         PresenceKind::Left,
@@ -152,6 +158,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "presence notifications",
         "log starts",
         "producer epochs",
+        "purges of subscriptions",
         "reports",
         "disconnect notifications",
         "permissions revoked",
@@ -160,13 +167,10 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sessions ended",
         "sessions released",
         "stream ends",
+        "upkeep of backlogs",
         "workers left",
     ];
-    let draining = [
-        "deliveries to workers",
-        "settlements and dead letters",
-        "workers joined",
-    ];
+    let draining = ["deliveries to workers", "settlements", "workers joined"];
     assert_eq!(names_of(ReserveClass::Worker), draining.into());
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(
@@ -246,11 +250,12 @@ fn the_error_names_the_invalid_value() {
             "unknown enum variant 3",
         ),
         (
-            "subscription",
-            b"\x19\x10\x00\x01",
-            b"\x19\x10\x00\x02",
-            "unknown enum variant 2",
+            "purged",
+            b"q\x82\x00\x03",
+            b"q\x82\x00\x04",
+            "unknown enum variant 4",
         ),
+        ("worker-join", b"\x63w-1", b"\x60", "invalid worker"),
         ("worker-leave", b"\x61q", b"\x61-", "invalid subscription"),
         ("node-started", b"gw-1", b"gw 1", "invalid node"),
         (

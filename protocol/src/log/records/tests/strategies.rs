@@ -8,8 +8,8 @@ use super::*;
 
 pub(super) fn record() -> impl Strategy<Value = Record> {
     let producer =
-        any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
-    let body = prop_oneof![3 => body(), 1 => extension_body()];
+        any::<(u64, u64)>().prop_map(|(name_hash, serial)| ProducerEpoch { name_hash, serial });
+    let body = prop_oneof![3 => body(), 1 => extension_body(), 1 => subscriptions::body()];
     (
         key(),
         any::<u64>(),
@@ -407,7 +407,7 @@ fn opened() -> impl Strategy<Value = Opened> {
     )
 }
 
-fn published() -> impl Strategy<Value = Published> {
+pub(super) fn published() -> impl Strategy<Value = Published> {
     let kind = select(vec![
         PayloadKind::Text,
         PayloadKind::Json,
@@ -445,11 +445,11 @@ fn published() -> impl Strategy<Value = Published> {
         )
 }
 
-fn connection_id() -> impl Strategy<Value = ConnectionId> {
+pub(super) fn connection_id() -> impl Strategy<Value = ConnectionId> {
     any::<String>().prop_map(|id| ConnectionId::new(&id))
 }
 
-fn group() -> impl Strategy<Value = GroupName> {
+pub(super) fn group() -> impl Strategy<Value = GroupName> {
     any::<String>().prop_filter_map("a blank group", |name| GroupName::new(&name).ok())
 }
 

@@ -10,5 +10,5 @@ mod runner;
 pub mod send;
 mod target;
 
-pub use output::escape_controls;
+pub use output::{escape_controls, json_line, print_notice};
 pub use target::{Gateway, parse_gateway};

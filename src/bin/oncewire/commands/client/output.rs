@@ -37,7 +37,11 @@ pub fn payload_text(message: &Message) -> Cow<'_, str> {
 /// Returns the JSON text in which the gateway sent `message`, on one line and with its control
 /// characters escaped. The text is not parsed, so large numbers keep their digits.
 pub fn frame_line(message: &Message) -> String {
-    let json = String::from_utf8_lossy(message.frame());
+    json_line(&String::from_utf8_lossy(message.frame()))
+}
+
+/// Returns equivalent JSON on one line, with its control characters escaped.
+pub fn json_line(json: &str) -> String {
     // In valid JSON, line breaks and tabs appear only between tokens, where a space is equivalent.
     // Other control characters appear only in strings, where an escape is equivalent.
     escape_controls(&json.replace(['\n', '\r', '\t'], " "))

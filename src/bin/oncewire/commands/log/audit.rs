@@ -89,14 +89,16 @@ fn format_subscription(status: &SubscriptionStatus) -> String {
     let SubscriptionStatus {
         name,
         waiting,
-        outstanding,
+        leased,
+        delayed,
+        dead,
         counts,
         ..
     } = status;
     format!(
-        "\n  subscription {name}: received {}, waiting {waiting}, outstanding {outstanding}, completed {}, \
-         deadLettered {}, skipped {}",
-        counts.received, counts.completed, counts.dead_lettered, counts.skipped
+        "\n  subscription {name}: received {}, waiting {waiting}, leased {leased}, delayed {delayed}, \
+         dead {dead}, completed {}, replayed {}, skipped {}",
+        counts.received, counts.completed, counts.replayed, counts.skipped
     )
 }
 

@@ -13,7 +13,7 @@ use oncewire::store::{
 };
 use oncewire_protocol::wire::HubName;
 
-use super::fold::fold_hub;
+use super::fold::verify_hub;
 use super::record_kinds::KindCounts;
 use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print};
@@ -39,34 +39,31 @@ pub(super) fn run(
     }
 }
 
-/// Checks that a hub's log can be folded. `report` is the result of an earlier `OfflineStore::scan` of the
-/// hub's files.
+/// Checks that a hub's log can be folded, and that its subscriptions have all their messages. `report` is the
+/// result of an earlier `OfflineStore::scan` of the hub's files.
 ///
-/// Returns a summary line and an optional error message:
-///
-/// - If `report` already lists damage, the fold is skipped. The summary says `damaged`, and there is no
-///   message, because the caller prints the problems in `report`.
-/// - If the fold fails, the summary says `damaged`, and the message says why.
-/// - Otherwise the summary says `ok`, and there is no message.
-fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) -> (String, Option<String>) {
+/// Returns a summary line, and the problems that `report` does not list.
+fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) -> (String, Vec<String>) {
     let records = HumanCount(record_count(report));
     let checkpoints = HumanCount(report.checkpoints);
     let summary = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
-    if !report.problems.is_empty() {
-        return (format!("{summary}: damaged"), None);
+    let damaged = format!("{summary}: damaged");
+    if report.epoch.is_none() {
+        return (damaged, Vec::new());
     }
-    match block_on(fold_hub(&store.log(hub, report))) {
-        Ok(folded) => (
-            format!(
-                "{summary}, {} sessions: ok",
-                HumanCount(folded.session_count() as u64)
-            ),
-            None,
+    // Fold even if segments are damaged: if they are older than the checkpoints, they cost only messages.
+    let is_intact = report.problems.is_empty();
+    match block_on(verify_hub(hub, &store.log(hub, report))) {
+        Ok((sessions, losses)) if is_intact && losses.is_empty() => {
+            let sessions = HumanCount(sessions);
+            (format!("{summary}, {sessions} sessions: ok"), Vec::new())
+        }
+        Ok((_, losses)) => (damaged, losses),
+        Err(error) if is_intact => (
+            damaged,
+            vec![format!("the checkpoints of hub {hub}: {error}")],
         ),
-        Err(error) => (
-            format!("{summary}: damaged"),
-            Some(format!("the checkpoints of hub {hub}: {error}")),
-        ),
+        Err(_) => (damaged, Vec::new()),
     }
 }
 
@@ -152,7 +149,8 @@ fn request_backup(directory: &Path, destination: &Path) -> anyhow::Result<Vec<Hu
 /// Reads the files of the hub `hub_filter`, or of all hubs. Fails if any hub is damaged.
 ///
 /// - Without `should_fold` (`log inspect`), prints a description of each hub's files.
-/// - With `should_fold` (`log verify`), also folds each hub's log, and prints only a summary and any damage.
+/// - With `should_fold` (`log verify`), also folds each hub's log and reads its backlogs, and prints only a
+///   summary and any damage.
 fn scan_hubs(
     directory: &Path,
     hub_filter: Option<&HubName>,
@@ -172,16 +170,16 @@ fn scan_hubs(
             ScanItem::Progress(bytes) => progress.inc(bytes),
             ScanItem::Checkpoint(..) => {}
         });
-        let (summary, error) = if should_fold {
+        let (summary, more_problems) = if should_fold {
             verify(&store, hub, &report)
         } else {
-            (describe(hub, &kinds, &report), None)
+            (describe(hub, &kinds, &report), Vec::new())
         };
         let problems: Vec<_> = report
             .problems
             .iter()
             .map(ToString::to_string)
-            .chain(error)
+            .chain(more_problems)
             .collect();
         damage_count += problems.len();
         progress.suspend(|| {
@@ -199,7 +197,7 @@ fn scan_hubs(
     Ok(())
 }
 
-/// Describes a hub's epoch, checkpoints, records and segments.
+/// Describes a hub's epoch, checkpoints, pages, records and segments.
 fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
     let verdict = if report.problems.is_empty() {
         "ok"
@@ -229,6 +227,12 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
         HumanCount(report.checkpoints),
         HumanBytes(report.checkpoint_bytes),
         HumanBytes(report.meta_file_bytes)
+    );
+    let _ = write!(
+        text,
+        "\n  pages of subscriptions: {}, {}",
+        HumanCount(report.pages),
+        HumanBytes(report.page_bytes)
     );
     let _ = write!(
         text,

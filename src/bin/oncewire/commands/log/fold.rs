@@ -1,15 +1,18 @@
 //! Restores a hub and folds its log as a gateway does at its start, without serving the hub.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::stream::StreamExt;
-use oncewire::engine::restore;
+use indicatif::HumanCount;
+use oncewire::engine::{lost_extents, restore};
 use oncewire::store::LogReader;
 use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
+use oncewire_protocol::wire::HubName;
 use tokio::time::timeout;
 
 use crate::progress;
@@ -48,6 +51,38 @@ pub(super) async fn fold_hub(log: &dyn LogReader) -> anyhow::Result<Hub> {
     })
     .await?;
     Ok(hub)
+}
+
+/// Folds a hub's log, and reads the backlogs of its subscriptions. Returns the number of sessions, and a text for
+/// each subscription that has lost messages.
+///
+/// # Errors
+/// Fails as [`fold_hub`] does, or if the store does not respond.
+pub(super) async fn verify_hub(
+    name: &HubName,
+    log: &dyn LogReader,
+) -> anyhow::Result<(u64, Vec<String>)> {
+    let mut hub = fold_hub(log).await?;
+    let extents = lost_extents(&hub, log).await?;
+    if !extents.is_empty() {
+        // A running gateway may only have moved or finished those messages.
+        hub = fold_hub(log).await?;
+    }
+    let mut counts = BTreeMap::new();
+    for (subscription, extent) in extents {
+        if let Some(count) = hub.backlogs().message_count_in(&subscription, extent) {
+            *counts.entry(subscription).or_insert(0u64) += count;
+        }
+    }
+    let mut losses = Vec::new();
+    for (subscription, count) in counts {
+        losses.push(format!(
+            "lost messages of subscription {subscription}: {}. Restore a backup, or give them up on the running \
+             gateway with `oncewire subscription purge {subscription} --hub {name} --state lost`",
+            HumanCount(count.max(1))
+        ));
+    }
+    Ok((hub.session_count() as u64, losses))
 }
 
 /// Calls `on_record` for each record from `from` up to the current end of the log, and possibly for some that

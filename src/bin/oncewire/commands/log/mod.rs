@@ -26,7 +26,8 @@ const NEW_EPOCH_MESSAGE: &str = "empty, in a new epoch; earlier sessions can't r
 pub enum LogCommand {
     /// Show the stored hubs with their segments, records and checkpoints.
     Inspect(HubsArgs),
-    /// Check that a gateway could start from the stored data. The exit code is 1 if the data is damaged.
+    /// Check that a gateway could start from the stored data, and that subscriptions have all their messages. The
+    /// exit code is 1 if the data is damaged.
     Verify(HubsArgs),
     /// Delete the hubs' data and end all their sessions.
     #[command(
@@ -174,7 +175,7 @@ fn data_directory(
 enum Operation {
     /// Summarises each hub's contents.
     Inspect,
-    /// Folds each hub's log as at gateway startup.
+    /// Folds each hub's log as at gateway startup, and reads its backlogs.
     Verify,
     /// Gives each hub a new epoch, which ends its sessions. Deletes its data unless `keep_data` is set.
     NewEpoch { keep_data: bool },

@@ -1,7 +1,7 @@
 //! `oncewire log` for a cluster. While gateways are running, logs can be read, but `new-epoch` and `remove`
 //! work only on lost hubs. Those are hubs whose logs have lost records (R12), so no gateway serves them.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use futures_util::stream::TryStreamExt;
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::config::Config;
@@ -9,7 +9,7 @@ use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, Store};
 use oncewire_protocol::wire::HubName;
 
-use super::fold::{fold_hub, read_to_end};
+use super::fold::{read_to_end, verify_hub};
 use super::record_kinds::KindCounts;
 use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print, usage_failure};
@@ -112,16 +112,19 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     ))
 }
 
-/// Reads all of a hub's records, and folds its log. Returns a summary line.
+/// Reads all of a hub's records, folds its log, and reads its backlogs. Returns a summary line.
 async fn verify(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     let log = store.open(hub).await?;
     let first = log.bounds().await?.first;
     let mut records = 0;
     read_to_end(&log, first, |_, _| records += 1).await?;
-    let sessions = fold_hub(&log).await?.session_count();
+    let (sessions, losses) = verify_hub(hub, &log).await?;
+    if !losses.is_empty() {
+        bail!("{}", losses.join("\n  "));
+    }
     Ok(format!(
         "{} records, {} sessions: ok",
         HumanCount(records),
-        HumanCount(sessions as u64)
+        HumanCount(sessions)
     ))
 }

@@ -1,32 +1,39 @@
 //! `oncewire subscription`: manages durable subscriptions through a gateway's REST API. The gateway validates
 //! the settings and supplies their defaults.
 
-mod replay;
+mod messages;
 mod rest_client;
 mod settings;
 
-use anyhow::{Context as _, anyhow};
+use std::time::Duration;
+
+use anyhow::Context as _;
 use axum::http::{Method, StatusCode};
 use clap::{Args, Subcommand};
-use indicatif::{HumanBytes, HumanCount};
-use oncewire_protocol::session::GroupPattern;
+use indicatif::{HumanBytes, HumanCount, HumanDuration};
 use oncewire_protocol::wire::SubscriptionName;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::client::escape_controls;
+use super::client::{escape_controls, json_line};
 use super::table::format_table;
 use crate::failure::{Failure, print};
 use crate::process::block_on;
-use replay::ReplayArgs;
+use messages::{MessagesArgs, PurgeArgs, ReplayArgs};
 use rest_client::{RestArgs, RestClient};
 use settings::Settings;
 
 /// The last section of `subscription --help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  oncewire subscription create mailer --group 'orders.**' --dead-letter-group dead.mailer
+  oncewire subscription create mailer --group 'orders.**'
       Queue the messages of these groups for workers, on the local `oncewire dev`.
+  oncewire subscription update mailer --deliveries-max 3
+      Change one setting, and keep the others.
+  oncewire subscription messages mailer --state dead
+      List the dead letters, each with the reason why it failed.
+  oncewire subscription replay mailer
+      Put them at the end of the queue.
   ONCEWIRE_CONNECT=\"$(cat connection-string)\" oncewire subscription list --hub shop
       Show the backlog of each subscription of a hub in production.";
 
@@ -38,20 +45,54 @@ pub enum SubscriptionCommand {
         after_help = "A setting that is not given gets its default, also in an existing subscription."
     )]
     Create(CreateArgs),
+    /// Change some settings of a subscription.
+    #[command(
+        after_help = "A setting that is not given keeps its value. The defaults apply only to `create`."
+    )]
+    Update(UpdateArgs),
     /// List the subscriptions of a hub, with their backlogs.
     List(ListArgs),
     /// Show a subscription's settings and counters.
     Show(ShowArgs),
-    /// Delete a subscription. Messages that it has not completed are lost to its workers.
-    Delete(DeleteArgs),
-    /// Publish dead letters again, each to the group that it came from.
-    #[command(after_help = replay::HELP)]
+    /// List a subscription's messages, without leasing them.
+    Messages(MessagesArgs),
+    /// Put dead letters at the end of the queue, with new attempts and new keys.
     Replay(ReplayArgs),
+    /// Drop all messages that are in one state, or give up those that are lost.
+    Purge(PurgeArgs),
+    /// Delete a subscription with all its messages.
+    Delete(Target),
+}
+
+/// The arguments that select one subscription.
+#[derive(Debug, Args)]
+pub struct Target {
+    /// The subscription's name
+    #[arg(value_parser = SubscriptionName::new)]
+    name: SubscriptionName,
+
+    #[command(flatten)]
+    rest: RestArgs,
+}
+
+impl Target {
+    fn client(&self) -> Result<RestClient, Failure> {
+        RestClient::new(&self.rest)
+    }
+
+    fn path(&self) -> [&str; 2] {
+        ["subscriptions", self.name.as_str()]
+    }
 }
 
 /// Arguments of `subscription create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
+    /// A group whose messages are queued, or a pattern such as 'orders.**'; can be repeated. The groups of an
+    /// existing subscription can't be changed
+    #[arg(long = "group", value_name = "PATTERN", required = true)]
+    groups: Vec<String>,
+
     #[command(flatten)]
     settings: Settings,
 
@@ -59,6 +100,16 @@ pub struct CreateArgs {
     /// keeps), or after a position [default: new]
     #[arg(long, value_name = "START")]
     from: Option<String>,
+
+    #[command(flatten)]
+    subscription: ShowArgs,
+}
+
+/// Arguments of `subscription update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    #[command(flatten)]
+    settings: Settings,
 
     #[command(flatten)]
     subscription: ShowArgs,
@@ -78,32 +129,18 @@ pub struct ListArgs {
 /// Arguments of `subscription show`.
 #[derive(Debug, Args)]
 pub struct ShowArgs {
-    /// The subscription's name
-    #[arg(value_parser = SubscriptionName::new)]
-    name: SubscriptionName,
-
     /// Print the subscription as one JSON object
     #[arg(long)]
     json: bool,
 
     #[command(flatten)]
-    rest: RestArgs,
-}
-
-/// Arguments of `subscription delete`.
-#[derive(Debug, Args)]
-pub struct DeleteArgs {
-    /// The subscription's name
-    #[arg(value_parser = SubscriptionName::new)]
-    name: SubscriptionName,
-
-    #[command(flatten)]
-    rest: RestArgs,
+    target: Target,
 }
 
 /// The body of a request that creates a subscription.
 #[derive(Serialize)]
 struct CreateBody<'a> {
+    groups: &'a [String],
     #[serde(flatten)]
     settings: &'a Settings,
     /// The value of `--from`, which says where in the log a new subscription starts.
@@ -111,34 +148,42 @@ struct CreateBody<'a> {
     from: Option<&'a str>,
 }
 
-/// A subscription, as the REST API describes it.
+/// A subscription, as the REST API describes it. `openapi.yaml` explains the fields.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subscription {
     name: String,
+    groups: Vec<String>,
     #[serde(flatten)]
     settings: Settings,
-    /// The position (`EPOCH.REVISION`) up to which all messages have been completed, dead-lettered or
-    /// skipped.
     position: String,
-    /// The number of messages that no worker has received yet. A subscription that was created with `--from`
-    /// may also hold messages that are older than itself. Those are not counted.
     waiting: u64,
-    /// The number of messages that are leased, wait for their next attempt, or are about to be published as
-    /// dead letters.
-    outstanding: u64,
-    /// The total of messages that workers have completed.
+    oldest_waiting_seconds: u64,
+    leased: u64,
+    delayed: u64,
+    dead: u64,
+    lost: u64,
+    stalled: bool,
     completed: u64,
-    /// The total of deliveries other than a message's first.
     redelivered: u64,
-    /// The total of messages that were published to the dead-letter group.
     dead_lettered: u64,
-    /// The total of messages that were dropped without being completed or published as dead letters.
+    replayed: u64,
     skipped: u64,
-    /// The number of subscribed sessions and waiting pulls.
     workers: u64,
-    /// The approximate size of the hub's log from `position` on.
     backlog_bytes: u64,
+}
+
+impl Subscription {
+    fn oldest_waiting(&self) -> String {
+        if self.waiting == 0 {
+            return "none".to_owned();
+        }
+        format_age(self.oldest_waiting_seconds)
+    }
+
+    fn stalled(&self) -> String {
+        if self.stalled { "yes" } else { "no" }.to_owned()
+    }
 }
 
 /// The body of a REST response that lists items.
@@ -152,31 +197,37 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
     block_on(async {
         match command {
             SubscriptionCommand::Create(args) => create(args).await,
+            SubscriptionCommand::Update(args) => update(args).await,
             SubscriptionCommand::List(args) => list(args).await,
             SubscriptionCommand::Show(args) => show(args).await,
-            SubscriptionCommand::Delete(args) => delete(args).await,
-            SubscriptionCommand::Replay(args) => check_and_replay(args).await,
+            SubscriptionCommand::Messages(args) => messages::list(args).await,
+            SubscriptionCommand::Replay(args) => messages::replay(args).await,
+            SubscriptionCommand::Purge(args) => messages::purge(args).await,
+            SubscriptionCommand::Delete(target) => delete(target).await,
         }
     })
 }
 
 async fn create(args: &CreateArgs) -> Result<(), Failure> {
-    let CreateArgs {
-        settings,
-        from,
-        subscription,
-    } = args;
-    let ShowArgs { name, json, .. } = subscription;
-    let client = RestClient::new(&subscription.rest)?;
     let body = serde_json::to_string(&CreateBody {
-        settings,
-        from: from.as_deref(),
+        groups: &args.groups,
+        settings: &args.settings,
+        from: args.from.as_deref(),
     })?;
-    let response = client
-        .call(Method::PUT, &["subscriptions", name.as_str()], body)
-        .await?;
-    if *json {
-        return print_json(&parse::<Box<RawValue>>(response.body())?);
+    store_settings(&args.subscription, Method::PUT, body).await
+}
+
+async fn update(args: &UpdateArgs) -> Result<(), Failure> {
+    let body = serde_json::to_string(&args.settings)?;
+    store_settings(&args.subscription, Method::PATCH, body).await
+}
+
+/// Sends the settings in `body`, and prints the subscription as it is afterwards.
+async fn store_settings(args: &ShowArgs, method: Method, body: String) -> Result<(), Failure> {
+    let client = args.target.client()?;
+    let response = client.call(method, &args.target.path(), &[], body).await?;
+    if args.json {
+        return print_json(parse(response.body())?);
     }
     let verb = if response.status() == StatusCode::CREATED {
         "created"
@@ -185,8 +236,8 @@ async fn create(args: &CreateArgs) -> Result<(), Failure> {
     };
     let details = format_details(&parse(response.body())?);
     print(&format!(
-        "{verb} subscription {name} in hub {}\n{details}",
-        client.hub
+        "{verb} subscription {} in hub {}\n{details}",
+        args.target.name, client.hub
     ))
 }
 
@@ -204,102 +255,41 @@ async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
         return print(&format!("hub {} has no subscriptions", client.hub));
     }
     let header = [
-        "NAME",
-        "WAITING",
-        "OUTSTANDING",
-        "WORKERS",
-        "COMPLETED",
-        "DEAD-LETTERED",
-        "SKIPPED",
-        "BACKLOG",
-        "GROUPS",
+        "NAME", "WAITING", "OLDEST", "LEASED", "DELAYED", "DEAD", "LOST", "STALLED", "WORKERS",
+        "BACKLOG", "GROUPS",
     ];
     print(&format_table(header, subscriptions.iter().map(table_row)))
 }
 
-async fn show(ShowArgs { name, json, rest }: &ShowArgs) -> Result<(), Failure> {
-    let client = RestClient::new(rest)?;
-    let body = fetch(&client, name).await?;
+async fn show(ShowArgs { json, target }: &ShowArgs) -> Result<(), Failure> {
+    let client = target.client()?;
+    let body = client.get(&target.path()).await?;
     if *json {
         return print_json(parse(&body)?);
     }
     print(&format!(
-        "subscription {name} in hub {}\n{}",
+        "subscription {} in hub {}\n{}",
+        target.name,
         client.hub,
         format_details(&parse(&body)?)
     ))
 }
 
-async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
-    let client = RestClient::new(rest)?;
+async fn delete(target: &Target) -> Result<(), Failure> {
+    let client = target.client()?;
     // Fetch the subscription first, which fails if it does not exist. `DELETE` succeeds even then, and would
     // hide a wrong hub or name.
-    let Subscription {
-        waiting,
-        outstanding,
-        ..
-    } = parse(&fetch(&client, name).await?)?;
+    let before: Subscription = parse(&client.get(&target.path()).await?)?;
     client
-        .call(
-            Method::DELETE,
-            &["subscriptions", name.as_str()],
-            String::new(),
-        )
+        .call(Method::DELETE, &target.path(), &[], String::new())
         .await?;
-    let unfinished = HumanCount(waiting + outstanding);
     print(&format!(
-        "deleted subscription {name} in hub {}; unfinished messages: {unfinished}",
-        client.hub
+        "deleted subscription {} in hub {}; unfinished messages: {}, dead letters: {}",
+        target.name,
+        client.hub,
+        HumanCount(before.waiting + before.leased + before.delayed),
+        HumanCount(before.dead)
     ))
-}
-
-/// Checks that the subscription `args.name` collects only dead letters, and then replays them. Each of its
-/// group patterns must meet two conditions:
-///
-/// - It matches the dead-letter group of some subscription.
-/// - It has no wildcard, which could also match groups with ordinary messages.
-///
-/// The check comes before the first pull, because pulling an ordinary message would use up one of that
-/// message's delivery attempts, possibly the last.
-async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
-    let client = RestClient::new(&args.rest)?;
-    let name = &args.name;
-    let collector: Subscription = parse(&fetch(&client, name).await?)?;
-    let patterns: Vec<_> = collector
-        .settings
-        .groups
-        .iter()
-        .filter_map(|text| GroupPattern::parse(text))
-        .collect();
-    let body = client.get(&["subscriptions"]).await?;
-    let others = parse::<List<Subscription>>(&body)?.value.into_iter();
-    let dead_letter_groups: Vec<_> = others
-        .filter_map(|other| other.settings.dead_letter_group)
-        .collect();
-    if !patterns.iter().all(|pattern| {
-        dead_letter_groups
-            .iter()
-            .any(|group| pattern.matches_name(group))
-    }) {
-        return Err(anyhow!(
-            "{name} takes a group that is no subscription's --dead-letter-group. Name the subscription that holds \
-             the dead letters, not the one that they failed in"
-        )
-        .into());
-    }
-    if patterns.iter().any(GroupPattern::has_wildcard) {
-        return Err(anyhow!(
-            "{name} has a wildcard in its groups, so it may hold messages that are not dead letters, and a replay \
-             would use up their attempts. Replay from a subscription that names each dead-letter group"
-        )
-        .into());
-    }
-    replay::run(&client, args, &collector).await
-}
-
-/// Requests a subscription's settings and counters as JSON. Fails if the subscription does not exist.
-async fn fetch(client: &RestClient, name: &SubscriptionName) -> Result<bytes::Bytes, Failure> {
-    client.get(&["subscriptions", name.as_str()]).await
 }
 
 fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
@@ -307,21 +297,28 @@ fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
 }
 
 fn print_json(json: &RawValue) -> Result<(), Failure> {
-    print(&escape_controls(json.get()))
+    print(&json_line(json.get()))
 }
 
-fn table_row(subscription: &Subscription) -> [String; 9] {
+/// Formats a time in its largest fitting unit, such as `45s` or `3h`.
+fn format_age(seconds: u64) -> String {
+    format!("{:#}", HumanDuration(Duration::from_secs(seconds)))
+}
+
+fn table_row(subscription: &Subscription) -> [String; 11] {
     let count = |count| HumanCount(count).to_string();
     [
         escape_controls(&subscription.name),
         count(subscription.waiting),
-        count(subscription.outstanding),
+        subscription.oldest_waiting(),
+        count(subscription.leased),
+        count(subscription.delayed),
+        count(subscription.dead),
+        count(subscription.lost),
+        subscription.stalled(),
         count(subscription.workers),
-        count(subscription.completed),
-        count(subscription.dead_lettered),
-        count(subscription.skipped),
         HumanBytes(subscription.backlog_bytes).to_string(),
-        escape_controls(&subscription.settings.groups.join(", ")),
+        escape_controls(&subscription.groups.join(", ")),
     ]
 }
 
@@ -338,15 +335,17 @@ fn format_details(subscription: &Subscription) -> String {
     let settings = &subscription.settings;
     let count = |count| HumanCount(count).to_string();
     let lines = [
-        ("groups", list(&settings.groups)),
+        ("groups", list(&subscription.groups)),
         ("ack-wait-seconds", list(settings.ack_wait_seconds)),
         ("deliveries-max", list(settings.deliveries_max)),
         ("backoff-seconds", list(&settings.backoff_seconds)),
         ("outstanding-max", list(settings.outstanding_max)),
-        ("dead-letter-group", list(&settings.dead_letter_group)),
         ("retention-seconds", list(settings.retention_seconds)),
-        ("backlog-max", list(settings.backlog_max)),
-        ("on-backlog-full", list(&settings.on_backlog_full)),
+        (
+            "backlog-max",
+            list(settings.backlog_max.and_then(|limit| limit.0)),
+        ),
+        ("backlog-bytes-max", list(settings.backlog_bytes_max)),
         ("position", subscription.position.clone()),
         (
             "backlog",
@@ -354,10 +353,16 @@ fn format_details(subscription: &Subscription) -> String {
         ),
         ("workers", count(subscription.workers)),
         ("waiting", count(subscription.waiting)),
-        ("outstanding", count(subscription.outstanding)),
+        ("oldest-waiting", subscription.oldest_waiting()),
+        ("leased", count(subscription.leased)),
+        ("delayed", count(subscription.delayed)),
+        ("dead", count(subscription.dead)),
+        ("lost", count(subscription.lost)),
+        ("stalled", subscription.stalled()),
         ("completed", count(subscription.completed)),
         ("redelivered", count(subscription.redelivered)),
         ("dead-lettered", count(subscription.dead_lettered)),
+        ("replayed", count(subscription.replayed)),
         ("skipped", count(subscription.skipped)),
     ];
     lines

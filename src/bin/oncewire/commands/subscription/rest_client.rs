@@ -95,23 +95,13 @@ impl RestClient {
 
     /// Returns the body of a successful `GET`.
     pub async fn get(&self, path: &[&str]) -> Result<Bytes, Failure> {
-        let response = self.call(Method::GET, path, String::new()).await?;
+        let response = self.call(Method::GET, path, &[], String::new()).await?;
         Ok(response.into_body())
     }
 
-    /// Like [`send`](Self::send), but fails unless the status is 2xx.
+    /// Sends a request once, and fails unless the status is 2xx. `path` is the URL's path segments after
+    /// `/api/hubs/{hub}`, and `body` is JSON or empty.
     pub async fn call(
-        &self,
-        method: Method,
-        path: &[&str],
-        body: String,
-    ) -> Result<Response<Bytes>, Failure> {
-        self.check_status(self.send(method, path, &[], body).await?)
-    }
-
-    /// Sends a request once, and returns the response whatever its status. `path` is the URL's path segments
-    /// after `/api/hubs/{hub}`, and `body` is JSON or empty.
-    pub async fn send(
         &self,
         method: Method,
         path: &[&str],
@@ -135,19 +125,20 @@ impl RestClient {
             .header(AUTHORIZATION, format!("Bearer {token}"))
             .header(CONTENT_TYPE, "application/json")
             .body(body.into())?;
-        self.client.fetch(request, LIMITS).await.map_err(|error| {
+        let response = self.client.fetch(request, LIMITS).await.map_err(|error| {
             let origin = self.endpoint.origin().ascii_serialization();
             let advice = if self.is_dev {
                 ". Start `oncewire dev`, or name a gateway with --connect"
             } else {
                 ""
             };
-            anyhow!("no response from {origin}: {error}{advice}").into()
-        })
+            anyhow!("no response from {origin}: {error}{advice}")
+        })?;
+        self.check_status(response)
     }
 
     /// Turns a response whose status is not 2xx into a failure with the gateway's explanation.
-    pub fn check_status(&self, response: Response<Bytes>) -> Result<Response<Bytes>, Failure> {
+    fn check_status(&self, response: Response<Bytes>) -> Result<Response<Bytes>, Failure> {
         let status = response.status();
         if status.is_success() {
             return Ok(response);

@@ -1,0 +1,501 @@
+//! The leader's work on pages. It copies the extents that keep the log from being trimmed, and deletes the
+//! pages that are no longer in use. It has one job at a time for the whole hub:
+//!
+//! ```text
+//! seal:            append `Sealed`
+//! copy or import:  read extents --> write pages --> append `Paged`
+//! probe:           read the extents in the log once, to report damage before a worker needs them
+//! sweep:           list the store's pages --> delete those that are garbage
+//! ```
+//!
+//! A page counts only once its `Paged` record has taken effect, so a crash leaves an orphan at worst. A copy
+//! also rewrites the pages that are mostly unneeded, and merges small pages into their new neighbours.
+
+use super::backlog::EXTENT_BYTES;
+use super::plan::record_bytes_max;
+use super::queue::Subscription;
+use super::read::{BacklogRead, Waiting, messages_of};
+use super::sweep::Sweep;
+use crate::hub::proposals::FeaturePurpose;
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{HubState, LiveContext, Output, Purpose, Timer, ValidatedRecord};
+use crate::log::{
+    Body, ENCODED_EXTENT_BYTES, Extent, ExtentId, Import, Item, MessageRef, NewPage, Offset, Page,
+    PageId, Paged, QueuedMessage, SubscriptionRecord, Time,
+};
+
+const TIMER: Timer = Timer::Feature(FeatureTimer::Paging);
+
+/// The growth of the log after which the newest extents are sealed, in bytes. It bounds the part of the log
+/// that is read for one extent, however few messages that has.
+const SEAL_BYTES: u64 = 1 << 20;
+/// The size of the items that one job copies, in bytes. The last page may exceed it.
+const JOB_BYTES_MAX: u64 = 8 << 20;
+/// The maximum number of pages that one job writes.
+const JOB_PAGES_MAX: usize = 1_024;
+/// The number of unused pages at which a sweep starts at once. Fewer wait for `SWEEP_DELAY_MS`.
+const SWEEP_PAGES: u64 = 32;
+const SWEEP_DELAY_MS: u64 = 1_000;
+/// The pause after a job has failed, in milliseconds.
+const RETRY_MS: u64 = 1_000;
+
+/// The state of the leader's work on pages.
+#[derive(Debug)]
+pub struct Paging {
+    job: Option<Job>,
+    /// The log could be trimmed up to here if there were no subscriptions.
+    trimmable: Offset,
+    /// True if there may be something to seal, import or copy.
+    has_work: bool,
+    /// True until this leader has probed the log.
+    needs_probe: bool,
+    /// The time from which a sweep is due, if one is.
+    sweep_at: Option<Time>,
+    /// `Subscriptions::freed_pages` when the last sweep started.
+    swept_pages: u64,
+    /// `HubState::applied_bytes` when the extents were last sealed.
+    sealed_bytes: u64,
+    /// The last offset that had been applied then.
+    sealed_offset: Offset,
+    /// The size that the next job may copy. It shrinks while writes fail, because the store may have room only
+    /// for less.
+    job_bytes: u64,
+    /// The number of page ids that have been used, and so the `PageId::number` of the next page.
+    page_count: u64,
+    /// After a failed job, the time of the next one.
+    paused_until: Time,
+    /// The deadline of the timer, if it is set.
+    deadline: Option<Time>,
+}
+
+#[derive(Debug)]
+enum Job {
+    Sweeping,
+    Probing,
+    Reading { planned_at: Offset, task: Task },
+    Writing(Paged),
+    Appending,
+}
+
+/// What to make of the items that are being read.
+#[derive(Debug)]
+enum Task {
+    /// One page for each run.
+    Copy(Vec<Run>),
+    /// Pages for the messages of a subscription's import, through the place `last`.
+    Import {
+        subscription: Offset,
+        last: MessageRef,
+    },
+}
+
+/// Adjacent extents of a subscription that become one page.
+#[derive(Debug)]
+struct Run {
+    subscription: Offset,
+    /// The extents, newest first. Not empty.
+    extents: Vec<Extent>,
+    /// The size of their needed items, in bytes.
+    bytes: u64,
+}
+
+impl Paging {
+    /// Creates the state of a new leader. It starts with a sweep, which removes the orphans of earlier leaders.
+    pub fn new(ctx: &LiveContext) -> Self {
+        Self {
+            job: None,
+            trimmable: Offset(0),
+            has_work: true,
+            needs_probe: !ctx.config.is_log_in_memory,
+            sweep_at: Some(ctx.now),
+            swept_pages: ctx.state.subscriptions.freed_pages(),
+            sealed_bytes: ctx.state.applied_bytes(),
+            sealed_offset: Offset(0),
+            job_bytes: JOB_BYTES_MAX,
+            page_count: 0,
+            paused_until: Time(0),
+            deadline: None,
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.job.is_none() && !self.has_work && self.sweep_at.is_none()
+    }
+
+    pub fn set_trimmable(&mut self, before: Offset) {
+        self.trimmable = self.trimmable.max(before);
+        self.has_work = true;
+    }
+
+    pub fn on_timer(&mut self) {
+        self.deadline = None;
+    }
+
+    pub fn on_validated(&mut self, validated: &ValidatedRecord) {
+        self.has_work |= matches!(
+            validated.record.body,
+            Body::Subscription(SubscriptionRecord::Changed(_) | SubscriptionRecord::Checked(_))
+        );
+    }
+
+    /// Starts the job that is due, if there is one and no other is in flight.
+    pub fn run(&mut self, ctx: &mut LiveContext) {
+        if self.job.is_some() {
+            return;
+        }
+        let freed_pages = ctx.state.subscriptions.freed_pages() - self.swept_pages;
+        if freed_pages >= SWEEP_PAGES {
+            self.sweep_at = Some(ctx.now);
+        } else if freed_pages > 0 {
+            self.sweep_at.get_or_insert(ctx.now.plus_ms(SWEEP_DELAY_MS));
+        }
+        if ctx.now < self.paused_until {
+            return ctx
+                .timers
+                .set_earlier(&mut self.deadline, self.paused_until, TIMER);
+        }
+        match self.sweep_at {
+            Some(time) if time <= ctx.now => return self.sweep(ctx),
+            Some(time) => ctx.timers.set_earlier(&mut self.deadline, time, TIMER),
+            None => {}
+        }
+        if std::mem::take(&mut self.needs_probe) && self.start_probe(ctx) {
+            return;
+        }
+        let has_grown = ctx.state.applied_bytes() >= self.sealed_bytes + SEAL_BYTES;
+        if has_grown {
+            self.on_log_grown(ctx);
+        }
+        if !has_grown && !self.has_work {
+            return;
+        }
+        let seal_before = if has_grown {
+            Offset(u64::MAX)
+        } else {
+            self.trimmable
+        };
+        if ctx.state.subscriptions.has_unsealed_before(seal_before) {
+            return self.append(ctx, SubscriptionRecord::Sealed);
+        }
+        if self.has_work {
+            self.has_work = self.start_copy(ctx) || self.start_import(ctx);
+        }
+    }
+
+    /// Notes that the log has grown by `SEAL_BYTES`. A log in memory has no checkpoints that would make it
+    /// trimmable. Its extents are copied one such step after they were sealed, so that those which end promptly
+    /// never are.
+    fn on_log_grown(&mut self, ctx: &LiveContext) {
+        if ctx.config.is_log_in_memory {
+            self.set_trimmable(self.sealed_offset);
+        }
+        self.sealed_bytes = ctx.state.applied_bytes();
+        self.sealed_offset = ctx.state.applied().unwrap_or_default();
+    }
+
+    fn sweep(&mut self, ctx: &mut LiveContext) {
+        let subscriptions = &ctx.state.subscriptions;
+        let pages = subscriptions.iter().flat_map(|found| found.backlog.pages());
+        ctx.outputs.push_back(Output::Sweep(Box::new(Sweep {
+            in_use: pages.collect(),
+            barrier: subscriptions.page_barrier(),
+            boot: ctx.boot,
+        })));
+        self.swept_pages = subscriptions.freed_pages();
+        self.sweep_at = None;
+        self.job = Some(Job::Sweeping);
+    }
+
+    pub fn on_swept(&mut self, now: Time, is_complete: bool) {
+        self.job = None;
+        // A failed sweep must not keep the next copy waiting, and so the log from being trimmed.
+        if !is_complete {
+            self.sweep_at = Some(now.plus_ms(RETRY_MS));
+        }
+    }
+
+    /// Starts to read all extents in the log, without keeping their items. Returns false if there is none.
+    fn start_probe(&mut self, ctx: &mut LiveContext) -> bool {
+        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
+        for subscription in ctx.state.subscriptions.iter() {
+            let backlog = &subscription.backlog;
+            // An import is about to be read anyway.
+            for extent in backlog.in_log().filter(|extent| !backlog.is_import(extent)) {
+                read.add_probe(ctx.state, subscription, extent.id);
+            }
+        }
+        if read.is_empty() {
+            return false;
+        }
+        read.sort_by_source();
+        self.job = Some(Job::Probing);
+        ctx.outputs.push_back(Output::Read(Box::new(read)));
+        true
+    }
+
+    /// Starts to read the oldest runs. Returns false if there is none.
+    fn start_copy(&mut self, ctx: &mut LiveContext) -> bool {
+        let subscriptions = &ctx.state.subscriptions;
+        let mut runs = Vec::new();
+        for subscription in subscriptions.iter() {
+            self.find_runs(subscription, subscriptions.sealed_at(), &mut runs);
+        }
+        runs.sort_by_key(|run| run.extents[0].id.first);
+        let count_max = JOB_PAGES_MAX.min(record_bytes_max(ctx.config) / ENCODED_EXTENT_BYTES);
+        let mut count = 0;
+        let mut bytes = 0;
+        while count < runs.len().min(count_max.max(1)) && bytes < self.job_bytes {
+            bytes += runs[count].bytes;
+            count += 1;
+        }
+        runs.truncate(count);
+        runs.sort_by_key(|run| run.subscription);
+
+        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
+        for own_runs in runs.chunk_by(|a, b| a.subscription == b.subscription) {
+            let extents = own_runs.iter().flat_map(|run| run.extents.iter().rev());
+            let extents: Vec<Extent> = extents.copied().collect();
+            if let Some(subscription) = subscriptions.by_id(own_runs[0].subscription) {
+                read.add_whole(ctx.state, subscription, &extents);
+            }
+        }
+        if read.is_empty() {
+            return false;
+        }
+        read.sort_by_source();
+        self.start_read(ctx, read, Task::Copy(runs));
+        true
+    }
+
+    /// Adds a subscription's runs to `runs`. Each has an extent that must be copied. An older page joins a run
+    /// unless it is more than twice as large, so that merging copies each item only a few times.
+    fn find_runs(&self, subscription: &Subscription, sealed_at: Offset, runs: &mut Vec<Run>) {
+        let backlog = &subscription.backlog;
+        let mut is_run_open = false;
+        for extent in backlog.extents().rev() {
+            let is_in_log = extent.id.page.is_none();
+            let offset = extent.id.first.offset;
+            let is_too_new = is_in_log && (offset >= self.trimmable || offset > sealed_at);
+            if is_too_new || backlog.is_lost(extent) || backlog.is_import(extent) {
+                is_run_open = false;
+                continue;
+            }
+            let bytes = extent.needed_bytes();
+            let is_sparse = extent.waiting == 0 && bytes < extent.stored_bytes / 2;
+            let must_copy = is_in_log || is_sparse;
+            if is_run_open
+                && let Some(run) = runs.last_mut()
+                && run.bytes + bytes <= EXTENT_BYTES
+                && (must_copy || bytes <= 2 * run.bytes)
+            {
+                run.extents.push(*extent);
+                run.bytes += bytes;
+                continue;
+            }
+            is_run_open = must_copy;
+            if must_copy {
+                runs.push(Run {
+                    subscription: subscription.created(),
+                    extents: vec![*extent],
+                    bytes,
+                });
+            }
+        }
+    }
+
+    /// Starts to read the next part of the import that is furthest behind. Returns false if there is none.
+    fn start_import(&mut self, ctx: &mut LiveContext) -> bool {
+        let imports = ctx.state.subscriptions.iter().filter_map(|subscription| {
+            let extent = subscription.backlog.import()?;
+            (!subscription.backlog.is_lost(extent)).then_some((subscription, extent.id))
+        });
+        let Some((subscription, extent)) = imports.min_by_key(|(_, extent)| extent.first) else {
+            return false;
+        };
+        let log = ctx.state.readable_log();
+        let end = log.and_then(|log| log.offset_after(extent.first.offset));
+        let last = end.map_or(extent.last, |end| extent.last.min(MessageRef::before(end)));
+        let waiting = Waiting {
+            from: extent.first,
+            to: last,
+            count: None,
+        };
+        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, self.job_bytes as usize);
+        read.add(ctx.state, subscription, extent, Some(waiting), &[]);
+        let task = Task::Import {
+            subscription: subscription.created(),
+            last,
+        };
+        self.start_read(ctx, read, task);
+        true
+    }
+
+    fn start_read(&mut self, ctx: &mut LiveContext, read: BacklogRead, task: Task) {
+        let planned_at = ctx.state.applied().unwrap_or_default();
+        self.job = Some(Job::Reading { planned_at, task });
+        ctx.outputs.push_back(Output::Read(Box::new(read)));
+    }
+
+    /// Builds the pages from a read that has ended, and asks the driver to write them. A probe just ends.
+    pub fn on_read(&mut self, ctx: &mut LiveContext, mut read: BacklogRead) {
+        let Some(Job::Reading { planned_at, task }) = self.job.take() else {
+            return;
+        };
+        if read.next_source().is_some() || !read.lost_extents().is_empty() {
+            self.paused_until = ctx.now.plus_ms(RETRY_MS);
+            return;
+        }
+        let mut writer = PageWriter {
+            next_id: PageId {
+                planned_at,
+                boot: ctx.boot,
+                number: self.page_count,
+            },
+            pages: Vec::new(),
+            entries: Vec::new(),
+        };
+        let mut import = None;
+        match task {
+            Task::Copy(runs) => writer.add_runs(&runs, &mut read),
+            Task::Import { subscription, last } => {
+                import = Some(writer.add_import(ctx.state, subscription, last, &mut read));
+            }
+        }
+        self.page_count = writer.next_id.number;
+        self.job = Some(Job::Writing(Paged {
+            planned_at,
+            pages: writer.entries,
+            import,
+        }));
+        if writer.pages.is_empty() {
+            return self.on_written(ctx, true);
+        }
+        ctx.outputs.push_back(Output::WritePages(writer.pages));
+    }
+
+    /// Proposes the record that commits the pages, if they are all stored.
+    pub fn on_written(&mut self, ctx: &mut LiveContext, is_stored: bool) {
+        let Some(Job::Writing(paged)) = self.job.take() else {
+            return;
+        };
+        if !is_stored {
+            self.job_bytes = (self.job_bytes / 4).max(1);
+            return self.on_failure(ctx.now);
+        }
+        self.job_bytes = (self.job_bytes * 2).clamp(EXTENT_BYTES, JOB_BYTES_MAX);
+        self.append(ctx, SubscriptionRecord::Paged(Box::new(paged)));
+    }
+
+    fn append(&mut self, ctx: &mut LiveContext, record: SubscriptionRecord) {
+        self.job = Some(Job::Appending);
+        ctx.propose(
+            Body::Subscription(record),
+            Purpose::Feature(FeaturePurpose::Paging),
+        );
+    }
+
+    /// Notes that the job's record has been read back, or has definitely not been stored.
+    pub fn on_resolved(&mut self, now: Time, takes_effect: bool) {
+        self.job = None;
+        if !takes_effect {
+            self.on_failure(now);
+        }
+    }
+
+    /// Pauses, and then deletes the pages that the failed job may have left.
+    fn on_failure(&mut self, now: Time) {
+        self.paused_until = now.plus_ms(RETRY_MS);
+        self.sweep_at = Some(now);
+    }
+}
+
+/// Collects the pages of one job.
+struct PageWriter {
+    next_id: PageId,
+    pages: Vec<Page>,
+    /// The entries of the pages in the job's record.
+    entries: Vec<NewPage>,
+}
+
+impl PageWriter {
+    fn add_runs(&mut self, runs: &[Run], read: &mut BacklogRead) {
+        for run in runs {
+            let mut items = Vec::new();
+            let mut range = run.extents[0].id;
+            for Extent { id, .. } in run.extents.iter().rev() {
+                items.append(&mut read.take_between(run.subscription, id.first, id.last));
+                range.first = range.first.min(id.first);
+            }
+            self.add(run.subscription, range.first, range.last, items);
+        }
+    }
+
+    /// Adds pages for the messages that `read` has found in an import, which it was to read through `last`.
+    fn add_import(
+        &mut self,
+        state: &HubState,
+        subscription: Offset,
+        last: MessageRef,
+        read: &mut BacklogRead,
+    ) -> Import {
+        let mut messages: Vec<QueuedMessage> = messages_of(read.take_items()).collect();
+        let next = match messages.last() {
+            Some(message) if read.is_full() => message.origin.next(),
+            Some(_) | None => MessageRef::after(last.offset),
+        };
+        // Leave out the messages whose group's history was deleted before the subscription was created.
+        if let Some(log) = state.readable_log() {
+            messages.retain(|message| {
+                !log.is_deleted_between(&message.group, message.origin.offset, subscription)
+            });
+        }
+        let published_at = messages.first().map_or(Time(0), |first| first.published_at);
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut messages = messages.into_iter().peekable();
+        while let Some(message) = messages.next() {
+            let last = message.origin;
+            bytes += u64::from(message.backlog_bytes());
+            items.push(Item::Message(message));
+            if bytes >= EXTENT_BYTES || messages.peek().is_none() {
+                self.add(
+                    subscription,
+                    items[0].place(),
+                    last,
+                    std::mem::take(&mut items),
+                );
+                bytes = 0;
+            }
+        }
+        Import {
+            subscription,
+            published_at,
+            next,
+        }
+    }
+
+    fn add(&mut self, subscription: Offset, first: MessageRef, last: MessageRef, items: Vec<Item>) {
+        let id = self.next_id;
+        self.next_id.number += 1;
+        let bytes = items
+            .iter()
+            .map(|item| u64::from(item.backlog_bytes()))
+            .sum();
+        let extent = Extent {
+            id: ExtentId {
+                first,
+                last,
+                page: Some(id),
+            },
+            stored_bytes: bytes,
+            waiting: items.len() as u64,
+            waiting_bytes: bytes,
+            open_bytes: 0,
+        };
+        self.entries.push(NewPage {
+            subscription,
+            extent,
+        });
+        self.pages.push(Page { id, items });
+    }
+}

@@ -1,0 +1,521 @@
+//! Reads the items of subscriptions from pages and from the log. The driver does the I/O outside the hub
+//! (R15).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::index::PrefixIndex;
+use super::queue::{Patterns, Subscription};
+use crate::hub::HubState;
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::starts::Starts;
+use crate::log::{
+    Body, Extent, ExtentId, Item, LogEpoch, MessageKey, MessageRecord, MessageRef, Offset, Page,
+    PageId, QueuedMessage, Record, SubscriptionRecord, Time,
+};
+use crate::wire::Sender;
+
+/// The maximum number of extents that one read for workers or for a listing of waiting messages covers.
+pub const READ_EXTENTS_MAX: usize = 16;
+
+/// The next thing that a [`BacklogRead`] needs from the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// A page, for [`BacklogRead::on_page`].
+    Page(PageId),
+    /// The log's records from this offset on, for [`BacklogRead::on_record`]. If they are trimmed or damaged,
+    /// call [`BacklogRead::on_damage`].
+    Log(Offset),
+}
+
+/// A request to read items of subscriptions, which also collects them. Serve [`BacklogRead::next_source`]
+/// until it returns `None`. After an error that may pass, stop early.
+///
+/// A read covers only records that the hub has validated, and has its own copy of all that it must know
+/// about them. So it stays correct however the hub changes meanwhile.
+#[derive(Debug)]
+pub struct BacklogRead {
+    /// The subscription that gets the result, in a read of the `leader`. `None` in a read for pages or operators.
+    pub(super) owner: Option<Offset>,
+    /// What to collect for each subscription, by the offset of the record that created it.
+    collectors: BTreeMap<Offset, Collector>,
+    index: PrefixIndex,
+    parts: Vec<Part>,
+    /// The indexes of the parts that have yet to be read.
+    queue: VecDeque<usize>,
+    /// The records that the fold has ignored, as a map from the start of a range of offsets to its end.
+    skipped: BTreeMap<u64, u64>,
+    starts: Starts,
+    epoch: LogEpoch,
+    /// The memory that further messages may use, in bytes. The last message may exceed it.
+    bytes_left: usize,
+}
+
+#[derive(Debug)]
+struct Collector {
+    patterns: Patterns,
+    /// The ranges in which every message is collected, by their first places. Each has only one source, because
+    /// the log may still have messages that a page leaves out.
+    waiting: BTreeMap<MessageRef, ExtentId>,
+    /// The places of the other items to collect.
+    wanted: BTreeSet<MessageRef>,
+    items: BTreeMap<MessageRef, Item>,
+}
+
+/// The part of one extent that is read.
+#[derive(Debug)]
+struct Part {
+    subscription: Offset,
+    extent: ExtentId,
+    from: MessageRef,
+    to: MessageRef,
+    /// The number of items that must be found, if it is known.
+    expected: Option<u64>,
+    state: PartState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PartState {
+    Unread,
+    Read,
+    Damaged,
+}
+
+/// The waiting messages to read from an extent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Waiting {
+    /// The place to start at.
+    pub from: MessageRef,
+    /// The last place to read.
+    pub to: MessageRef,
+    /// The number of waiting messages in that range, if it is known.
+    pub count: Option<u64>,
+}
+
+impl BacklogRead {
+    /// Creates a read without parts. It stops once its messages use `bytes_max` of memory.
+    pub(super) fn new(state: &HubState, epoch: LogEpoch, bytes_max: usize) -> Self {
+        Self {
+            owner: None,
+            collectors: BTreeMap::new(),
+            index: PrefixIndex::default(),
+            parts: Vec::new(),
+            queue: VecDeque::new(),
+            skipped: BTreeMap::new(),
+            starts: state.starts.clone(),
+            epoch,
+            bytes_left: bytes_max.max(1),
+        }
+    }
+
+    /// Adds a part that reads `waiting` and the items at the places `wanted`, which must be sorted, from an
+    /// extent. A subscription's extents must be added in order.
+    pub(super) fn add(
+        &mut self,
+        state: &HubState,
+        subscription: &Subscription,
+        extent: ExtentId,
+        waiting: Option<Waiting>,
+        wanted: &[MessageRef],
+    ) {
+        let mut part = Part {
+            subscription: subscription.created(),
+            extent,
+            from: wanted.first().copied().unwrap_or(extent.last),
+            to: wanted.last().copied().unwrap_or(extent.last),
+            expected: Some(wanted.len() as u64),
+            state: PartState::Unread,
+        };
+        let collector = self.collectors.entry(part.subscription).or_insert_with(|| {
+            self.index
+                .insert(part.subscription, &subscription.settings().groups);
+            Collector {
+                patterns: subscription.patterns().clone(),
+                waiting: BTreeMap::new(),
+                wanted: BTreeSet::new(),
+                items: BTreeMap::new(),
+            }
+        });
+        collector.wanted.extend(wanted);
+        if let Some(waiting) = waiting {
+            let start = waiting.from.max(extent.first);
+            let range = ExtentId {
+                first: start,
+                last: waiting.to,
+                page: extent.page,
+            };
+            collector.waiting.insert(start, range);
+            part.to = waiting.to;
+            part.from = part.from.min(start).min(part.to);
+            part.expected = waiting.count.map(|count| count + wanted.len() as u64);
+        }
+        self.push(state, part);
+    }
+
+    /// Adds a part that collects nothing, and only checks that the log has an extent's records.
+    pub(super) fn add_probe(
+        &mut self,
+        state: &HubState,
+        subscription: &Subscription,
+        extent: ExtentId,
+    ) {
+        let part = Part {
+            subscription: subscription.created(),
+            extent,
+            from: extent.first,
+            to: extent.last,
+            expected: None,
+            state: PartState::Unread,
+        };
+        self.push(state, part);
+    }
+
+    fn push(&mut self, state: &HubState, mut part: Part) {
+        if part.extent.page.is_none()
+            && let Some(log) = state.readable_log()
+        {
+            // The log start has passed a lost extent. Even if the store still has the records, the hub no
+            // longer knows which of them took effect.
+            if part.extent.first.offset < log.start() {
+                part.state = PartState::Damaged;
+                return self.parts.push(part);
+            }
+            for range in log.skipped_between(part.from.offset, part.to.offset) {
+                self.skipped.insert(range.start, range.end);
+            }
+        }
+        self.queue.push_back(self.parts.len());
+        self.parts.push(part);
+    }
+
+    /// Adds parts that read the items at the places `wanted`, which must be sorted.
+    pub(super) fn add_open(
+        &mut self,
+        state: &HubState,
+        subscription: &Subscription,
+        mut wanted: &[MessageRef],
+    ) {
+        while let Some(&first) = wanted.first() {
+            let mut count = 1;
+            if let Some(extent) = subscription.backlog.extent_of(first) {
+                count = wanted.partition_point(|place| *place <= extent.id.last);
+                self.add(state, subscription, extent.id, None, &wanted[..count]);
+            }
+            wanted = &wanted[count..];
+        }
+    }
+
+    /// Adds parts that read all items that `extents`, which must be in order, still need. Of an import, they
+    /// only check that the log has it.
+    pub(super) fn add_whole(
+        &mut self,
+        state: &HubState,
+        subscription: &Subscription,
+        extents: &[Extent],
+    ) {
+        let Some((first, last)) = extents.first().zip(extents.last()) else {
+            return;
+        };
+        let range = first.id.first..=last.id.last;
+        let mut open = Vec::new();
+        for (place, message) in subscription.open_messages() {
+            let reason = message.reason.map(|reason| reason.place());
+            let places = [Some(place), reason].into_iter().flatten();
+            open.extend(places.filter(|place| range.contains(place)));
+        }
+        open.sort_unstable();
+        for extent in extents {
+            if subscription.backlog.is_import(extent) {
+                self.add_probe(state, subscription, extent.id);
+                continue;
+            }
+            let start = open.partition_point(|place| *place < extent.id.first);
+            let end = open.partition_point(|place| *place <= extent.id.last);
+            let waiting = (extent.waiting > 0).then_some(Waiting {
+                from: subscription.backlog.cursor(),
+                to: extent.id.last,
+                count: Some(extent.waiting),
+            });
+            self.add(state, subscription, extent.id, waiting, &open[start..end]);
+        }
+    }
+
+    /// Reorders the parts, so that one pass over the log serves all subscriptions.
+    pub(super) fn sort_by_source(&mut self) {
+        let parts = &self.parts;
+        self.queue
+            .make_contiguous()
+            .sort_by_key(|&index| (parts[index].extent.page, parts[index].from));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Returns what to read next, or `None` if the read is complete.
+    pub fn next_source(&self) -> Option<Source> {
+        if self.is_full() {
+            return None;
+        }
+        let part = self.front()?;
+        let log = Source::Log(part.from.offset);
+        Some(part.extent.page.map_or(log, Source::Page))
+    }
+
+    /// Takes the page that `next_source` has asked for, or `None` if the store does not have it.
+    pub fn on_page(&mut self, bytes: Option<&[u8]>) {
+        let Some(part) = self.front() else {
+            return;
+        };
+        let subscription = part.subscription;
+        let stored = part.extent.page.zip(bytes);
+        let Some(page) = stored.and_then(|(id, bytes)| Page::decode(id, bytes)) else {
+            return self.on_damage();
+        };
+        for item in page.items {
+            let is_message = matches!(item, Item::Message(_));
+            let is_wanted = self.wants(subscription, item.place(), Some(page.id), is_message);
+            if is_wanted && !self.keep(subscription, item) {
+                return;
+            }
+        }
+        self.finish_front(PartState::Read);
+    }
+
+    /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
+    pub fn on_record(&mut self, offset: Offset, record: &Record) -> bool {
+        let range = self.skipped.range(..=offset.0).next_back();
+        let takes_effect = range.is_none_or(|(_, end)| *end <= offset.0);
+        if takes_effect && !self.collect(offset, record) {
+            return false;
+        }
+        while let Some(part) = self.front()
+            && part.extent.page.is_none()
+            && part.from.offset.0 <= offset.0.saturating_add(1)
+        {
+            if offset < part.to.offset {
+                return !self.is_full();
+            }
+            self.finish_front(PartState::Read);
+        }
+        false
+    }
+
+    /// Notes that the source that is being read is missing or damaged.
+    pub fn on_damage(&mut self) {
+        self.finish_front(PartState::Damaged);
+    }
+
+    /// Returns the extents that lack items which they must have, each with the id of its subscription. The
+    /// hub may have moved or dropped such an extent meanwhile, and then nothing is lost.
+    pub fn lost_extents(&self) -> Vec<(Offset, ExtentId)> {
+        let lost = self.parts.iter().filter(|part| self.is_lost(part));
+        lost.map(|part| (part.subscription, part.extent)).collect()
+    }
+
+    /// Returns true if the read has stopped at its limit on memory.
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes_left == 0
+    }
+
+    /// Removes and returns the items in the order of the parts, up to the first part that is lost. The read
+    /// must have only one subscription.
+    pub(super) fn take_items(&mut self) -> Vec<Item> {
+        let mut items = Vec::new();
+        for index in 0..self.parts.len() {
+            let part = &self.parts[index];
+            if self.is_lost(part) {
+                break;
+            }
+            let is_last = part.state == PartState::Unread;
+            items.append(&mut self.take_between(part.subscription, part.from, part.to));
+            if is_last {
+                break;
+            }
+        }
+        items
+    }
+
+    /// Removes and returns a subscription's item at `place`.
+    pub(super) fn take(&mut self, subscription: Offset, place: MessageRef) -> Option<Item> {
+        self.collectors.get_mut(&subscription)?.items.remove(&place)
+    }
+
+    /// Removes and returns a subscription's items from the place `first` through `last`.
+    pub(super) fn take_between(
+        &mut self,
+        subscription: Offset,
+        first: MessageRef,
+        last: MessageRef,
+    ) -> Vec<Item> {
+        let Some(collector) = self.collectors.get_mut(&subscription) else {
+            return Vec::new();
+        };
+        let taken = collector.items.extract_if(first..=last, |_, _| true);
+        taken.map(|(_, item)| item).collect()
+    }
+
+    fn front(&self) -> Option<&Part> {
+        self.parts.get(*self.queue.front()?)
+    }
+
+    fn finish_front(&mut self, state: PartState) {
+        if let Some(index) = self.queue.pop_front() {
+            self.parts[index].state = state;
+        }
+    }
+
+    fn is_lost(&self, part: &Part) -> bool {
+        if part.state == PartState::Unread {
+            return false;
+        }
+        let Some(expected) = part.expected else {
+            return part.state == PartState::Damaged;
+        };
+        let collector = self.collectors.get(&part.subscription);
+        let found = collector.map(|found| found.items.range(part.from..=part.to).count());
+        (found.unwrap_or(0) as u64) < expected
+    }
+
+    /// Collects the wanted items of a record that has taken effect. Returns false if one did not fit.
+    fn collect(&mut self, offset: Offset, record: &Record) -> bool {
+        if let Body::Subscription(SubscriptionRecord::Replayed(replayed)) = &record.body {
+            for part in 0..replayed.messages.len() as u32 {
+                if !self.collect_message(replayed.subscription, MessageRef { offset, part }, record)
+                {
+                    return false;
+                }
+            }
+        }
+        let Some(source) = MessageSource::published_by(&record.body) else {
+            return true;
+        };
+        for (part, group) in source.queued_parts() {
+            for id in self.index.candidates(group.as_str()) {
+                let collector = self.collectors.get(&id);
+                if collector.is_some_and(|found| found.patterns.matches(group))
+                    && !self.collect_message(id, MessageRef { offset, part }, record)
+                {
+                    return false;
+                }
+            }
+        }
+        if let Body::Message(MessageRecord::Transaction(transaction)) = &record.body {
+            let parts = transaction.items.len() as u32..;
+            for (settlement, part) in transaction.settlements.iter().zip(parts) {
+                if let Some(text) = &settlement.reason {
+                    self.collect_reason(MessageRef { offset, part }, text);
+                }
+            }
+        }
+        true
+    }
+
+    fn collect_message(
+        &mut self,
+        subscription: Offset,
+        place: MessageRef,
+        record: &Record,
+    ) -> bool {
+        if !self.wants(subscription, place, None, true) {
+            return true;
+        }
+        let key = self.starts.key_of(place, self.epoch);
+        queued_message(record, place, key)
+            .is_none_or(|message| self.keep(subscription, Item::Message(message)))
+    }
+
+    fn collect_reason(&mut self, place: MessageRef, text: &str) {
+        for collector in self.collectors.values_mut() {
+            if collector.wanted.contains(&place) {
+                let reason = Item::Reason(place, text.to_owned());
+                collector.items.insert(place, reason);
+            }
+        }
+    }
+
+    fn wants(
+        &self,
+        subscription: Offset,
+        place: MessageRef,
+        page: Option<PageId>,
+        is_message: bool,
+    ) -> bool {
+        let Some(collector) = self.collectors.get(&subscription) else {
+            return false;
+        };
+        let waiting = collector.waiting.range(..=place).next_back();
+        let is_waiting = is_message
+            && waiting.is_some_and(|(_, range)| range.page == page && range.contains(place));
+        (is_waiting || collector.wanted.contains(&place)) && !collector.items.contains_key(&place)
+    }
+
+    /// Adds an item to a subscription's collection. Returns false, and does not add it, if the read is full.
+    fn keep(&mut self, subscription: Offset, item: Item) -> bool {
+        if self.is_full() {
+            return false;
+        }
+        if let Item::Message(message) = &item {
+            self.bytes_left = self.bytes_left.saturating_sub(message.memory_bytes());
+        }
+        if let Some(collector) = self.collectors.get_mut(&subscription) {
+            collector.items.insert(item.place(), item);
+        }
+        true
+    }
+}
+
+/// Returns the message that `record` adds to subscriptions at `origin`, as it is first delivered. Returns
+/// `None` if the record has no message for a group at that index.
+pub fn queued_message(
+    record: &Record,
+    origin: MessageRef,
+    key: MessageKey,
+) -> Option<QueuedMessage> {
+    if let Body::Subscription(SubscriptionRecord::Replayed(replayed)) = &record.body {
+        return Some(QueuedMessage {
+            origin,
+            key,
+            published_at: record.time,
+            attempt: 1,
+            ..replayed.messages.get(origin.part as usize)?.clone()
+        });
+    }
+    let message = published_message(MessageSource::published_by(&record.body)?, origin.part)?;
+    Some(QueuedMessage {
+        origin,
+        key,
+        published_at: record.time,
+        ..message
+    })
+}
+
+/// Returns the [`QueuedMessage::backlog_bytes`] of a record's message at the index `part`.
+pub fn queued_bytes(source: MessageSource, part: u32) -> u32 {
+    published_message(source, part).map_or(0, |message| message.backlog_bytes())
+}
+
+/// Returns a record's message for a group, without its place, key and time.
+fn published_message(source: MessageSource, part: u32) -> Option<QueuedMessage> {
+    let (message, _) = source.message(part, Time(0))?;
+    let Sender::Group { group, user_id } = message.sender else {
+        return None;
+    };
+    Some(QueuedMessage {
+        origin: MessageRef::default(),
+        key: MessageKey::default(),
+        published_at: Time(0),
+        attempt: 1,
+        group,
+        user_id,
+        payload: message.payload,
+        metadata: message.metadata,
+    })
+}
+
+/// Returns the messages among `items`.
+pub fn messages_of(items: Vec<Item>) -> impl Iterator<Item = QueuedMessage> {
+    items.into_iter().filter_map(|item| match item {
+        Item::Message(message) => Some(message),
+        Item::Reason(..) => None,
+    })
+}

@@ -1,0 +1,166 @@
+//! The JSON forms of a subscription and of requests for it, which the REST API and the admin API share.
+
+use std::collections::BTreeSet;
+
+use oncewire_protocol::hub::{SettingsError, SubscriptionStatus};
+use oncewire_protocol::log::{MessageKey, SubscriptionSettings, Time};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// The JSON form of a subscription: its settings and its counters. `SubscriptionStatus` and
+/// `SubscriptionCounts` describe the counters.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SubscriptionReport {
+    name: String,
+    groups: Vec<String>,
+    ack_wait_seconds: u32,
+    deliveries_max: u32,
+    backoff_seconds: Vec<u32>,
+    outstanding_max: u32,
+    retention_seconds: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog_max: Option<u64>,
+    backlog_bytes_max: u64,
+    position: String,
+    waiting: u64,
+    outstanding: u64,
+    leased: u64,
+    delayed: u64,
+    dead: u64,
+    lost: u64,
+    /// The age of the oldest waiting message, or 0 if none waits.
+    oldest_waiting_seconds: u64,
+    stalled: bool,
+    completed: u64,
+    redelivered: u64,
+    dead_lettered: u64,
+    replayed: u64,
+    skipped: u64,
+    workers: u64,
+    backlog_bytes: u64,
+}
+
+impl SubscriptionReport {
+    pub(crate) fn new(status: SubscriptionStatus, now: Time) -> Self {
+        let outstanding = status.outstanding();
+        let settings = status.settings;
+        let oldest_waiting = status.oldest_waiting.unwrap_or(now);
+        Self {
+            name: status.name.to_string(),
+            groups: settings.groups,
+            ack_wait_seconds: settings.ack_wait_seconds,
+            deliveries_max: settings.deliveries_max,
+            backoff_seconds: settings.backoff_seconds,
+            outstanding_max: settings.outstanding_max,
+            retention_seconds: settings.retention_seconds,
+            backlog_max: settings.backlog_max,
+            backlog_bytes_max: settings.backlog_bytes_max,
+            position: status.position.to_string(),
+            waiting: status.waiting,
+            outstanding,
+            leased: status.leased,
+            delayed: status.delayed,
+            dead: status.dead,
+            lost: status.lost,
+            oldest_waiting_seconds: now.0.saturating_sub(oldest_waiting.0) / 1000,
+            stalled: status.is_stalled,
+            completed: status.counts.completed,
+            redelivered: status.counts.redelivered,
+            dead_lettered: status.counts.dead_lettered,
+            replayed: status.counts.replayed,
+            skipped: status.counts.skipped,
+            workers: status.workers,
+            backlog_bytes: status.backlog_bytes,
+        }
+    }
+}
+
+/// The settings that a request names. `SubscriptionSettings` describes the fields.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub(crate) struct NamedSettings {
+    pub groups: Given<Vec<String>>,
+    /// The subscription's starting point: `new`, `first` or a position. It is used only to
+    /// create the subscription, and is not stored.
+    pub from: Given<String>,
+    ack_wait_seconds: Given<u32>,
+    deliveries_max: Given<u32>,
+    backoff_seconds: Given<Vec<u32>>,
+    outstanding_max: Given<u32>,
+    retention_seconds: Given<u32>,
+    backlog_max: Given<Option<u64>>,
+    backlog_bytes_max: Given<u64>,
+}
+
+/// The reason why the settings in a request are refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidSettings {
+    #[error("backlogBytesMax must be at most {0}, a quarter of the store.")]
+    BacklogTooLarge(u64),
+    #[error(transparent)]
+    Other(#[from] SettingsError),
+}
+
+impl NamedSettings {
+    /// Returns `old` with the named settings replaced. Fails if the result is invalid, or if the request names
+    /// a `backlogBytesMax` above `bytes_max`.
+    pub fn apply(
+        &self,
+        old: SubscriptionSettings,
+        bytes_max: u64,
+    ) -> Result<SubscriptionSettings, InvalidSettings> {
+        if self.backlog_bytes_max.or(0) > bytes_max {
+            return Err(InvalidSettings::BacklogTooLarge(bytes_max));
+        }
+        let settings = SubscriptionSettings {
+            groups: self.groups.or(old.groups),
+            ack_wait_seconds: self.ack_wait_seconds.or(old.ack_wait_seconds),
+            deliveries_max: self.deliveries_max.or(old.deliveries_max),
+            backoff_seconds: self.backoff_seconds.or(old.backoff_seconds),
+            outstanding_max: self.outstanding_max.or(old.outstanding_max),
+            retention_seconds: self.retention_seconds.or(old.retention_seconds),
+            backlog_max: self.backlog_max.or(old.backlog_max),
+            backlog_bytes_max: self.backlog_bytes_max.or(old.backlog_bytes_max),
+        };
+        settings.validate()?;
+        Ok(settings)
+    }
+}
+
+/// The body of a replay. Without `keys`, all dead letters are replayed.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct ReplayBody {
+    pub keys: Given<Vec<String>>,
+}
+
+impl ReplayBody {
+    /// Returns the keys, if they are given. The error is the index of the first invalid one.
+    pub fn parse_keys(&self) -> Result<Option<BTreeSet<MessageKey>>, usize> {
+        let Some(texts) = &self.keys.0 else {
+            return Ok(None);
+        };
+        let mut keys = BTreeSet::new();
+        for (index, text) in texts.iter().enumerate() {
+            keys.insert(MessageKey::parse(text).ok_or(index)?);
+        }
+        Ok(Some(keys))
+    }
+}
+
+/// A JSON property that may be left out. Unlike an `Option`, it accepts `null` only if `T` does. Its struct needs
+/// `#[serde(default)]`.
+#[derive(Default)]
+pub(crate) struct Given<T>(pub(crate) Option<T>);
+
+impl<T: Clone> Given<T> {
+    pub(crate) fn or(&self, default: T) -> T {
+        self.0.clone().unwrap_or(default)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Given<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self(Some(T::deserialize(deserializer)?)))
+    }
+}

@@ -1,0 +1,121 @@
+//! Scans of a log in which a sealed segment is missing or damaged.
+
+use std::fs;
+
+use super::super::segments::segment;
+use super::faulty_disk::{Faults, FaultyDisk, overwrite};
+use super::*;
+
+const RECORDS: u64 = 5;
+const RECORD_BYTES: usize = 200;
+
+/// Returns a harness whose closed hub has a sealed segment for each record.
+async fn harness_with_segments() -> Harness {
+    let mut harness = Harness::new();
+    harness.environment.limits.bytes_max = 1;
+    let opened = harness.open().await.unwrap();
+    for number in 0..RECORDS {
+        let numbers = number..number + 1;
+        opened.append(numbers, RECORD_BYTES).await.unwrap();
+    }
+    opened.close().await;
+    harness
+}
+
+fn segment_path(harness: &Harness, number: u64) -> PathBuf {
+    segment::path(&harness.hub_path(), Offset(number))
+}
+
+fn delete_segment(harness: &Harness, number: u64) {
+    fs::remove_file(segment_path(harness, number)).unwrap();
+}
+
+/// Flips a bit in the payload of the record `number`.
+fn flip_bit(harness: &Harness, number: u64) {
+    let record = publish_record(number, RECORD_BYTES);
+    let Body::Message(MessageRecord::Published(Published { payload, .. })) = &record.body else {
+        panic!("{record:?}")
+    };
+    let path = segment_path(harness, number);
+    let mut bytes = fs::read(&path).unwrap();
+    let start = bytes
+        .windows(payload.bytes.len())
+        .position(|window| window == &payload.bytes[..])
+        .unwrap();
+    bytes[start] ^= 1;
+    overwrite(&path, &bytes);
+}
+
+/// Puts an intact file with later records in the segment's place.
+fn replace_with_next_segment(harness: &Harness, number: u64) {
+    let next = fs::read(segment_path(harness, number + 1)).unwrap();
+    overwrite(&segment_path(harness, number), &next);
+}
+
+/// Returns the number of the first record that a scan from `from` yields.
+async fn scan(opened: &OpenedHub, from: u64) -> Result<u64, StoreError> {
+    let records = opened.log.scan(Offset(from)).next().await.unwrap()?;
+    Ok(number(&records[0].1))
+}
+
+/// Checks that only the scan of the record `lost` fails, and that the log can be trimmed past it.
+async fn assert_only_lost(opened: &OpenedHub, lost: u64) {
+    use StoreErrorCause::{Damaged, Trimmed};
+    for from in 0..RECORDS {
+        let result = scan(opened, from).await;
+        if from == lost {
+            let cause = result.unwrap_err().cause;
+            assert!(matches!(cause, Damaged { .. } | Trimmed { .. }), "{cause}");
+        } else {
+            assert_eq!(result, Ok(from));
+        }
+    }
+    opened.log.trim(Offset(lost + 2)).await.unwrap();
+    assert_eq!(opened.log.bounds().await.unwrap().first, Offset(lost + 2));
+}
+
+#[tokio::test]
+async fn a_lost_segment_fails_only_its_own_scans_and_can_be_trimmed() {
+    let faults: [fn(&Harness, u64); 3] = [delete_segment, flip_bit, replace_with_next_segment];
+    for damage in faults {
+        for lost in [0, 2] {
+            let harness = harness_with_segments().await;
+            damage(&harness, lost);
+            assert_only_lost(&harness.open().await.unwrap(), lost).await;
+
+            let harness = harness_with_segments().await;
+            let opened = harness.open().await.unwrap();
+            // All segments pass their check, and only the last two stay open.
+            opened.numbers().await;
+            damage(&harness, lost);
+            assert_only_lost(&opened, lost).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_segment_is_not_read_again_until_its_file_changes() {
+    let mut harness = harness_with_segments().await;
+    let intact = harness.path().join("intact");
+    fs::copy(segment_path(&harness, 1), &intact).unwrap();
+    flip_bit(&harness, 1);
+    let disk = FaultyDisk::default();
+    harness.environment.disk = Arc::new(disk.clone());
+    let opened = harness.open().await.unwrap();
+    let error = scan(&opened, 1).await.unwrap_err();
+
+    // An attempt to open the file would give another error.
+    disk.set_faults(Faults {
+        opens_left: Some(0),
+        ..Faults::default()
+    });
+    for _ in 0..100 {
+        assert_eq!(scan(&opened, 1).await.unwrap_err(), error);
+    }
+    scan(&opened, 2).await.unwrap_err();
+
+    disk.set_faults(Faults::default());
+    assert_eq!(scan(&opened, 2).await, Ok(2), "only damage is remembered");
+    fs::rename(intact, segment_path(&harness, 1)).unwrap();
+    assert_eq!(scan(&opened, 1).await, Ok(1));
+}
