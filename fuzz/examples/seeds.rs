@@ -73,6 +73,7 @@ fn main() {
         );
     }
     write(&dir.join("record"), records);
+    write(&dir.join("page"), fixtures("pages.txt"));
     write(&dir.join("hub"), [Vec::new(), vec![u8::MAX; 6]]);
     write(
         &dir.join("filter"),

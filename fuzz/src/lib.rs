@@ -22,13 +22,13 @@ mod records;
 pub use codecs::{json_downstream, json_upstream, protobuf_downstream, protobuf_upstream, raw};
 pub use hub::hub;
 pub use log::log;
-pub use records::{checkpoint, filter, record};
+pub use records::{checkpoint, filter, page, record};
 
 /// A fuzz target and its name, which is also the name of its directory in `corpus/`.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     ("json_upstream", json_upstream),
     ("json_downstream", json_downstream),
     ("protobuf_upstream", protobuf_upstream),
@@ -36,6 +36,7 @@ pub const TARGETS: [Target; 10] = [
     ("raw", raw),
     ("record", record),
     ("checkpoint", checkpoint),
+    ("page", page),
     ("filter", filter),
     ("log", log),
     ("hub", hub),

@@ -1,11 +1,12 @@
-//! Fuzz targets for stored records, checkpoints and filters, which must round-trip.
+//! Fuzz targets for stored records, checkpoints, pages and filters, which must round-trip.
 
 use bytes::Bytes;
 use oncewire_protocol::filter::{Filter, Subject};
 use oncewire_protocol::log::{
-    ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Record, RequestKind, decode_history_page,
-    decode_requests, encode_history_page, encode_requests,
+    BootId, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Page, PageId, Record,
+    RequestKind, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Checks that a decoded record round-trips.
 pub fn record(data: &[u8]) {
@@ -18,6 +19,26 @@ pub fn record(data: &[u8]) {
         Record::decode(&stored).map(|again| again.encode()),
         Ok(stored)
     );
+}
+
+/// Checks that a decoded page round-trips. The checksum is corrected first, because no fuzzer would find it.
+pub fn page(data: &[u8]) {
+    // The id of the page among the protocol crate's fixtures.
+    let id = PageId {
+        planned_at: Offset(300),
+        boot: BootId(7),
+        number: 2,
+    };
+    let mut stored = data.to_vec();
+    if let Some((header, encoded)) = stored.split_at_mut_checked(9) {
+        header[1..].copy_from_slice(&xxh3_64(encoded).to_le_bytes());
+    }
+    let Some(page) = Page::decode(id, &stored) else {
+        assert_eq!(Page::decode(id, data), None);
+        return;
+    };
+    assert_eq!(Page::decode(id, data).is_some(), data == stored);
+    assert_eq!(Page::decode(id, &page.encode()), Some(page));
 }
 
 /// Checks that a parsed filter round-trips, and can be evaluated without a panic.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use oncewire_protocol::log::{
     AckRecord, Body, ClusterRecord, CommandRecord, Configured, EndReason, FailureCertainty,
-    HistoryRecord, MessageRecord, Offset, Record, SessionRecord, SubscriptionRecord, WebhookRecord,
+    HistoryRecord, MessageRecord, Offset, Record, SessionRecord, WebhookRecord,
 };
 
 use crate::coverage::Path;
@@ -282,12 +282,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             | Body::Producer(_)
             | Body::NotificationsSent(_)
             | Body::History(HistoryRecord::HistoryDeleted(_))
-            | Body::Subscription(
-                SubscriptionRecord::Changed(_)
-                | SubscriptionRecord::Worker(_)
-                | SubscriptionRecord::Assigned(_)
-                | SubscriptionRecord::Advanced(_),
-            )
+            | Body::Subscription(_)
             | Body::Ack(AckRecord::Report(_) | AckRecord::RetrySuppressed { .. })
             | Body::Webhook(WebhookRecord::Invoked(_))
             | Body::Message(MessageRecord::Streamed(_) | MessageRecord::Transaction(_)) => {

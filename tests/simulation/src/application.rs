@@ -13,9 +13,7 @@
 
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{
-    Action, BacklogFull, BacklogLimit, Command, CommandError, CommandId, CommandOutcome, Input,
-};
+use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
 use oncewire_protocol::log::{
     Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent,
 };
@@ -335,17 +333,6 @@ impl World {
         command: u64,
         outcome: Result<CommandOutcome, CommandError>,
     ) {
-        // To its caller, a hub that a subscription blocks is like one with a full disk.
-        let outcome = match outcome {
-            Err(CommandError::BacklogFull(BacklogFull {
-                limit: BacklogLimit::Bytes,
-                ..
-            })) => {
-                self.cover(Path::HubBlocked);
-                Err(CommandError::Unavailable)
-            }
-            other => other,
-        };
         if let Some(actor) = self.workload_commands.remove(&command) {
             self.with_actor(actor, |actor, world| {
                 if let Actor::Workload(client) = actor {
@@ -362,7 +349,8 @@ impl World {
         let answer = outcome.map(|_| ());
         match outcome {
             Ok(
-                CommandOutcome::Created { .. }
+                CommandOutcome::Counted(_)
+                | CommandOutcome::Created { .. }
                 | CommandOutcome::NewEpoch { .. }
                 | CommandOutcome::Positioned { .. },
             ) => {}

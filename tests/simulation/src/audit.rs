@@ -1,7 +1,7 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
 use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{DeliveryCounts, Offset};
+use oncewire_protocol::log::{Body, DeliveryCounts, Offset, SubscriptionRecord};
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;
@@ -26,7 +26,12 @@ impl World {
                 Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
                 Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
             }
-            self.cover_subscription_events(hub);
+            for path in std::mem::take(&mut self.hubs[hub].oracle.subscriptions.paths) {
+                self.cover(path);
+            }
+            if let Body::Subscription(SubscriptionRecord::Paged(_)) = record.body {
+                self.check_pages_stored(hub);
+            }
         }
     }
 

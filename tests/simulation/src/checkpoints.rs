@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, HubConfig, RestoredHub};
+use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, HubConfig, Input, RestoredHub};
 use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
 use oncewire_protocol::session::MemoryBudget;
 
@@ -91,19 +91,10 @@ impl World {
         }
         if let Some(before) = trim {
             self.cover(Path::LogTrimmed);
-            let log_start = self.nodes[at].task().hub().log_start();
-            let trimmed_before = log_start.map_or(before, |log_start| log_start.min(before));
-            if self.hubs[at.hub]
-                .oracle
-                .subscriptions
-                .log_start
-                .is_some_and(|log_start| log_start < trimmed_before)
-            {
-                self.fail(Failure::Log(
-                    "the log is trimmed past its log start".to_owned(),
-                ));
-            }
-            self.hubs[at.hub].log.trim(trimmed_before);
+            let task = self.nodes[at].task_mut();
+            task.trimmable = before;
+            task.driver.handle(now, Input::SetTrimmable(before));
+            self.trim_log(at);
             self.hubs[at.hub].log.remove_sets_before(term);
         }
         if self.is_gone(at.hub, boot) {
@@ -111,6 +102,28 @@ impl World {
         }
         self.nodes[at].task_mut().driver.on_checkpoint_written();
         self.schedule_run(at);
+    }
+
+    /// Trims the log as far as a hub's checkpoints and its log start allow.
+    pub(crate) fn trim_log(&mut self, at: HubLocation) {
+        let task = self.nodes[at].task();
+        let log_start = task.hub().log_start();
+        let before = log_start.map_or(task.trimmable, |start| start.min(task.trimmable));
+        let hub = &mut self.hubs[at.hub];
+        if !hub.log.trim(before) {
+            return;
+        }
+        let subscriptions = &hub.oracle.subscriptions;
+        if subscriptions.log_start.is_some_and(|start| start < before) {
+            self.fail(Failure::Log(
+                "the log is trimmed past its log start".to_owned(),
+            ));
+        } else if subscriptions
+            .first_stored()
+            .is_some_and(|first| first < before)
+        {
+            self.cover(Path::TrimmedPastBacklog);
+        }
     }
 
     /// Stores a random part of the write that is in flight when a process dies.

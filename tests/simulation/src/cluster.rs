@@ -93,7 +93,7 @@ impl World {
                 let node = &self.nodes[at.node];
                 match event {
                     HubEvent::Append | HubEvent::CheckpointWritten => node.appends_blocked_until,
-                    HubEvent::Tail | HubEvent::Scan { .. } => {
+                    HubEvent::Tail | HubEvent::Read(_) => {
                         node.reads_blocked_until.max(node.frozen_until)
                     }
                     _ => node.frozen_until,

@@ -141,6 +141,10 @@ pub struct FaultProfile {
     pub checkpoint_ms: (u64, u64),
     /// The probability that a checkpoint write fails. Some failed writes are stored anyway.
     pub checkpoint_failed: u64,
+    /// The longest duration of a request for pages, or of a subscription's read.
+    pub page_ms_max: u64,
+    /// The probability that such a request fails. A failed write or deletion still takes effect in part.
+    pub page_failed: u64,
     /// The duration of a handler call.
     pub handler_ms: (u64, u64),
     /// The probability that a handler call fails.
@@ -223,6 +227,8 @@ impl FaultProfile {
             checkpoints: checkpoints(random),
             checkpoint_ms: (0, random.pick(&[1, 20, 300])),
             checkpoint_failed: often(random, store_is_bad, 150),
+            page_ms_max: 0,
+            page_failed: 0,
             handler_ms: (0, random.pick(&[5, 200, 2_500])),
             handler_failed: random.pick(&[0, 100, 400]),
             notification_ms: (0, random.pick(&[5, 500, 10_000])),
@@ -298,6 +304,15 @@ impl FaultProfile {
             self.workload_chance = 200;
             self.clients = 2;
             self.fault_phase_ms = self.fault_phase_ms.min(16_000);
+            self.page_ms_max = random.pick(&[100, 2_000, 5_000]);
+            self.page_failed = random.pick(&[0, 30, 200]);
+            if random.permille(400) {
+                // A round every few records, so that most messages are copied into pages.
+                self.checkpoints.log_bytes_min = 500;
+                self.checkpoints.log_bytes_per_state_byte = 0;
+                self.checkpoints.write_bytes = 1 << 20;
+                self.checkpoints.step_bytes = 1 << 20;
+            }
         }
     }
 
@@ -329,6 +344,9 @@ impl FaultProfile {
                 .push((Fault::Cut, random.pick(&[150, 500, 3_000])));
         }
         self.checkpoints.shared_pause_ms = random.pick(&[200, 2_000, 5_000]);
+        if self.has_subscriptions {
+            self.checkpoints.shared_pause_ms = random.pick(&[200, 200, 2_000]);
+        }
         self.false_suspicion = random.pick(&[0, 0, 30]);
         self.name_change = random.pick(&[0, 300]);
     }
@@ -391,6 +409,7 @@ impl FaultProfile {
         self.append_refused = 0;
         self.append_in_doubt = 0;
         self.checkpoint_failed = 0;
+        self.page_failed = 0;
     }
 }
 

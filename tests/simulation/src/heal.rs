@@ -166,6 +166,7 @@ impl World {
             .or_else(|| self.pending_rules_work())
             .or_else(|| self.pending_presence_work())
             .or_else(|| self.pending_subscription_work())
+            .or_else(|| self.pending_page_work())
     }
 
     fn finish(&mut self) {
@@ -198,6 +199,7 @@ impl World {
             });
         }
         self.check_pulls_answered();
+        self.check_all_listings();
         if let Some(what) = self.find_leak() {
             self.fail(Failure::Leak(what));
         }

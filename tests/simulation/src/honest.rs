@@ -256,6 +256,7 @@ impl HonestClient {
                 world.cover(match error.as_ref().map(|error| error.name) {
                     Some(
                         name @ (ErrorName::Stale
+                        | ErrorName::NotFound
                         | ErrorName::NotKept
                         | ErrorName::Cancelled
                         | ErrorName::Compacted

@@ -16,6 +16,7 @@
 //! - the application is notified of the end of each session,
 //! - a restart does not redeliver messages that were acknowledged long before,
 //! - nothing is kept or sent after it expires,
+//! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
 //!
 //! In every world, the hubs have random rules for the retry guard, message ids, history, log retention and
@@ -49,6 +50,7 @@ mod network;
 mod node;
 mod observer;
 mod oracle;
+mod pages;
 mod pipe;
 mod presence_events;
 mod process;
@@ -108,6 +110,8 @@ pub enum Failure {
     FoldsDiffer(String),
     /// The records of a shared log violate an invariant.
     Log(String),
+    /// The store lacks a page or a record that a subscription needs, or a page's id is used again.
+    Pages(String),
     /// The contract between the driver and the core was violated.
     Driver(String),
     /// A gateway's delivery audit does not balance.
@@ -134,6 +138,7 @@ impl fmt::Display for Failure {
             Self::Clock(what) => write!(f, "a time limit was violated: {what}"),
             Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),
             Self::Log(what) => write!(f, "the log violates an invariant: {what}"),
+            Self::Pages(what) => write!(f, "the pages violate an invariant: {what}"),
             Self::Imbalance(what) => write!(f, "the audit does not balance: {what}"),
             Self::Oracle(what) => write!(f, "the oracle disagrees: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),

@@ -159,10 +159,19 @@ impl Log {
         (at >= self.first_index).then(|| &*self.stored[at].record)
     }
 
-    /// Trims the records before an offset.
-    pub fn trim(&mut self, before: Offset) {
+    /// Iterates over the durable records from an offset on. Returns `None` if one of them is trimmed.
+    pub fn durable_from(&self, from: Offset) -> Option<impl Iterator<Item = (Offset, &Record)>> {
+        let at = self.stored.partition_point(|stored| stored.offset < from);
+        let records = self.stored[..self.durable_count].iter().skip(at);
+        (at >= self.first_index).then(|| records.map(|stored| (stored.offset, &*stored.record)))
+    }
+
+    /// Trims the records before an offset. Returns false if they all were trimmed already.
+    pub fn trim(&mut self, before: Offset) -> bool {
         let at = self.stored.partition_point(|stored| stored.offset < before);
+        let has_effect = at > self.first_index;
         self.first_index = self.first_index.max(at);
+        has_effect
     }
 
     /// Stores checkpoints and deletes others.

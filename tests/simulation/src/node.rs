@@ -14,6 +14,7 @@ use crate::clocks::HubClock;
 use crate::log::{Append, Log};
 use crate::observer::Observer;
 use crate::oracle::Oracle;
+use crate::pages::PageStore;
 use crate::process::HubTask;
 
 /// Hubs in each world.
@@ -25,6 +26,8 @@ pub struct SharedHub {
     pub name: &'static str,
     /// Its log.
     pub log: Log,
+    /// The pages of its subscriptions.
+    pub pages: PageStore,
     /// The reference fold of the log's durable records.
     pub oracle: Oracle,
     /// Sessions that were opened, for the application's commands.

@@ -43,6 +43,8 @@ pub struct HubTask {
     timer: Option<Time>,
     /// Checkpoints that are being written.
     pub(crate) write: Option<CheckpointWrite>,
+    /// The offset before which this boot's checkpoints allow the log to be trimmed.
+    pub(crate) trimmable: Offset,
     is_drained: bool,
 }
 
@@ -84,6 +86,7 @@ impl HubTask {
             resuming: BTreeMap::new(),
             timer: None,
             write: None,
+            trimmable: Offset(0),
             is_drained: false,
         }
     }
@@ -297,6 +300,7 @@ impl World {
         }
         if has_records {
             self.compare_subscriptions(at);
+            self.trim_log(at);
         }
         if self.profile.is_cluster && self.random.permille(20) {
             self.compare_fold(at);
@@ -372,7 +376,9 @@ impl World {
                     pull: CommandId(pull),
                     outcome,
                 } => self.on_pulled(pull, outcome),
-                Output::Scan(scan) => self.start_scan(at, scan),
+                Output::Read(read) => self.schedule_page_step(at, HubEvent::Read(read)),
+                Output::WritePages(pages) => self.write_pages(at, &pages),
+                Output::Sweep(sweep) => self.start_sweep(at, sweep),
                 Output::PresenceEvent(event) => self.on_presence_event(at, &event),
                 Output::StartRecordStale => {
                     self.cover(Path::StartTooLate);
@@ -435,6 +441,7 @@ fn describe(input: &Input) -> String {
                 .collect();
             format!("requests {:?} {ids:?}", session)
         }
+        Input::Read(read) => format!("read, up to {:?}", read.next_source()),
         other => format!("{other:?}"),
     }
 }

@@ -1,66 +1,17 @@
-//! Simulates the log scans and pulls of subscriptions, and compares the gateways' subscriptions with the
-//! oracle's.
+//! Answers the pulls of subscriptions, and compares the gateways' subscriptions with the oracle's.
 
-use oncewire_protocol::hub::{Input, LogScan};
-use oncewire_protocol::log::Offset;
+use oncewire_protocol::hub::ListedMessage;
+use oncewire_protocol::log::{MessageRef, MessageState};
+use oncewire_protocol::wire::SubscriptionName;
 
 use crate::Failure;
 use crate::actor::Actor;
 use crate::coverage::Path;
-use crate::log::EPOCH;
 use crate::node::HubLocation;
-use crate::oracle::subscriptions::Event;
-use crate::workloads::PullResult;
-use crate::world::{HubEvent, World};
+use crate::workloads::{PullResult, UNREAD};
+use crate::world::World;
 
 impl World {
-    /// Schedules a scan. A long delay lets a trim, or the deletion of its subscription, overtake it.
-    pub(crate) fn start_scan(&mut self, at: HubLocation, scan: Box<LogScan>) {
-        let longest_ms = if self.profile.is_healed {
-            5
-        } else {
-            self.random.pick(&[5, 5, 100, 2_000])
-        };
-        self.schedule_for(at, (0, longest_ms), HubEvent::Scan { scan });
-    }
-
-    /// Passes records to a scan, and returns it to its hub. The store may fail after any record.
-    pub(crate) fn finish_scan(&mut self, at: HubLocation, mut scan: Box<LogScan>) {
-        let fails = !self.profile.is_healed && self.random.permille(100);
-        let count_max = if fails {
-            self.random.pick(&[0, 1, 10])
-        } else {
-            usize::MAX
-        };
-        let log = &self.hubs[at.hub].log;
-        let index = scan
-            .start()
-            .0
-            .checked_sub(1)
-            .map_or(0, |before| log.index_after(Offset(before)));
-        if index >= log.first_index() {
-            let records = log.read(
-                index,
-                log.durable_count().min(index.saturating_add(count_max)),
-            );
-            if records
-                .iter()
-                .all(|(offset, record)| scan.read(*offset, record))
-                && !fails
-            {
-                self.fail(Failure::Driver(format!(
-                    "a scan waits at the end of the log: {scan:?}"
-                )));
-            }
-        }
-        self.cover(if fails {
-            Path::ScanCutShort
-        } else {
-            Path::ScanDone
-        });
-        self.send(at, Input::Scanned(scan), None);
-    }
-
     /// Passes the answer to a pull to its consumer.
     pub(crate) fn on_pulled(&mut self, pull: u64, outcome: PullResult) {
         self.commands.remove(&pull);
@@ -74,54 +25,97 @@ impl World {
         });
     }
 
-    /// Counts the paths that the oracle's subscriptions have taken since the last call.
-    pub(crate) fn cover_subscription_events(&mut self, hub: usize) {
-        for event in std::mem::take(&mut self.hubs[hub].oracle.subscriptions.events) {
-            self.cover(match event {
-                Event::Created => Path::SubscriptionCreated,
-                Event::CreatedInPast => Path::SubscriptionCreatedInPast,
-                Event::Changed => Path::SubscriptionChanged,
-                Event::Deleted => Path::SubscriptionDeleted,
-                Event::Overtaken => Path::LeaderRecordOvertaken,
-                Event::PartlyTaken => Path::OfferPartlyTaken,
-                Event::Leased => Path::Leased,
-                Event::LeasedAgain => Path::LeasedAgain,
-                Event::Renewed => Path::LeaseRenewed,
-                Event::LeaseExpired => Path::LeaseExpired,
-                Event::Completed => Path::Completed,
-                Event::Abandoned => Path::Abandoned,
-                Event::Stale => Path::SettlementStale,
-                Event::DeadLettered => Path::DeadLettered,
-                Event::Dropped => Path::DeadLetterDropped,
-                Event::RetentionEnded => Path::RetentionEnded,
-                Event::Skipped => Path::BacklogSkipped,
-                Event::BacklogFilled => Path::BacklogLimitReached,
-                Event::WorkerLost => Path::WorkerLostWithGateway,
-            });
-        }
+    /// Returns true if a hub has applied the same records as the oracle.
+    fn is_caught_up(&self, at: HubLocation) -> bool {
+        let hub = self.nodes[at].task().hub();
+        hub.is_live()
+            && hub.applied_offset() == Some(self.hubs[at.hub].oracle.last_offset)
+            && !hub.has_pending_records()
     }
 
     /// Compares a hub's subscriptions with the oracle's, if both have applied the same records.
     pub(crate) fn compare_subscriptions(&mut self, at: HubLocation) {
-        let oracle = &self.hubs[at.hub].oracle;
-        let hub = self.nodes[at].task().hub();
-        if !hub.is_live()
-            || hub.applied_offset() != Some(oracle.last_offset)
-            || hub.has_pending_records()
-        {
+        if !self.is_caught_up(at) {
             return;
         }
-        match oracle.subscriptions.compare(hub, EPOCH) {
+        let hub = self.nodes[at].task().hub();
+        match self.hubs[at.hub].oracle.subscriptions.compare(hub) {
             Ok(()) => self.coverage.increment(Path::SubscriptionsCompared),
             Err(what) => self.fail(Failure::Oracle(format!("{at}: {what}"))),
         }
     }
 
-    /// Describes a subscription with a message that has not ended, if any.
+    /// Lists a subscription's messages in `state` at a live hub. Compares them with the oracle's, if both have
+    /// applied the same records.
+    pub(crate) fn check_listing(
+        &mut self,
+        at: HubLocation,
+        name: &SubscriptionName,
+        state: MessageState,
+    ) {
+        let listed = self.list_messages(at, name, state);
+        if !self.is_caught_up(at) {
+            return;
+        }
+        let expected = self.hubs[at.hub].oracle.subscriptions.list(name, state);
+        if listed.as_ref() != Some(&expected) {
+            let what = format!("{at}: {name} lists {listed:?} as {state:?},\nnot {expected:?}");
+            return self.fail(Failure::Oracle(what));
+        }
+        for message in &expected {
+            self.coverage.increment(match message.reason {
+                Some(_) => Path::ListedWithReason,
+                None => Path::Listed,
+            });
+        }
+    }
+
+    /// Lists messages in steps of a random size. Returns `None` if a step fails.
+    fn list_messages(
+        &mut self,
+        at: HubLocation,
+        name: &SubscriptionName,
+        state: MessageState,
+    ) -> Option<Vec<ListedMessage>> {
+        let mut messages = Vec::new();
+        let mut next = Some(MessageRef::default());
+        while let Some(from) = next {
+            let count_max = self.random.pick(&[1, 3, 100]);
+            let hub = self.nodes[at].task().hub();
+            let mut listing = hub
+                .backlogs()
+                .list_messages(name, state, from, count_max)
+                .ok()?;
+            self.serve_read(at, &mut listing.read, usize::MAX);
+            let list = listing.finish().ok()?;
+            messages.extend(list.messages);
+            next = list.next;
+        }
+        Some(messages)
+    }
+
+    /// Checks that every gateway can list every stored message. Call it once the world is idle.
+    pub(crate) fn check_all_listings(&mut self) {
+        for at in HubLocation::all(self.nodes.len()) {
+            let names: Vec<_> = self.hubs[at.hub]
+                .oracle
+                .subscriptions
+                .names()
+                .cloned()
+                .collect();
+            for name in &names {
+                for state in MessageState::ALL {
+                    self.check_listing(at, name, state);
+                }
+            }
+        }
+    }
+
+    /// Describes a subscription with a message for its workers, if any.
     pub(crate) fn pending_subscription_work(&self) -> Option<String> {
         self.hubs
             .iter()
-            .find_map(|hub| hub.oracle.subscriptions.describe_backlog())
+            .find_map(|hub| hub.oracle.subscriptions.describe_backlog(UNREAD))
     }
 
     /// Checks that the running gateways have handed all leases of their pulls to the callers, and that no

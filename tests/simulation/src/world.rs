@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-use oncewire_protocol::hub::{Attachment, CallId, Input, LogScan, OpenError};
+use oncewire_protocol::hub::{Attachment, BacklogRead, CallId, Input, OpenError, Sweep};
 use oncewire_protocol::log::{NotificationKey, Record, Time};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
@@ -22,6 +22,7 @@ use crate::network::{Conn, UpgradeResponse};
 use crate::node::{HubLocation, Node, SharedHub};
 use crate::observer::Observer;
 use crate::oracle::Oracle;
+use crate::pages::{PageChange, PageStore};
 use crate::presence_events::ReceivedEvents;
 use crate::random::Random;
 use crate::recorder::Recorder;
@@ -48,8 +49,12 @@ pub enum HubEvent {
     Tail,
     /// A hub's write of checkpoints is done.
     CheckpointWritten,
-    /// A hub's scan of the log is done.
-    Scan { scan: Box<LogScan> },
+    /// A hub's read of its subscriptions' messages is done.
+    Read(Box<BacklogRead>),
+    /// The store lists its pages for a hub's sweep.
+    ListPages(Box<Sweep>),
+    /// The result of a request to the store reaches its hub.
+    Report(Box<Input>),
     /// A hub's turn.
     Run,
     /// A hub's timer.
@@ -83,6 +88,8 @@ pub enum Event {
         at: HubLocation,
         records: Vec<Arc<Record>>,
     },
+    /// Pages are stored or deleted, even if their gateway has died.
+    PageChange(Box<PageChange>),
     /// An upgrade request reaches the gateway.
     Upgrade { conn: u64 },
     /// An HTTP response reaches the client.
@@ -163,7 +170,7 @@ pub struct World {
     pub(crate) recorder: Recorder,
     pub(crate) clocks: Clocks,
     pub(crate) nodes: Vec<Node>,
-    /// The number of appends that will still be stored late in a shared log.
+    /// The number of appends to a shared log, and of changes to pages, that will still be stored.
     pub(crate) late_landings: usize,
     /// The time when the process last ended, and the age above which a sequence ack must have been in the log
     /// by then, both in milliseconds. `None` if there is no such guarantee.
@@ -206,6 +213,7 @@ impl World {
             SharedHub {
                 name,
                 log: Log::default(),
+                pages: PageStore::default(),
                 oracle: Oracle::default(),
                 opened_sessions: Vec::new(),
                 observer,
@@ -303,6 +311,7 @@ impl World {
                 self.late_landings -= 1;
                 self.land_late(at, &records);
             }
+            Event::PageChange(change) => self.finish_page_change(*change),
             Event::Upgrade { conn } => self.upgrade(conn),
             Event::UpgradeResponse { conn, response } => self.on_upgrade_response(conn, response),
             Event::Arrive { conn, is_upstream } => self.arrive(conn, is_upstream),
@@ -340,7 +349,9 @@ impl World {
             HubEvent::Boot => self.append_booted(at),
             HubEvent::Tail => self.tail(at),
             HubEvent::CheckpointWritten => self.on_checkpoint_written(at),
-            HubEvent::Scan { scan } => self.finish_scan(at, scan),
+            HubEvent::Read(read) => self.finish_read(at, read),
+            HubEvent::ListPages(sweep) => self.list_pages(at, &sweep),
+            HubEvent::Report(input) => self.send(at, *input, None),
             HubEvent::Run => self.run_turn(at),
             HubEvent::Timer { deadline } => self.fire_timer(at, deadline),
             HubEvent::Attached { conn, outcome } => self.on_attached(at, conn, outcome),

@@ -28,7 +28,7 @@ use crate::coverage::Path;
 use history::{Entry, EntryState, History, Rewound};
 use presence::Presence;
 use streams::Streams;
-use subscriptions::{Subscriptions, matches};
+use subscriptions::{Applied, Subscriptions, matches};
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
 type Finding = Result<Option<Path>, &'static str>;
@@ -62,7 +62,10 @@ pub struct Oracle {
     repeatable_requests: Vec<u64>,
     /// The remembered message ids with their times, oldest first.
     message_ids: VecDeque<(String, Time)>,
+    /// The serial number of each producer's current epoch, by the hash of its name.
     producers: BTreeMap<u64, u64>,
+    /// The amount by which a record's serial number exceeds its offset.
+    shift: u64,
 }
 
 /// A message, and the record that publishes or delivers it.
@@ -196,7 +199,13 @@ pub struct Execution {
 impl Oracle {
     /// Returns true if `epoch` is its producer's current one.
     pub fn is_current(&self, epoch: ProducerEpoch) -> bool {
-        self.producers.get(&epoch.name_hash) == Some(&epoch.offset)
+        self.epoch_of(epoch.name_hash) == Some(epoch)
+    }
+
+    /// Returns a producer's current epoch.
+    pub fn epoch_of(&self, name_hash: u64) -> Option<ProducerEpoch> {
+        let serial = *self.producers.get(&name_hash)?;
+        Some(ProducerEpoch { name_hash, serial })
     }
 
     /// Returns true if a message with this payload was published.
@@ -274,11 +283,21 @@ impl Oracle {
                 },
             );
         }
-        let path = self.apply_body(offset, record)?;
-        for (worker, message) in self
-            .subscriptions
-            .apply(offset, record, self.time, &self.rules)?
+        if let Body::Cluster(ClusterRecord::Booted { .. } | ClusterRecord::NodeStarted(_)) =
+            record.body
         {
+            self.shift = self
+                .shift
+                .max((self.time.0 * 1_000).saturating_sub(offset.0));
+        }
+        let path = self.apply_body(offset, record)?;
+        let applied = Applied {
+            offset,
+            serial: offset.0 + self.shift,
+            record,
+            time: self.time,
+        };
+        for (worker, message) in self.subscriptions.apply(applied, &self.rules)? {
             if let Some(session) = self
                 .sessions
                 .get_mut(&worker)
@@ -355,9 +374,7 @@ impl Oracle {
         {
             return Err(Some(Path::RewindAheadOfLog));
         }
-        if !self.subscriptions.admit(&record.body, offset, &self.rules) {
-            return Err(None);
-        }
+        self.subscriptions.admit(&record.body, offset)?;
         let Body::Message(
             MessageRecord::Published(Published { metadata, .. })
             | MessageRecord::Sent(Sent { metadata, .. }),
@@ -557,7 +574,9 @@ impl Oracle {
                 _ = self.producers.remove(&producer.name_hash)
             }
             (Body::Producer(producer), _) => {
-                _ = self.producers.insert(producer.name_hash, offset.0)
+                _ = self
+                    .producers
+                    .insert(producer.name_hash, offset.0 + self.shift)
             }
             _ => {}
         }
@@ -565,13 +584,13 @@ impl Oracle {
     }
 
     fn end_boot(&mut self, boot: BootId, offset: Offset) {
-        self.subscriptions.remove_workers(|of| of == boot);
         for gateway in self
             .gateways
             .values_mut()
             .filter(|gateway| gateway.is_live && gateway.boot == boot)
         {
             (gateway.is_live, gateway.changed_at) = (false, offset);
+            self.subscriptions.end_boots(offset, |of| of == boot);
         }
         for session in self.sessions.values_mut() {
             if session.opened_by == boot && !session.subprotocol.is_reliable() {

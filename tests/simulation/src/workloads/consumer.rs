@@ -1,24 +1,27 @@
 //! A worker of durable subscriptions. It gets its messages over its socket or by pulls, and settles them in
 //! either way. While there are faults it also fails, renews, hangs, crashes, and settles late or twice.
+//! Some run as a producer, and start again with its new epoch when they are told that they are fenced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::{Action, CommandError, CommandId, Input, PullRequest};
 use oncewire_protocol::log::{
-    Audience, DeliveryId, Offset, Selection, Sent, Settlement, SubscriptionError, TransactionItem,
+    Audience, DeliveryId, ProducerEpoch, Selection, Sent, Settlement, SubscriptionError,
+    TransactionItem,
 };
 use oncewire_protocol::wire::{
-    AckId, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName,
-    TransactionMessage, Upstream,
+    AckId, Downstream, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName,
+    TransactionMessage, Upstream, WorkerName,
 };
 
-use super::operator::TASKS;
+use super::operator::{TASKS, WORKERS_NAME_HASH};
 use super::{Check, CommandResult, Link, PullResult, Workload, group, subscription, text};
 use crate::coverage::Path;
 use crate::heal::Stage;
 use crate::node::HubLocation;
+use crate::random::Random;
 use crate::world::World;
 
 /// The group of the workers' outputs.
@@ -36,11 +39,15 @@ pub enum Transport {
 pub struct Consumer {
     transport: Transport,
     names: Vec<SubscriptionName>,
+    worker_name: Option<&'static str>,
+    is_producer: bool,
+    /// True if it has been told that it is fenced, and has not started again yet.
+    is_told_fenced: bool,
     /// The period in which it takes no messages, in milliseconds.
     absence_ms: Range<u64>,
     jobs: Vec<Job>,
-    /// The offset of each subscribe that succeeded on the current socket.
-    subscribed: BTreeMap<SubscriptionName, Offset>,
+    /// The subscriptions that it has been told it is a worker of, on the current socket.
+    subscribed: BTreeSet<SubscriptionName>,
     /// The only pending subscribe or unsubscribe, and the socket on which it was first sent.
     change: Option<(AckId, Option<u64>)>,
     is_retired: bool,
@@ -61,25 +68,60 @@ struct Job {
 }
 
 /// A transaction that settles deliveries.
+#[derive(Default)]
 struct Commit {
+    /// The epoch under which it was sent.
+    producer: Option<ProducerEpoch>,
     settlements: Vec<Settlement>,
     outputs: Vec<String>,
 }
 
 impl Consumer {
-    pub fn new(transport: Transport, names: &[&str], absence_ms: Range<u64>) -> Self {
+    pub fn new(
+        random: &mut Random,
+        transport: Transport,
+        names: &[&str],
+        absence_ms: Range<u64>,
+    ) -> Self {
         Self {
             transport,
             names: names.iter().copied().map(subscription).collect(),
+            worker_name: random.pick(&[None, Some("ann"), Some("bob")]),
+            is_producer: random.permille(400),
+            is_told_fenced: false,
             absence_ms,
             jobs: Vec::new(),
-            subscribed: BTreeMap::new(),
+            subscribed: BTreeSet::new(),
             change: None,
             is_retired: false,
             pulls: BTreeMap::new(),
             requests: BTreeMap::new(),
             commands: BTreeMap::new(),
         }
+    }
+
+    /// Starts again with the producer's current epoch, if that is due.
+    fn renew_epoch(&mut self, link: &mut Link, world: &mut World) {
+        let current = world.hubs[link.hub].oracle.epoch_of(WORKERS_NAME_HASH);
+        let is_told = std::mem::take(&mut self.is_told_fenced);
+        // A consumer that pulls could be told so late that its old session would outlast the run.
+        let is_late = self.transport == Transport::Pull && world.stage != Stage::Faulty;
+        let is_due = is_told || is_late || link.producer.is_none();
+        if self.is_producer && is_due && link.producer != current {
+            link.abandon_session(world);
+            self.on_session_lost();
+            link.producer = current;
+        }
+    }
+
+    /// Handles the news that the current session is fenced.
+    fn on_fenced(&mut self, link: &Link, world: &mut World) -> Check {
+        if !is_fenced(link.producer, link, world) {
+            return Err(format!("it is told that {:?} is fenced", link.producer));
+        }
+        world.cover(Path::ToldFenced);
+        self.is_told_fenced = true;
+        Ok(())
     }
 
     fn add_job(&mut self, message: &Message) {
@@ -108,10 +150,7 @@ impl Consumer {
         }
         let name = self.names[world.random.index(self.names.len())].clone();
         let queue = world.hubs[link.hub].oracle.subscriptions.get(&name);
-        // A worker is not told when its subscription is deleted.
-        let is_subscribed =
-            queue.is_some_and(|queue| self.subscribed.get(&name) > Some(&queue.created));
-        let is_due = queue.is_some() && is_subscribed == is_absent;
+        let is_due = queue.is_some() && self.subscribed.contains(&name) == is_absent;
         if !(is_due || is_faulty && world.random.permille(50)) {
             return;
         }
@@ -128,6 +167,7 @@ impl Consumer {
             Upstream::Subscribe {
                 subscription,
                 credit: world.random.pick(&[1, 2, 20]),
+                worker: self.worker_name.map(str::to_owned),
                 ack_id: Some(ack_id),
             }
         };
@@ -173,6 +213,8 @@ impl Consumer {
                 subscription: name.clone(),
                 messages_max: world.random.pick(&[1, 3, 100]),
                 wait_ms: world.random.pick(&[20, 1_000, 3_000]),
+                worker: self.worker_name.and_then(|name| WorkerName::new(name).ok()),
+                producer: link.producer,
             };
             world.send(at, Input::Pull(Box::new(pull)), None);
         }
@@ -181,10 +223,7 @@ impl Consumer {
     /// Starts the new jobs, and settles those that are done.
     fn work(&mut self, link: &mut Link, world: &mut World) {
         let is_faulty = world.stage == Stage::Faulty;
-        let mut commit = Commit {
-            settlements: Vec::new(),
-            outputs: Vec::new(),
-        };
+        let mut commit = Commit::default();
         for mut job in std::mem::take(&mut self.jobs) {
             let duration_ms = world.random.pick(&[0, 0, 0, 0, 100, 900, 1_900, 6_000]);
             if is_faulty
@@ -219,6 +258,7 @@ impl Consumer {
                 delivery: job.delivery,
                 outcome,
                 delay_seconds: delay_seconds.filter(|_| outcome == Outcome::Abandon),
+                reason: world.random.permille(500).then(|| world.fresh_marker()),
             });
             if outcome == Outcome::Renew || (is_faulty && world.random.permille(50)) {
                 self.jobs.push(Job {
@@ -227,11 +267,7 @@ impl Consumer {
                 });
             }
             if commit.settlements.len() >= world.random.pick(&[1, 1, 5]) {
-                self.send(link, world, commit);
-                commit = Commit {
-                    settlements: Vec::new(),
-                    outputs: Vec::new(),
-                };
+                self.send(link, world, std::mem::take(&mut commit));
             }
         }
         if !commit.settlements.is_empty() {
@@ -240,7 +276,8 @@ impl Consumer {
     }
 
     /// Sends a transaction over the socket, or as the application at a random gateway.
-    fn send(&mut self, link: &mut Link, world: &mut World, commit: Commit) {
+    fn send(&mut self, link: &mut Link, world: &mut World, mut commit: Commit) {
+        commit.producer = link.producer;
         let outputs = commit.outputs.iter().cloned().map(text);
         if !link.is_ready()
             || world.random.permille(if self.transport == Transport::Pull {
@@ -280,6 +317,7 @@ impl Consumer {
             delivery: settlement.delivery.to_string(),
             outcome: settlement.outcome,
             delay_seconds: settlement.delay_seconds,
+            reason: settlement.reason.clone(),
         };
         let messages = outputs.map(message).collect();
         let ack_id = link.next_ack_id();
@@ -303,15 +341,19 @@ impl Consumer {
     }
 }
 
+/// Returns true if `epoch` is set, and is not the current one.
+fn is_fenced(epoch: Option<ProducerEpoch>, link: &Link, world: &World) -> bool {
+    epoch.is_some_and(|epoch| !world.hubs[link.hub].oracle.is_current(epoch))
+}
+
 impl Commit {
     /// Checks that a transaction took effect as a whole if it succeeded, and not at all if it was stale.
     fn check(&self, link: &Link, world: &mut World, is_stale: bool) -> Check {
         let oracle = &world.hubs[link.hub].oracle;
         let is_right = if is_stale {
-            !self
-                .settlements
-                .iter()
-                .all(|settlement| oracle.subscriptions.is_current(settlement))
+            let mut settlements = self.settlements.iter();
+            is_fenced(self.producer, link, world)
+                || settlements.any(|settlement| !oracle.subscriptions.is_current(settlement))
         } else {
             self.settlements
                 .iter()
@@ -349,6 +391,7 @@ impl Workload for Consumer {
                 self.jobs.clear();
             }
         }
+        self.renew_epoch(link, world);
         self.work(link, world);
         match self.transport {
             Transport::Pull => self.pull(link, world),
@@ -384,6 +427,10 @@ impl Workload for Consumer {
                 self.work(link, world);
             }
             Err(CommandError::Subscription(SubscriptionError::NotFound)) => {}
+            Err(CommandError::ProducerFenced) if link.producer.is_some() => {
+                world.cover(Path::PullFenced);
+                self.is_told_fenced = true;
+            }
             Err(CommandError::Unavailable) => {}
             Err(error) => return Err(format!("a pull was answered {error:?}")),
         }
@@ -411,16 +458,34 @@ impl Workload for Consumer {
                 None,
                 _,
             ) if change == Some((ack_id, link.conn)) => {
-                let execution = link
-                    .history(world)
-                    .and_then(|session| session.requests.get(&ack_id));
-                self.subscribed
-                    .extend(execution.map(|execution| (subscription(name), execution.offset)));
+                self.subscribed.insert(subscription(name));
                 Ok(())
             }
-            (_, None | Some(ErrorName::Duplicate | ErrorName::BadRequest), None) => Ok(()),
+            (Upstream::Subscribe { .. }, Some(ErrorName::Stale), _) => self.on_fenced(link, world),
+            (
+                _,
+                None | Some(ErrorName::Duplicate | ErrorName::BadRequest | ErrorName::NotFound),
+                None,
+            ) => Ok(()),
             _ => Err(format!("{request:?} was answered {error:?}")),
         }
+    }
+
+    fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
+        let Downstream::Unsubscribed {
+            subscription: name,
+            error,
+        } = response
+        else {
+            return Ok(());
+        };
+        self.subscribed.remove(&subscription(&name));
+        match error.name {
+            ErrorName::NotFound => world.cover(Path::ToldDeleted),
+            ErrorName::Stale => return self.on_fenced(link, world),
+            other => return Err(format!("it is unsubscribed from {name} with {other:?}")),
+        }
+        Ok(())
     }
 
     fn on_command_done(
@@ -435,9 +500,9 @@ impl Workload for Consumer {
         };
         match result {
             Ok(_) => commit.check(link, world, false),
-            Err(CommandError::Subscription(SubscriptionError::Stale)) => {
-                commit.check(link, world, true)
-            }
+            Err(
+                CommandError::Subscription(SubscriptionError::Stale) | CommandError::ProducerFenced,
+            ) => commit.check(link, world, true),
             Err(CommandError::Unavailable) => Ok(()),
             Err(error) => Err(format!("{:?} was answered {error:?}", commit.settlements)),
         }

@@ -44,7 +44,8 @@ use crate::pipe::RawFrame;
 use crate::world::{Event, World};
 use consumer::{Consumer, OUTPUTS, Transport};
 use link::Link;
-use operator::{BULK, DEAD, MIXED, Operator, TASKS};
+pub use operator::UNREAD;
+use operator::{BULK, MIXED, Operator, TASKS};
 use task_publisher::TaskPublisher;
 
 /// The group of the worker's inputs.
@@ -184,7 +185,7 @@ impl World {
         }
     }
 
-    /// Adds an operator, task publishers, and enough consumers to drain every subscription.
+    /// Adds an operator, task publishers, and enough consumers to drain every subscription but `UNREAD`.
     fn add_subscription_workloads(&mut self, hub: usize) {
         // An absence is longer than the shortest retention.
         let absence_ms = if self.random.permille(100) {
@@ -192,7 +193,7 @@ impl World {
         } else {
             0..0
         };
-        let operator = Operator::new(&mut self.random, absence_ms.is_empty());
+        let operator = Operator::new(&mut self.random);
         self.add_workload(hub, Box::new(operator), vec![]);
         for _ in 0..self.random.within((1, 2)) {
             let publisher = TaskPublisher::new(&mut self.random);
@@ -201,24 +202,21 @@ impl World {
         // The pipes of sockets are too narrow for bulk messages.
         let pulled = self
             .random
-            .pick(&[&[BULK][..], &[BULK, TASKS], &[BULK, TASKS, MIXED, DEAD]]);
+            .pick(&[&[BULK][..], &[BULK, TASKS], &[BULK, TASKS, MIXED]]);
         let second = self.random.pick(&[
             Transport::Pull,
             Transport::Socket,
             Transport::RetiringSocket,
         ]);
         let consumers = [
-            (Transport::Socket, &[TASKS, MIXED, DEAD][..]),
+            (Transport::Socket, &[TASKS, MIXED][..]),
             (Transport::Pull, pulled),
             (second, &[TASKS]),
         ];
         for (transport, names) in consumers {
             let groups = Vec::from_iter(self.random.permille(500).then(|| group(OUTPUTS)));
-            self.add_workload(
-                hub,
-                Box::new(Consumer::new(transport, names, absence_ms.clone())),
-                groups,
-            );
+            let consumer = Consumer::new(&mut self.random, transport, names, absence_ms.clone());
+            self.add_workload(hub, Box::new(consumer), groups);
         }
     }
 

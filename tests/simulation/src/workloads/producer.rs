@@ -123,10 +123,10 @@ impl Workload for ProducerInstance {
         outcome: CommandResult,
     ) -> Check {
         match outcome {
-            Ok(CommandOutcome::NewEpoch { offset, .. }) => {
+            Ok(CommandOutcome::NewEpoch { serial, .. }) => {
                 link.producer.get_or_insert(ProducerEpoch {
                     name_hash: NAME_HASH,
-                    offset: offset.0,
+                    serial,
                 });
             }
             Err(CommandError::ProducerFenced) => world.cover(Path::ZombieCommandRefused),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{Action, CommandError};
+use oncewire_protocol::hub::{Action, BacklogLimit, CommandError};
 use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, ErrorName, Metadata, TransactionMessage, Upstream};
 
@@ -181,6 +181,10 @@ impl Workload for TaskPublisher {
         let Some(payload) = self.commands.remove(&command) else {
             return Ok(());
         };
+        if matches!(result, Err(CommandError::BacklogFull(full)) if full.limit == BacklogLimit::Bytes)
+        {
+            world.cover(Path::BacklogBytesRefused);
+        }
         let is_published = world.hubs[link.hub].oracle.has_published(&payload);
         if result.is_ok() != is_published && result != Err(CommandError::Unavailable) {
             return Err(format!("command {command} was answered {result:?}"));

@@ -1,21 +1,23 @@
-//! Checks and applies the leader's records, which lease messages and end them.
+//! Checks and applies the leader's records, which lease messages, end leases and retention, and commit pages.
 //!
 //! A gateway's fold trusts the leader to name the right messages, because it keeps none. These queues don't:
 //! each record of the leader must name the next messages with their true content, at the right time and for
-//! a valid reason. A message that has ended is gone, so it can end only once.
+//! a valid reason.
+
+use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::log::{
-    Advanced, Assigned, Audience, BacklogPolicy, DeadReason, DeliveryId, MessageRef, Offset,
-    OpenMessage, OpenState, QueuedMessage, Record, Selection, Sent, SubscriptionSettings, Time,
-    Transaction, Worker,
+    Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, Import, MessageRef, MessageState,
+    Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time, Worker,
 };
 use oncewire_protocol::wire::{ConnectionId, Delivery, Message, MessageDetail, Sender};
 
-use super::queue::{Queue, abandon, is_leased};
-use super::{Check, Event, Subscriptions, ensure};
+use super::queue::{Lease, Queue, State, Stored};
+use super::{Check, NO_SUBSCRIPTION, Subscriptions, ensure};
+use crate::coverage::Path;
 
 impl Subscriptions {
-    /// Applies an `Assigned` record with the timestamp `planned_at`.
+    /// Applies an `Assigned` record with the timestamp `planned_at`. Returns the messages for sessions.
     pub(super) fn assign(
         &mut self,
         assigned: &Assigned,
@@ -23,119 +25,69 @@ impl Subscriptions {
         planned_at: Time,
         time: Time,
     ) -> Check<Vec<(ConnectionId, Message)>> {
-        let Assigned {
-            subscription,
-            epoch_prefix,
-            wait_seconds,
-            messages,
-            ..
-        } = assigned;
         let queue = self
             .queues
-            .get_mut(subscription)
-            .ok_or("there is no such subscription")?;
+            .get_mut(&assigned.subscription)
+            .ok_or(NO_SUBSCRIPTION)?;
         queue.check_offer(assigned, planned_at)?;
-        let mut leased = Vec::new();
-        let mut passed_over = 0;
+        let number = offset.0 + assigned.shift;
+        ensure(
+            queue.last_lease < number,
+            "the numbers of leases don't rise",
+        )?;
+        queue.last_lease = number;
+        let mut turns = Turns::new(queue, assigned.spares_worker);
+        if turns.spared.is_some() {
+            self.paths.push(Path::WorkerSpared);
+        }
+        let mut delivered = Vec::new();
         let mut served = Vec::new();
-        let mut cursor = assigned.cursor;
-        for queued in messages {
-            let is_new = queued.attempt == 1;
-            let bytes = queued.payload.bytes.len() + queued.metadata.bytes();
-            let has_room = !is_new || queue.open.len() < queue.settings.outstanding_max as usize;
-            let has_credit = |worker: &Worker| {
-                let count = served
-                    .iter()
-                    .filter(|joined| **joined == worker.joined)
-                    .count();
-                if worker.connection_id.is_some() {
-                    queue.has_credit(worker, bytes)
-                } else {
-                    count < worker.credit as usize
-                }
-            };
-            let Some(index) = queue.workers[passed_over..]
-                .iter()
-                .position(has_credit)
-                .filter(|_| has_room)
-            else {
-                self.events.push(Event::PartlyTaken);
-                cursor = queue.cursor;
+        for queued in &assigned.messages {
+            let stored = &queue.messages[&queued.origin];
+            let is_exclusive =
+                stored.has_expired && queued.attempt >= queue.settings.deliveries_max;
+            let Some(worker) = turns.choose(queue, stored, is_exclusive) else {
+                self.paths.push(Path::OfferPartlyTaken);
                 break;
             };
-            passed_over += index;
-            let worker = queue.workers.remove(passed_over);
-            let delivery = DeliveryId {
-                epoch_prefix: *epoch_prefix,
-                message: queued.origin,
-                lease: offset,
-            };
-            if is_new {
-                queue.take_waiting();
-            }
-            let open = OpenMessage {
-                delivery,
-                attempts: queued.attempt,
-                published_at: queued.published_at,
-                bytes: bytes as u32,
-                connection_id: worker.connection_id.clone(),
-                state: OpenState::Leased {
-                    until: time.plus_seconds((*wait_seconds).into()),
-                },
-            };
-            queue.open.insert(queued.origin, (open, queued.clone()));
-            queue.counts.delivered += 1;
-            queue.counts.redelivered += u64::from(!is_new);
-            self.events.push(if is_new {
-                Event::Leased
-            } else {
-                Event::LeasedAgain
+            self.paths.push(match queued.attempt {
+                1 => Path::Leased,
+                _ if is_exclusive => Path::LeasedExclusively,
+                _ => Path::LeasedAgain,
             });
-            self.leases.push((subscription.clone(), delivery));
-
-            let MessageRef {
-                offset: Offset(revision),
-                part,
-            } = queued.origin;
-            let id = format!("{epoch_prefix:016x}.{revision}.{part}.{}", offset.0);
-            let subscription = subscription.to_string();
-            let attempt = queued.attempt;
-            let detail = Delivery {
-                id: id.clone(),
-                subscription,
-                attempt,
-                wait_seconds: *wait_seconds,
-            };
-            let sender = Sender::Group {
-                group: queued.group.clone(),
-                user_id: queued.user_id.clone(),
-            };
-            let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
-            message.revision = Some(revision);
-            let message = message.with_detail(MessageDetail::Delivery(detail));
-            match &worker.connection_id {
-                Some(session) => leased.push((session.clone(), message)),
-                None => {
-                    _ = self
-                        .pulled
-                        .insert(id, (worker.boot, message, queued.published_at))
-                }
+            if stored.page.is_some() {
+                self.paths.push(Path::LeasedFromPage);
+            }
+            let (id, message) = delivery(assigned, queued, number);
+            if let Some(session) = &worker.connection_id {
+                delivered.push((session.clone(), message));
+            } else {
+                self.pulled
+                    .insert(id, (worker.boot, message, queued.published_at));
             }
             served.push(worker.joined);
-            queue.workers.push(worker);
+            let lease = Lease {
+                id: DeliveryId {
+                    key: queued.key,
+                    lease: number,
+                },
+                worker,
+                until: time.plus_seconds(assigned.wait_seconds.into()),
+                is_exclusive,
+            };
+            queue.grant(queued, lease);
         }
-        queue
-            .workers
-            .retain(|worker| worker.connection_id.is_some() || !served.contains(&worker.joined));
-        queue.finish_leader_record(offset, cursor)?;
-        Ok(leased)
+        let is_answered =
+            |worker: &Worker| worker.connection_id.is_none() && served.contains(&worker.joined);
+        queue.workers.retain(|worker| !is_answered(worker));
+        queue.outdate_plans(offset);
+        Ok(delivered)
     }
 
-    /// Applies an `Advanced` record, or the transaction that contains it.
+    /// Applies an `Advanced` record.
     pub(super) fn advance(
         &mut self,
         advanced: &Advanced,
-        letters: Option<&Transaction>,
         offset: Offset,
         record: &Record,
         time: Time,
@@ -143,75 +95,145 @@ impl Subscriptions {
         let queue = self
             .queues
             .get_mut(&advanced.subscription)
-            .ok_or("there is no such subscription")?;
+            .ok_or(NO_SUBSCRIPTION)?;
         let planned_at = record.time;
-        let started_at = self.started_at[&record.key.append.boot];
+        for &place in &advanced.aged_open {
+            self.paths.extend(queue.age_open(place, planned_at, time)?);
+        }
+        for aged in &advanced.aged_waiting {
+            queue.age_waiting(aged, planned_at, time)?;
+            self.paths.push(Path::RetentionEnded);
+        }
+
         ensure(
             advanced.expired_through <= planned_at,
             "leases are ended before their time",
         )?;
+        let started_at = self.started_at[&record.key.append.boot];
         let has_waited =
             queue.had(|it| started_at.plus_seconds(it.ack_wait_seconds.into()) <= planned_at);
         ensure(
             has_waited || advanced.expired_through == Time(0),
             "workers had no time to renew after a start",
         )?;
-        for (open, _) in queue.open.values_mut() {
-            if matches!(open.state, OpenState::Leased { until } if until <= advanced.expired_through)
+        for stored in queue.messages.values_mut() {
+            if stored
+                .lease()
+                .is_some_and(|lease| lease.until <= advanced.expired_through)
             {
-                abandon(open, &queue.settings, None, time);
+                stored.has_expired = true;
+                stored.abandon(&queue.settings, &mut queue.counts, None, time);
                 queue.counts.expired_leases += 1;
-                self.events.push(Event::LeaseExpired);
+                self.paths.push(Path::LeaseExpired);
             }
         }
-        ensure(
-            letters.is_none_or(|it| it.items.len() == advanced.ended.len()),
-            "a dead letter is missing",
-        )?;
-        let may_skip =
-            letters.is_none() && queue.had(|it| it.on_backlog_full == BacklogPolicy::Skip);
-        for (index, &origin) in advanced.ended.iter().enumerate() {
-            if queue
-                .waiting
-                .front()
-                .is_some_and(|next| next.origin == origin)
+        queue.outdate_plans(offset);
+        Ok(())
+    }
+
+    /// Applies the `Paged` record at `offset`.
+    pub(super) fn commit_pages(&mut self, paged: &Paged, offset: Offset) -> Check {
+        self.page_barrier = offset;
+        for queue in self.queues.values_mut() {
+            for page in &paged.pages {
+                if page.subscription != queue.created {
+                    continue;
+                }
+                let range = page.extent.id;
+                for (place, stored) in &mut queue.messages {
+                    if range.contains(*place) {
+                        let was_paged = std::mem::replace(&mut stored.page, range.page).is_some();
+                        self.paths.push(if was_paged {
+                            Path::MessagePagedAgain
+                        } else {
+                            Path::MessagePaged
+                        });
+                    }
+                    if let Some(reason) = &mut stored.reason
+                        && range.contains(reason.place)
+                    {
+                        reason.page = range.page;
+                        self.paths.push(Path::ReasonPaged);
+                    }
+                }
+            }
+            if let Some(import) = &paged.import
+                && import.subscription == queue.created
             {
-                let message = queue.take_waiting().ok_or("no message waits")?;
-                let reason = queue
-                    .is_past_retention(&message, planned_at)
-                    .then_some(DeadReason::Expired);
-                queue.end(
-                    advanced,
-                    (message, 0, reason),
-                    letters.map(|it| (it, index)),
-                    may_skip,
-                    &mut self.events,
-                )?;
-            } else if let Some((open, message)) = queue.open.get(&origin).cloned() {
-                let reason = match open.state {
-                    OpenState::Dead(reason) => Some(reason),
-                    OpenState::Backoff { .. } => queue
-                        .is_past_retention(&message, planned_at)
-                        .then_some(DeadReason::Expired),
-                    OpenState::Leased { .. } => None,
-                };
-                let dead = (message, open.attempts, reason);
-                queue.end(
-                    advanced,
-                    dead,
-                    letters.map(|it| (it, index)),
-                    may_skip,
-                    &mut self.events,
-                )?;
-            } else {
-                // A worker may complete a message while the record that skips it is in flight.
-                ensure(
-                    may_skip && origin < queue.cursor,
-                    "a message is ended that is neither open nor next",
-                )?;
+                queue.advance_import(import)?;
             }
         }
-        queue.finish_leader_record(offset, advanced.cursor)
+        Ok(())
+    }
+}
+
+/// Returns the delivery id and the message that a worker gets with the lease `number`.
+fn delivery(assigned: &Assigned, queued: &QueuedMessage, number: u64) -> (String, Message) {
+    let key = queued.key;
+    let id = format!(
+        "{:016x}.{}.{}.{number}",
+        key.epoch_prefix, key.serial, key.part
+    );
+    let detail = Delivery {
+        id: id.clone(),
+        subscription: assigned.subscription.to_string(),
+        attempt: queued.attempt,
+        wait_seconds: assigned.wait_seconds,
+    };
+    let sender = Sender::Group {
+        group: queued.group.clone(),
+        user_id: queued.user_id.clone(),
+    };
+    let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
+    message.revision = Some(queued.origin.offset.0);
+    (id, message.with_detail(MessageDetail::Delivery(detail)))
+}
+
+/// The round robin over the workers, for one record.
+struct Turns {
+    /// A worker that can't take its turn gets no further one.
+    workers: VecDeque<Worker>,
+    /// The worker that may get only an exclusive lease.
+    spared: Option<Offset>,
+}
+
+impl Turns {
+    fn new(queue: &Queue, spares_worker: bool) -> Self {
+        let mut spared = None;
+        if spares_worker {
+            let sessions = queue
+                .workers
+                .iter()
+                .filter(|worker| worker.connection_id.is_some());
+            spared = sessions.min_by_key(|worker| (queue.leases_of(worker).count(), worker.joined));
+        }
+        Self {
+            workers: queue.workers.iter().cloned().collect(),
+            spared: spared.map(|worker| worker.joined),
+        }
+    }
+
+    /// Returns the worker that gets a message, if the message may be leased.
+    fn choose(&mut self, queue: &Queue, stored: &Stored, is_exclusive: bool) -> Option<Worker> {
+        let leases_max = queue.settings.outstanding_max as usize;
+        let would_overtake =
+            stored.is_new() && queue.messages_in(MessageState::Delayed).next().is_some();
+        if queue.leases().count() >= leases_max || (leases_max == 1 && would_overtake) {
+            return None;
+        }
+        if is_exclusive {
+            let mut workers = self.workers.iter();
+            return workers
+                .find(|worker| queue.leases_of(worker).next().is_none())
+                .cloned();
+        }
+        loop {
+            let worker = self.workers.pop_front()?;
+            if self.spared != Some(worker.joined) && queue.has_credit(&worker, &stored.message) {
+                self.workers.push_back(worker.clone());
+                return Some(worker);
+            }
+        }
     }
 }
 
@@ -221,133 +243,146 @@ impl Queue {
         self.recent_settings.iter().any(condition)
     }
 
-    fn is_past_retention(&self, message: &QueuedMessage, time: Time) -> bool {
-        self.had(|settings| {
-            message
-                .published_at
-                .plus_seconds(settings.retention_seconds.into())
-                <= time
-        })
-    }
-
-    fn take_waiting(&mut self) -> Option<QueuedMessage> {
-        let message = self.waiting.pop_front()?;
-        self.cursor = MessageRef {
-            part: message.origin.part + 1,
-            ..message.origin
-        };
-        self.counts.received += u64::from(message.origin.offset < self.created);
-        Some(message)
-    }
-
     /// Checks that the leader offers messages that are due again, and then the next waiting ones.
     fn check_offer(&self, assigned: &Assigned, planned_at: Time) -> Check {
         ensure(
             self.had(|it| it.ack_wait_seconds == assigned.wait_seconds),
             "a lease has the wrong duration",
         )?;
-        ensure(
-            assigned.messages.is_sorted_by(|a, b| a.origin < b.origin),
-            "messages are offered out of order",
-        )?;
-        let mut waiting = self.waiting.iter();
-        assigned
-            .messages
-            .iter()
-            .try_for_each(|offered| match self.open.get(&offered.origin) {
-                Some((open, message)) => {
-                    let is_due =
-                        matches!(open.state, OpenState::Backoff { until } if until <= planned_at);
-                    ensure(is_due, "a message is offered again before it is due")?;
-                    let expected = QueuedMessage {
-                        attempt: open.attempts + 1,
-                        ..message.clone()
-                    };
-                    ensure(
-                        *offered == expected,
-                        "a message is offered again with other content",
-                    )
-                }
-                None => ensure(
-                    waiting.next() == Some(offered),
+        let mut unoffered: BTreeMap<&MessageRef, &Stored> = self.messages.iter().collect();
+        let mut waiting = self.messages.values().filter(|stored| stored.is_new());
+        for offered in &assigned.messages {
+            let stored = unoffered
+                .remove(&offered.origin)
+                .ok_or("an offered message has ended, or is offered twice")?;
+            match stored.state {
+                State::Waiting => ensure(
+                    waiting
+                        .next()
+                        .is_some_and(|next| next.message.origin == offered.origin),
                     "an offered message is not the next one",
-                ),
+                )?,
+                State::Delayed { until } => ensure(
+                    until <= planned_at,
+                    "a message is offered again before it is due",
+                )?,
+                State::NotImported | State::Leased(_) | State::Dead { .. } => {
+                    return Err("an offered message is neither waiting nor delayed");
+                }
+            }
+            let expected = QueuedMessage {
+                attempt: stored.attempts + 1,
+                ..stored.message.clone()
+            };
+            ensure(
+                *offered == expected,
+                "a message is offered with other content",
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Iterates over a worker's leases. Those of a session outlast its worker.
+    fn leases_of(&self, worker: &Worker) -> impl Iterator<Item = (&Stored, &Lease)> {
+        self.leases()
+            .filter(move |(_, lease)| match worker.connection_id {
+                Some(_) => lease.worker.connection_id == worker.connection_id,
+                None => lease.worker.joined == worker.joined,
             })
     }
 
-    /// Ends a message, given with its attempts and the reason why it is dead, if it is. `letter` is the
-    /// transaction that publishes it, and its index there.
-    fn end(
-        &mut self,
-        advanced: &Advanced,
-        (message, attempts, reason): (QueuedMessage, u32, Option<DeadReason>),
-        letter: Option<(&Transaction, usize)>,
-        may_skip: bool,
-        events: &mut Vec<Event>,
-    ) -> Check {
-        self.close(message.origin);
-        events.extend((reason == Some(DeadReason::Expired)).then_some(Event::RetentionEnded));
-        let Some((transaction, index)) = letter else {
-            let is_dropped = reason.is_some() && self.may_drop;
-            self.counts.skipped += 1;
-            events.push(if is_dropped {
-                Event::Dropped
-            } else {
-                Event::Skipped
-            });
-            return ensure(is_dropped || may_skip, "a message is skipped for no reason");
+    /// Returns true if a worker may get an ordinary lease on `message`.
+    fn has_credit(&self, worker: &Worker, message: &QueuedMessage) -> bool {
+        let mut count = 0;
+        let mut bytes = u64::from(message.backlog_bytes());
+        for (stored, lease) in self.leases_of(worker) {
+            if lease.is_exclusive {
+                return false;
+            }
+            count += 1;
+            bytes += u64::from(stored.message.backlog_bytes());
+        }
+        count == 0 || (count < worker.credit && bytes <= worker.bytes_max)
+    }
+
+    /// Leases a message, and moves its worker to the back.
+    fn grant(&mut self, queued: &QueuedMessage, lease: Lease) {
+        self.workers
+            .retain(|worker| worker.joined != lease.worker.joined);
+        self.workers.push(lease.worker.clone());
+        self.counts.delivered += 1;
+        self.counts.redelivered += u64::from(queued.attempt > 1);
+        if let Some(stored) = self.messages.get_mut(&queued.origin) {
+            stored.attempts = queued.attempt;
+            stored.state = State::Leased(lease);
+        }
+    }
+
+    /// Ends the retention of a delayed message or of a dead letter.
+    fn age_open(&mut self, place: MessageRef, planned_at: Time, time: Time) -> Check<Option<Path>> {
+        // A dead letter may be replayed while the record is in flight.
+        let Some(stored) = self.messages.get_mut(&place) else {
+            return Ok(None);
         };
-        self.counts.dead_lettered += 1;
-        events.push(Event::DeadLettered);
-        let Sent {
-            selection,
-            payload,
-            metadata,
-            ..
-        } = &transaction.items[index].message;
-        let is_to = |group| *selection == Selection::unfiltered(Audience::Group(group));
-        let attempts = attempts.to_string();
-        let added = [
-            (
-                "reason",
-                reason.ok_or("a dead letter is not dead")?.as_str(),
-            ),
-            ("subscription", advanced.subscription.as_str()),
-            ("source-group", message.group.as_str()),
-            ("attempts", &attempts),
-        ];
-        let is_copy = (payload, &transaction.user_id) == (&message.payload, &message.user_id)
-            && message
-                .metadata
-                .iter()
-                .chain(added)
-                .all(|(key, value)| metadata.get_ignoring_case(key) == Some(value));
-        ensure(is_copy, "a dead letter differs from its message")?;
-        ensure(
-            self.had(|it| it.dead_letter_group.clone().is_some_and(is_to)),
-            "a dead letter goes astray",
-        )
+        match stored.state {
+            State::Delayed { .. } => {
+                stored.check_aged(stored.message.published_at, planned_at)?;
+                stored.die(DeathCause::Expired, &mut self.counts, time);
+                Ok(Some(Path::RetentionEnded))
+            }
+            State::Dead { since, .. } => {
+                stored.check_aged(since, planned_at)?;
+                self.messages.remove(&place);
+                self.counts.skipped += 1;
+                Ok(Some(Path::DeadLetterDropped))
+            }
+            State::NotImported | State::Waiting | State::Leased(_) => {
+                Err("an aged message is neither delayed nor dead")
+            }
+        }
     }
 
-    /// Moves the cursor at the end of the leader's record at `offset`.
-    fn finish_leader_record(&mut self, offset: Offset, cursor: MessageRef) -> Check {
-        (self.previous, self.cursor) = (offset, self.cursor.max(cursor));
-        (self.recent_settings, self.may_drop) = (vec![self.settings.clone()], false);
-        ensure(
-            self.waiting
-                .front()
-                .is_none_or(|next| self.cursor <= next.origin),
-            "the cursor passes a message",
-        )
+    /// Ends the retention of the first waiting message.
+    fn age_waiting(&mut self, aged: &AgedMessage, planned_at: Time, time: Time) -> Check {
+        let mut messages = self.messages.values_mut();
+        let stored = messages
+            .find(|stored| stored.is_new())
+            .ok_or("no message waits")?;
+        let message = &stored.message;
+        let expected = AgedMessage {
+            origin: message.origin,
+            serial: message.key.serial,
+            published_at: message.published_at,
+            bytes: message.backlog_bytes(),
+        };
+        ensure(*aged == expected, "an aged message is not the next one")?;
+        stored.check_aged(aged.published_at, planned_at)?;
+        stored.die(DeathCause::Expired, &mut self.counts, time);
+        Ok(())
     }
 
-    /// Returns true if a session's worker may get another message of `bytes`.
-    fn has_credit(&self, worker: &Worker, bytes: usize) -> bool {
-        let open = self.open.values().map(|(open, _)| open);
-        let own = open.filter(|open| is_leased(open) && open.connection_id == worker.connection_id);
-        let (count, sum) = own.fold((0, bytes as u64), |(count, sum), open| {
-            (count + 1, sum + u64::from(open.bytes))
-        });
-        count == 0 || (count < worker.credit && sum <= worker.bytes_max)
+    fn advance_import(&mut self, import: &Import) -> Check {
+        // A purge may have ended the import while the record was in flight.
+        if self.import.is_none() {
+            return Ok(());
+        }
+        self.import = (import.next.offset < self.created).then_some(import.next);
+        for (_, stored) in self.messages.range_mut(..import.next) {
+            if matches!(stored.state, State::NotImported) {
+                ensure(stored.page.is_some(), "an import passes a message")?;
+                stored.state = State::Waiting;
+                self.counts.received += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Stored {
+    fn check_aged(&self, since: Time, planned_at: Time) -> Check {
+        ensure(
+            since.plus_seconds(self.retention_seconds.into()) <= planned_at,
+            "a message's retention is ended before its time",
+        )
     }
 }

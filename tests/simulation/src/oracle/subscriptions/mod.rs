@@ -10,43 +10,23 @@ mod queue;
 use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
-    Audience, Body, BootId, ClusterRecord, DeadReason, DeliveryId, HistoryRecord, MessageRecord,
-    MessageRef, Offset, OpenState, QueuedMessage, Record, Rules, Selection, Sent, Settlement,
-    SubscriptionChange, SubscriptionRecord, SubscriptionStart, Time, Transaction, Worker,
-    WorkerChange,
+    Audience, Body, BootId, ClusterRecord, DeathCause, DeliveryId, HistoryRecord, MessageKey,
+    MessageRecord, MessageRef, MessageState, Offset, PurgeTarget, Purged, QueuedMessage, Record,
+    Replayed, Rules, Selection, Sent, Settlement, SubscriptionChange, SubscriptionRecord,
+    SubscriptionStart, Time, Worker, WorkerChange,
 };
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Outcome, Payload, SubscriptionName, UserId,
 };
 
-use queue::{Queue, abandon, is_leased};
+use crate::coverage::Path;
+use crate::log::EPOCH;
+use queue::{Queue, Reason, State};
 
 /// `Err` describes the invariant that a record violates.
 type Check<T = ()> = Result<T, &'static str>;
 
-/// Something that happened to a subscription, for coverage counters.
-#[derive(Debug, Clone, Copy)]
-pub enum Event {
-    Created,
-    CreatedInPast,
-    Changed,
-    Deleted,
-    Overtaken,
-    PartlyTaken,
-    Leased,
-    LeasedAgain,
-    Renewed,
-    LeaseExpired,
-    Completed,
-    Abandoned,
-    Stale,
-    DeadLettered,
-    Dropped,
-    RetentionEnded,
-    Skipped,
-    BacklogFilled,
-    WorkerLost,
-}
+const NO_SUBSCRIPTION: &str = "there is no such subscription";
 
 /// The subscriptions of a hub, and its log start.
 #[derive(Debug, Default)]
@@ -54,18 +34,48 @@ pub struct Subscriptions {
     queues: BTreeMap<SubscriptionName, Queue>,
     /// The log start, if the hub has log retention or a subscription.
     pub log_start: Option<Offset>,
+    /// No page that was planned before this offset may be committed.
+    page_barrier: Offset,
     /// The messages that a subscription would take, since there has been a log start.
     published: Vec<QueuedMessage>,
-    /// All leases that were ever granted, oldest first.
-    pub leases: Vec<(SubscriptionName, DeliveryId)>,
     /// The settlements that took effect, by their lease.
     settled: BTreeMap<DeliveryId, Vec<Settlement>>,
     /// The messages that were leased to pulls and have not reached the callers, by delivery id. Each has its
     /// pull's boot and the time at which it was published.
     pulled: BTreeMap<String, (BootId, Message, Time)>,
+    /// The number of messages of each purge or replay whose answer has not reached the caller.
+    counted: Vec<u64>,
     /// The time at which each boot began, by its own clock.
     started_at: BTreeMap<BootId, Time>,
-    pub events: Vec<Event>,
+    /// The coverage paths that have been taken, and have not been counted yet.
+    pub paths: Vec<Path>,
+}
+
+/// A record that takes effect.
+#[derive(Clone, Copy)]
+pub struct Applied<'a> {
+    pub offset: Offset,
+    pub serial: u64,
+    pub record: &'a Record,
+    /// The hub's time.
+    pub time: Time,
+}
+
+impl Applied<'_> {
+    fn place(self, part: u32) -> MessageRef {
+        MessageRef {
+            offset: self.offset,
+            part,
+        }
+    }
+
+    fn key(self, part: u32) -> MessageKey {
+        MessageKey {
+            epoch_prefix: EPOCH.prefix(),
+            serial: self.serial,
+            part,
+        }
+    }
 }
 
 /// Returns true if a group's name matches a pattern. The only wildcard in these tests is a final `?`.
@@ -77,27 +87,20 @@ pub fn matches(pattern: &str, group: &GroupName) -> bool {
 }
 
 /// Returns the messages of a record that are sent to whole groups, and are not parts of a stream.
-fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
+fn group_messages(applied: Applied) -> Vec<QueuedMessage> {
     let message = |part,
                    group: &GroupName,
                    user_id: &Option<UserId>,
                    payload: &Payload,
-                   metadata: &Metadata| {
-        let origin = MessageRef { offset, part };
-        let published_at = record.time;
-        let group = group.clone();
-        let user_id = user_id.clone();
-        let payload = payload.clone();
-        let metadata = metadata.clone();
-        QueuedMessage {
-            origin,
-            published_at,
-            attempt: 1,
-            group,
-            user_id,
-            payload,
-            metadata,
-        }
+                   metadata: &Metadata| QueuedMessage {
+        origin: applied.place(part),
+        key: applied.key(part),
+        published_at: applied.record.time,
+        attempt: 1,
+        group: group.clone(),
+        user_id: user_id.clone(),
+        payload: payload.clone(),
+        metadata: metadata.clone(),
     };
     let of_sent = |part, sent: &Sent, user_id| match &sent.selection {
         Selection {
@@ -109,7 +112,7 @@ fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
         }
         _ => None,
     };
-    match &record.body {
+    match &applied.record.body {
         Body::Message(MessageRecord::Published(it)) => {
             let groups = (0..).zip(&it.groups);
             groups
@@ -134,37 +137,27 @@ impl Subscriptions {
         self.queues.get(name)
     }
 
+    pub fn names(&self) -> impl Iterator<Item = &SubscriptionName> {
+        self.queues.keys()
+    }
+
     pub fn workers(&self) -> impl Iterator<Item = &Worker> {
         self.queues.values().flat_map(|queue| &queue.workers)
     }
 
     /// Returns true if a settlement's lease is current.
-    pub fn is_current(
-        &self,
-        Settlement {
-            subscription,
-            delivery,
-            ..
-        }: &Settlement,
-    ) -> bool {
-        let open = self
-            .get(subscription)
-            .and_then(|queue| queue.open.get(&delivery.message));
-        open.is_some_and(|(open, _)| open.delivery == *delivery && is_leased(open))
+    pub fn is_current(&self, settlement: &Settlement) -> bool {
+        self.get(&settlement.subscription).is_some_and(|queue| {
+            queue
+                .leases()
+                .any(|(_, lease)| lease.id == settlement.delivery)
+        })
     }
 
     pub fn has_settled(&self, settlement: &Settlement) -> bool {
         self.settled
             .get(&settlement.delivery)
             .is_some_and(|all| all.contains(settlement))
-    }
-
-    fn is_stored(&self, group: &GroupName, rules: &Rules) -> bool {
-        self.queues.values().any(|queue| queue.takes(group))
-            || rules
-                .history
-                .iter()
-                .any(|rule| matches(&rule.groups, group))
     }
 
     /// Returns the first offset of a subscription that is created at `offset`, unless the hub lacks it.
@@ -178,104 +171,120 @@ impl Subscriptions {
         (log_start..=offset).contains(&start).then_some(start)
     }
 
-    /// Returns false if the record at `offset` must be ignored, because a condition on subscriptions fails.
-    pub fn admit(&mut self, body: &Body, offset: Offset, rules: &Rules) -> bool {
-        let (name, previous) = match body {
-            Body::Subscription(SubscriptionRecord::Changed(change)) => {
-                return self.admit_settings(change, offset, rules);
-            }
-            Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
-                subscription,
-                ..
-            })) => {
-                return self.get(subscription).is_some();
-            }
-            Body::Message(MessageRecord::Transaction(it))
-                if !it
-                    .settlements
-                    .iter()
-                    .all(|settlement| self.is_current(settlement)) =>
-            {
-                self.events.push(Event::Stale);
-                return false;
-            }
-            Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
-                (&assigned.subscription, assigned.previous)
-            }
-            Body::Subscription(SubscriptionRecord::Advanced(advanced))
-            | Body::Message(MessageRecord::Transaction(Transaction {
-                advanced: Some(advanced),
-                ..
-            })) => (&advanced.subscription, advanced.previous),
-            _ => return true,
+    /// Fails, with a coverage path if it has one, if the record at `offset` must be ignored because a
+    /// condition on subscriptions does not hold.
+    pub fn admit(&self, body: &Body, offset: Offset) -> Result<(), Option<Path>> {
+        let require = |holds: bool, path: Option<Path>| if holds { Ok(()) } else { Err(path) };
+        if let Body::Message(MessageRecord::Transaction(transaction)) = body {
+            let are_current = transaction.settlements.iter().all(|it| self.is_current(it));
+            return require(are_current, Some(Path::SettlementStale));
+        }
+        let Body::Subscription(record) = body else {
+            return Ok(());
         };
-        let is_next = self
-            .get(name)
-            .is_some_and(|queue| queue.previous == previous);
-        self.events.extend((!is_next).then_some(Event::Overtaken));
-        is_next
+        let require_next = |name: &SubscriptionName, previous: Offset| {
+            let is_next = self
+                .get(name)
+                .is_some_and(|queue| queue.previous == previous);
+            require(is_next, Some(Path::LeaderRecordOvertaken))
+        };
+        match record {
+            SubscriptionRecord::Changed(change) => require(self.allows(change, offset), None),
+            SubscriptionRecord::Worker(WorkerChange::Join { subscription, .. }) => {
+                require(self.get(subscription).is_some(), None)
+            }
+            SubscriptionRecord::Purged(purged) => {
+                require(self.get(&purged.subscription).is_some(), None)
+            }
+            SubscriptionRecord::Assigned(it) => require_next(&it.subscription, it.previous),
+            SubscriptionRecord::Advanced(it) => require_next(&it.subscription, it.previous),
+            SubscriptionRecord::Paged(paged) => require(
+                paged.planned_at >= self.page_barrier,
+                Some(Path::PagesOvertaken),
+            ),
+            SubscriptionRecord::Replayed(replayed) => {
+                require(self.are_dead(replayed), Some(Path::ReplayOvertaken))
+            }
+            SubscriptionRecord::Worker(_)
+            | SubscriptionRecord::Sealed
+            | SubscriptionRecord::Checked(_) => Ok(()),
+        }
     }
 
-    fn admit_settings(&self, change: &SubscriptionChange, offset: Offset, rules: &Rules) -> bool {
+    fn allows(&self, change: &SubscriptionChange, offset: Offset) -> bool {
         let Some(settings) = &change.settings else {
             return true;
         };
-        settings
-            .dead_letter_group
-            .as_ref()
-            .is_none_or(|group| self.is_stored(group, rules))
-            && match self.get(&change.name) {
-                Some(queue) => queue.settings.groups == settings.groups,
-                None => self.start_of(change, offset).is_some(),
-            }
+        let Some(queue) = self.get(&change.name) else {
+            return change.replaces.is_none() && self.start_of(change, offset).is_some();
+        };
+        queue.settings.groups == settings.groups
+            && change
+                .replaces
+                .as_ref()
+                .is_none_or(|old| *old == queue.settings)
     }
 
-    /// Applies a record that takes effect, at the hub's `time`. `rules` are those after the record. Returns
-    /// the messages that it leases to sessions.
+    fn are_dead(&self, replayed: &Replayed) -> bool {
+        let mut queues = self.queues.values();
+        let Some(queue) = queues.find(|queue| queue.created == replayed.subscription) else {
+            return false;
+        };
+        replayed.messages.iter().all(|message| {
+            queue
+                .messages
+                .get(&message.origin)
+                .is_some_and(|stored| stored.is_dead())
+        })
+    }
+
+    /// Applies a record. `rules` are those after it. Returns the messages that it leases to sessions.
     pub fn apply(
         &mut self,
-        offset: Offset,
-        record: &Record,
-        time: Time,
+        applied: Applied,
         rules: &Rules,
     ) -> Check<Vec<(ConnectionId, Message)>> {
+        let Applied {
+            offset,
+            record,
+            time,
+            ..
+        } = applied;
         let mut leased = Vec::new();
         self.started_at
             .entry(record.key.append.boot)
             .or_insert(record.time);
         match &record.body {
-            Body::Subscription(SubscriptionRecord::Changed(change)) => self.change(change, offset),
-            Body::Subscription(SubscriptionRecord::Worker(change)) => {
-                self.change_worker(change, offset, record.key.append.boot)
-            }
-            Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
-                leased = self.assign(assigned, offset, record.time, time)?
-            }
-            Body::Subscription(SubscriptionRecord::Advanced(advanced)) => {
-                self.advance(advanced, None, offset, record, time)?
-            }
+            Body::Subscription(own) => match own {
+                SubscriptionRecord::Changed(change) => self.change(change, offset),
+                SubscriptionRecord::Worker(change) => self.change_worker(change, applied),
+                SubscriptionRecord::Assigned(it) => {
+                    leased = self.assign(it, offset, record.time, time)?
+                }
+                SubscriptionRecord::Advanced(it) => self.advance(it, offset, record, time)?,
+                SubscriptionRecord::Sealed => {}
+                SubscriptionRecord::Paged(paged) => self.commit_pages(paged, offset)?,
+                SubscriptionRecord::Checked(_) => return Err("messages are reported as lost"),
+                SubscriptionRecord::Replayed(replayed) => self.replay(replayed, applied)?,
+                SubscriptionRecord::Purged(purged) => self.purge(purged, offset)?,
+            },
             Body::Message(MessageRecord::Transaction(transaction)) => {
-                transaction
-                    .settlements
-                    .iter()
-                    .try_for_each(|settlement| self.settle(settlement, time))?;
-                if let Some(advanced) = &transaction.advanced {
-                    self.advance(advanced, Some(transaction), offset, record, time)?;
+                let parts = transaction.items.len() as u32..;
+                for (settlement, part) in transaction.settlements.iter().zip(parts) {
+                    self.settle(settlement, applied.place(part), time)?;
                 }
             }
+            Body::Producer(producer) => self.remove_workers(Path::WorkerFenced, |worker| {
+                worker
+                    .producer
+                    .is_some_and(|epoch| epoch.name_hash == producer.name_hash)
+            }),
             // Only later subscriptions are affected.
             Body::History(HistoryRecord::HistoryDeleted(group)) => {
                 self.published.retain(|message| message.group != *group)
             }
-            Body::Cluster(ClusterRecord::Booted { .. }) => self.remove_workers(|_| true),
-            Body::History(HistoryRecord::LogStart(start)) => {
-                let start = self
-                    .queues
-                    .values()
-                    .filter_map(Queue::first_needed)
-                    .fold(*start, Offset::min);
-                self.log_start = self.log_start.map(|current| current.max(start));
-            }
+            Body::History(HistoryRecord::LogStart(start)) => self.raise_log_start(*start)?,
+            Body::Cluster(ClusterRecord::Booted { .. }) => self.end_boots(offset, |_| true),
             _ => {}
         }
         if rules.log_retention.is_none() && self.queues.is_empty() {
@@ -284,125 +293,210 @@ impl Subscriptions {
             return Ok(leased);
         }
         self.log_start.get_or_insert(Offset(offset.0 + 1));
-        let messages = group_messages(offset, record);
+        let messages = group_messages(applied);
         for queue in self.queues.values_mut() {
-            queue.receive(record, &messages, &mut self.events)?;
+            queue.receive(record, &messages, &mut self.paths)?;
         }
         self.published.extend(messages);
-        let is_dropping = |queue: &Queue| {
-            !queue
-                .settings
-                .dead_letter_group
-                .as_ref()
-                .is_some_and(|group| self.is_stored(group, rules))
-        };
-        let dropping: Vec<bool> = self.queues.values().map(is_dropping).collect();
-        self.queues
-            .values_mut()
-            .zip(dropping)
-            .for_each(|(queue, is_dropping)| queue.may_drop |= is_dropping);
         Ok(leased)
     }
 
-    fn change(&mut self, change: &SubscriptionChange, offset: Offset) {
-        let start = self.start_of(change, offset).unwrap_or(offset);
-        match (&change.settings, self.queues.get_mut(&change.name)) {
-            (None, _) => self
-                .events
-                .extend(self.queues.remove(&change.name).map(|_| Event::Deleted)),
-            (Some(settings), Some(queue)) => {
-                queue.settings = settings.clone();
-                queue.recent_settings.push(settings.clone());
-                queue.first_counters.clear();
-                queue.admitted.clear();
-                self.events.push(Event::Changed);
-            }
-            (Some(settings), None) => {
-                let mut queue = Queue::new(settings, offset, start);
-                let older = self
-                    .published
-                    .iter()
-                    .filter(|it| it.origin.offset >= start && queue.takes(&it.group));
-                queue.waiting = older.cloned().collect();
-                self.events.push(if queue.waiting.is_empty() {
-                    Event::Created
-                } else {
-                    Event::CreatedInPast
-                });
-                self.queues.insert(change.name.clone(), queue);
-            }
+    /// A subscription with older messages may have been created while the record was in flight. The leader
+    /// must have known of all other messages before `start`.
+    fn raise_log_start(&mut self, mut start: Offset) -> Check {
+        for import in self.queues.values().filter_map(|queue| queue.import) {
+            start = start.min(import.offset);
         }
+        self.log_start = self.log_start.map(|current| current.max(start));
+        ensure(
+            self.first_needed().is_none_or(|needed| start <= needed),
+            "the log start passes a message or a reason that no page has",
+        )
     }
 
-    fn change_worker(&mut self, change: &WorkerChange, offset: Offset, boot: BootId) {
+    fn change(&mut self, change: &SubscriptionChange, offset: Offset) {
+        let Some(settings) = &change.settings else {
+            let removed = self.queues.remove(&change.name);
+            return self
+                .paths
+                .extend(removed.map(|_| Path::SubscriptionDeleted));
+        };
+        if let Some(queue) = self.queues.get_mut(&change.name) {
+            if settings.retention_seconds < queue.settings.retention_seconds {
+                self.paths.push(Path::RetentionLowered);
+            }
+            queue.set_settings(settings);
+            return self.paths.push(match change.replaces {
+                Some(_) => Path::SubscriptionUpdated,
+                None => Path::SubscriptionChanged,
+            });
+        }
+        let start = self.start_of(change, offset).unwrap_or(offset);
+        let mut queue = Queue::new(settings, offset, start);
+        for message in &self.published {
+            if message.origin.offset >= start && queue.takes(&message.group) {
+                queue.add(message.clone());
+            }
+        }
+        self.paths.push(if queue.messages.is_empty() {
+            Path::SubscriptionCreated
+        } else {
+            Path::SubscriptionCreatedInPast
+        });
+        self.queues.insert(change.name.clone(), queue);
+    }
+
+    fn change_worker(&mut self, change: &WorkerChange, applied: Applied) {
         let Some(Queue { workers, .. }) = self.queues.get_mut(change.subscription()) else {
             return;
         };
         let session = change.connection_id();
         workers.retain(|worker| session.is_none() || worker.connection_id.as_ref() != session);
-        match *change {
+        match change {
             WorkerChange::Join {
-                credit, bytes_max, ..
-            } => {
-                workers.push(Worker {
-                    joined: offset,
-                    boot,
-                    connection_id: session.cloned(),
-                    credit,
-                    bytes_max,
-                });
-            }
+                credit,
+                bytes_max,
+                name,
+                ..
+            } => workers.push(Worker {
+                joined: applied.offset,
+                boot: applied.record.key.append.boot,
+                connection_id: session.cloned(),
+                credit: *credit,
+                bytes_max: *bytes_max,
+                name: name.clone(),
+                producer: applied.record.producer,
+            }),
             WorkerChange::Leave { worker: joined, .. } => {
-                workers.retain(|worker| worker.joined != joined)
+                workers.retain(|worker| worker.joined != *joined)
             }
             WorkerChange::Unsubscribe { .. } => {}
         }
     }
 
-    /// Removes the workers of the boots that are gone.
-    pub fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
+    /// Notes that the record at `offset` ends boots.
+    pub fn end_boots(&mut self, offset: Offset, is_gone: impl Fn(BootId) -> bool) {
+        self.page_barrier = offset;
+        self.remove_workers(Path::WorkerLostWithGateway, |worker| is_gone(worker.boot));
+    }
+
+    fn remove_workers(&mut self, path: Path, is_removed: impl Fn(&Worker) -> bool) {
         for queue in self.queues.values_mut() {
-            let lost = queue.workers.extract_if(.., |worker| is_gone(worker.boot));
-            self.events.extend(lost.map(|_| Event::WorkerLost));
+            let removed = queue.workers.extract_if(.., |worker| is_removed(worker));
+            self.paths.extend(removed.map(|_| path));
         }
     }
 
-    fn settle(&mut self, settlement: &Settlement, time: Time) -> Check {
-        ensure(
-            self.is_current(settlement),
-            "a transaction settles a lease twice",
-        )?;
+    /// Applies the settlement at `place`.
+    fn settle(&mut self, settlement: &Settlement, place: MessageRef, time: Time) -> Check {
         let queue = self
             .queues
             .get_mut(&settlement.subscription)
-            .ok_or("there is no such subscription")?;
-        let origin = settlement.delivery.message;
-        let (open, _) = queue
-            .open
-            .get_mut(&origin)
-            .ok_or("the message is not open")?;
+            .ok_or(NO_SUBSCRIPTION)?;
+        let mut messages = queue.messages.values_mut();
+        let stored = messages
+            .find(|stored| {
+                stored
+                    .lease()
+                    .is_some_and(|lease| lease.id == settlement.delivery)
+            })
+            .ok_or("a transaction settles a lease twice")?;
+        if let Some(text) = &settlement.reason {
+            stored.reason = Some(Reason {
+                place,
+                text: text.clone(),
+                page: None,
+            });
+        }
         match settlement.outcome {
             Outcome::Complete => {
-                queue.close(origin);
+                let origin = stored.message.origin;
+                queue.messages.remove(&origin);
                 queue.counts.completed += 1;
-                self.events.push(Event::Completed);
+                self.paths.push(Path::Completed);
             }
             Outcome::Abandon => {
-                abandon(open, &queue.settings, settlement.delay_seconds, time);
-                self.events.push(Event::Abandoned);
+                stored.abandon(
+                    &queue.settings,
+                    &mut queue.counts,
+                    settlement.delay_seconds,
+                    time,
+                );
+                self.paths.push(Path::Abandoned);
             }
-            Outcome::DeadLetter => open.state = OpenState::Dead(DeadReason::Rejected),
+            Outcome::DeadLetter => {
+                stored.die(DeathCause::Rejected, &mut queue.counts, time);
+                self.paths.push(Path::DeadLettered);
+            }
             Outcome::Renew => {
-                open.state = OpenState::Leased {
-                    until: time.plus_seconds(queue.settings.ack_wait_seconds.into()),
-                };
-                self.events.push(Event::Renewed);
+                if let State::Leased(lease) = &mut stored.state {
+                    lease.until = time.plus_seconds(queue.settings.ack_wait_seconds.into());
+                }
+                self.paths.push(Path::LeaseRenewed);
             }
         }
         self.settled
             .entry(settlement.delivery)
             .or_default()
             .push(settlement.clone());
+        Ok(())
+    }
+
+    fn replay(&mut self, replayed: &Replayed, applied: Applied) -> Check {
+        let mut queues = self.queues.values_mut();
+        let queue = queues
+            .find(|queue| queue.created == replayed.subscription)
+            .ok_or(NO_SUBSCRIPTION)?;
+        for (message, part) in replayed.messages.iter().zip(0..) {
+            let dead = queue
+                .messages
+                .remove(&message.origin)
+                .ok_or("a message is replayed twice")?;
+            ensure(
+                *message == dead.message,
+                "a message is replayed with other content",
+            )?;
+            queue.counts.replayed += 1;
+            queue.add(QueuedMessage {
+                origin: applied.place(part),
+                key: applied.key(part),
+                published_at: applied.record.time,
+                ..dead.message
+            });
+            self.paths.push(Path::DeadLetterReplayed);
+        }
+        self.counted.push(replayed.messages.len() as u64);
+        Ok(())
+    }
+
+    fn purge(&mut self, purged: &Purged, offset: Offset) -> Check {
+        let queue = self
+            .queues
+            .get_mut(&purged.subscription)
+            .ok_or(NO_SUBSCRIPTION)?;
+        queue.outdate_plans(offset);
+        // The store loses nothing, so any extents that a gateway has missed had only been moved.
+        let PurgeTarget::State(state) = purged.target else {
+            self.page_barrier = offset;
+            self.counted.push(0);
+            return Ok(());
+        };
+        let count = queue.messages_in(state).count() as u64;
+        queue.messages.retain(|_, stored| !stored.is_in(state));
+        if state == MessageState::Waiting {
+            queue.messages.retain(|_, stored| !stored.is_new());
+            queue.import = None;
+        }
+        queue.counts.skipped += count;
+        self.counted.push(count);
+        if count > 0 {
+            self.paths.push(match state {
+                MessageState::Waiting => Path::WaitingPurged,
+                MessageState::Leased => Path::LeasedPurged,
+                MessageState::Delayed => Path::DelayedPurged,
+                MessageState::Dead => Path::DeadPurged,
+            });
+        }
         Ok(())
     }
 }

@@ -1,38 +1,86 @@
-//! One subscription of the oracle.
+//! One subscription of the oracle. It has a copy of each message, and knows nothing of extents.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
-    Body, BootId, DeadReason, MessageRecord, MessageRef, Offset, OpenMessage, OpenState,
+    Body, BootId, DeathCause, DeliveryId, MessageRecord, MessageRef, MessageState, Offset, PageId,
     QueuedMessage, Record, SubscriptionCounts, SubscriptionSettings, Time, Worker,
 };
 use oncewire_protocol::wire::GroupName;
 
-use super::{Check, Event, ensure, matches};
+use super::{Check, ensure, matches};
+use crate::coverage::Path;
 
 /// One subscription.
 #[derive(Debug)]
 pub struct Queue {
-    pub created: Offset,
+    pub(super) created: Offset,
     pub(super) settings: SubscriptionSettings,
-    /// The offset of the leader's last record, or else `created`.
+    /// The offset of the last record that outdates the leader's plans, or else `created`.
     pub(super) previous: Offset,
     /// The settings since `previous`, from any of which the leader may have planned its next record.
     pub(super) recent_settings: Vec<SubscriptionSettings>,
-    /// True if nothing would have stored a dead letter at some time since `previous`.
-    pub(super) may_drop: bool,
-    /// The place from which the leader has yet to read.
-    pub(super) cursor: MessageRef,
-    pub(super) waiting: VecDeque<QueuedMessage>,
-    pub(super) open: BTreeMap<MessageRef, (OpenMessage, QueuedMessage)>,
+    /// The first place before `created` that the leader has yet to read, if any.
+    pub(super) import: Option<MessageRef>,
+    /// The messages that have not ended, by their places.
+    pub(super) messages: BTreeMap<MessageRef, Stored>,
     /// Starts with the worker that has waited longest.
     pub(super) workers: Vec<Worker>,
+    /// The last number of the latest delivery id.
+    pub(super) last_lease: u64,
     pub(super) counts: SubscriptionCounts,
     /// The counter of each boot's first record since the settings were changed. Once that is resolved, the
     /// boot knows the settings.
-    pub(super) first_counters: BTreeMap<BootId, u64>,
-    /// The messages that a boot has let pass although it knew the settings, with their records' counters.
-    pub(super) admitted: BTreeMap<MessageRef, (BootId, u64)>,
+    first_counters: BTreeMap<BootId, u64>,
+}
+
+/// A message that has not ended.
+#[derive(Debug, Clone)]
+pub(super) struct Stored {
+    pub message: QueuedMessage,
+    pub state: State,
+    pub attempts: u32,
+    /// True if one of its leases has run out.
+    pub has_expired: bool,
+    pub reason: Option<Reason>,
+    /// The last page that was committed for it, or `None` while only the log has it.
+    pub page: Option<PageId>,
+    /// The highest retention that the leader must know it to have had, in seconds.
+    pub retention_seconds: u32,
+    /// The boot and the counter of its record, if that boot let it pass although it knew the settings.
+    admitted: Option<(BootId, u64)>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum State {
+    /// It is older than its subscription, which does not count it yet.
+    NotImported,
+    Waiting,
+    Leased(Lease),
+    Delayed {
+        until: Time,
+    },
+    Dead {
+        since: Time,
+        cause: DeathCause,
+    },
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Lease {
+    pub id: DeliveryId,
+    pub worker: Worker,
+    pub until: Time,
+    pub is_exclusive: bool,
+}
+
+/// The last reason that a worker has given for a message.
+#[derive(Debug, Clone)]
+pub(super) struct Reason {
+    pub place: MessageRef,
+    pub text: String,
+    /// Like [`Stored::page`].
+    pub page: Option<PageId>,
 }
 
 impl Queue {
@@ -42,138 +90,201 @@ impl Queue {
             settings: settings.clone(),
             previous: created,
             recent_settings: vec![settings.clone()],
-            may_drop: false,
-            cursor: MessageRef {
-                offset: if start < created {
-                    start
-                } else {
-                    Offset(created.0 + 1)
-                },
-                part: 0,
-            },
-            waiting: VecDeque::new(),
-            open: BTreeMap::new(),
+            import: (start < created).then_some(MessageRef::at(start)),
+            messages: BTreeMap::new(),
             workers: Vec::new(),
+            last_lease: 0,
             counts: SubscriptionCounts::default(),
             first_counters: BTreeMap::new(),
-            admitted: BTreeMap::new(),
         }
     }
 
-    /// Returns true if one of its messages has not ended.
+    /// Returns true if one of its messages is neither dead nor has ended.
     pub fn has_backlog(&self) -> bool {
-        !self.waiting.is_empty() || !self.open.is_empty()
+        self.messages.values().any(|stored| !stored.is_dead())
+    }
+
+    /// Iterates over the messages that are in `state`, in the order of their places.
+    pub(super) fn messages_in(&self, state: MessageState) -> impl Iterator<Item = &Stored> {
+        self.messages
+            .values()
+            .filter(move |stored| stored.is_in(state))
+    }
+
+    pub(super) fn leases(&self) -> impl Iterator<Item = (&Stored, &Lease)> {
+        self.messages
+            .values()
+            .filter_map(|stored| Some((stored, stored.lease()?)))
+    }
+
+    /// Iterates over the places of the messages and reasons that it counts, each with its page, if any.
+    pub(super) fn items(&self) -> impl Iterator<Item = (MessageRef, Option<PageId>)> {
+        let all = self.messages.values();
+        let counted = all.filter(|stored| !matches!(stored.state, State::NotImported));
+        counted.flat_map(|stored| {
+            let reason = stored
+                .reason
+                .as_ref()
+                .map(|reason| (reason.place, reason.page));
+            [Some((stored.message.origin, stored.page)), reason]
+                .into_iter()
+                .flatten()
+        })
     }
 
     pub(super) fn takes(&self, group: &GroupName) -> bool {
-        self.settings
-            .groups
-            .iter()
-            .any(|pattern| matches(pattern, group))
+        let patterns = &self.settings.groups;
+        patterns.iter().any(|pattern| matches(pattern, group))
     }
 
-    /// Returns true if the leader has read all of the log that may have a message for the queue.
-    fn is_read(&self) -> bool {
-        self.waiting.is_empty()
-            && self.cursor
-                > MessageRef {
-                    offset: self.created,
-                    part: 0,
-                }
+    pub(super) fn set_settings(&mut self, settings: &SubscriptionSettings) {
+        self.settings = settings.clone();
+        self.recent_settings.push(settings.clone());
+        self.first_counters.clear();
+        for stored in self.messages.values_mut() {
+            stored.admitted = None;
+        }
     }
 
-    pub(super) fn first_needed(&self) -> Option<Offset> {
-        self.open
-            .keys()
-            .next()
-            .or((!self.is_read()).then_some(&self.cursor))
-            .map(|place| place.offset)
+    /// Notes that the leader's later records must be planned from the state at `offset`, or a later one.
+    pub(super) fn outdate_plans(&mut self, offset: Offset) {
+        self.previous = offset;
+        self.recent_settings = vec![self.settings.clone()];
+        for stored in self.messages.values_mut() {
+            stored.retention_seconds = stored
+                .retention_seconds
+                .max(self.settings.retention_seconds);
+        }
     }
 
-    /// Adds the matching messages of a record. A gateway can't know of others' appends in flight, so this only
-    /// checks that its own messages alone have not filled the backlog.
+    pub(super) fn add(&mut self, message: QueuedMessage) -> &mut Stored {
+        let is_older = message.origin.offset < self.created;
+        self.counts.received += u64::from(!is_older);
+        self.messages.entry(message.origin).or_insert(Stored {
+            message,
+            state: if is_older {
+                State::NotImported
+            } else {
+                State::Waiting
+            },
+            attempts: 0,
+            has_expired: false,
+            reason: None,
+            page: None,
+            retention_seconds: self.settings.retention_seconds,
+            admitted: None,
+        })
+    }
+
+    /// Adds the matching messages of a record.
     pub(super) fn receive(
         &mut self,
         record: &Record,
         messages: &[QueuedMessage],
-        events: &mut Vec<Event>,
+        paths: &mut Vec<Path>,
     ) -> Check {
         let key = record.key.append;
-        let proposer = key.boot;
-        let knows_settings =
-            *self.first_counters.entry(proposer).or_insert(key.counter) < key.resolved_below;
+        let first_counter = *self.first_counters.entry(key.boot).or_insert(key.counter);
         let can_be_refused = match &record.body {
-            Body::Message(MessageRecord::Transaction(it))
-                if it.advanced.is_some() || !it.settlements.is_empty() =>
-            {
-                false
-            }
+            Body::Message(MessageRecord::Transaction(it)) if !it.settlements.is_empty() => false,
             body => record.key.ack.is_some() || body.connection_id().is_none(),
         };
-        let limit = self
-            .settings
-            .backlog_max
-            .filter(|_| knows_settings && can_be_refused);
-        let messages: Vec<_> = messages
-            .iter()
-            .filter(|message| self.takes(&message.group))
-            .collect();
-        if let Some(limit) = limit.filter(|_| !messages.is_empty()) {
-            self.admitted.extend(
-                messages
-                    .iter()
-                    .map(|message| (message.origin, (proposer, key.counter))),
-            );
-            // A gateway admits records in the order of their counters, but a retried append can land after a
-            // later one. So check the record that was admitted last, which need not be this one.
-            let counters = self
-                .admitted
-                .values()
-                .filter(|it| it.0 == proposer)
-                .map(|it| it.1);
-            let last = counters.clone().fold(key.counter, u64::max);
-            let own = counters.filter(|counter| *counter < last).count() as u64;
-            ensure(own < limit, "a publish has passed a full backlog")?;
-            events.extend((own + 1 == limit).then_some(Event::BacklogFilled));
-        }
+        let was_checked = can_be_refused && first_counter < key.resolved_below;
+        let count_before = self.messages.len();
         for message in messages {
-            if self.is_read() {
-                self.cursor = message.origin;
+            if self.takes(&message.group) {
+                self.add(message.clone()).admitted = was_checked.then_some((key.boot, key.counter));
             }
-            self.waiting.push_back(message.clone());
-            self.counts.received += 1;
+        }
+        if was_checked && self.messages.len() > count_before {
+            return self.check_limits(key.boot, paths);
         }
         Ok(())
     }
 
-    pub(super) fn close(&mut self, origin: MessageRef) {
-        self.open.remove(&origin);
-        self.admitted.remove(&origin);
+    /// A gateway can't know of others' appends in flight, so this only checks that its own messages alone
+    /// had not filled the backlog.
+    fn check_limits(&self, boot: BootId, paths: &mut Vec<Path>) -> Check {
+        let own = self.messages.values().filter_map(|stored| {
+            let (proposer, counter) = stored.admitted?;
+            (proposer == boot).then_some((stored, counter))
+        });
+        // A gateway admits records in the order of their counters, but a retried append can land after a
+        // later one. So check the record that was admitted last, which need not be the log's last.
+        let last = own.clone().map(|(_, counter)| counter).max();
+        let mut count = 0;
+        let mut bytes = 0;
+        for (stored, counter) in own {
+            if Some(counter) < last {
+                count += u64::from(!stored.is_dead());
+                bytes += u64::from(stored.message.backlog_bytes());
+            }
+        }
+        if self.settings.backlog_max == Some(count + 1) {
+            paths.push(Path::BacklogLimitReached);
+        }
+        ensure(
+            self.settings.backlog_max.is_none_or(|max| count < max),
+            "a publish has passed backlog_max",
+        )?;
+        ensure(
+            bytes < self.settings.backlog_bytes_max,
+            "a publish has passed backlog_bytes_max",
+        )
     }
 }
 
-pub(super) fn is_leased(open: &OpenMessage) -> bool {
-    matches!(open.state, OpenState::Leased { .. })
-}
-
-/// Ends a failed attempt.
-pub(super) fn abandon(
-    open: &mut OpenMessage,
-    settings: &SubscriptionSettings,
-    delay_seconds: Option<u32>,
-    time: Time,
-) {
-    let backoff = settings
-        .backoff_seconds
-        .iter()
-        .take(open.attempts as usize)
-        .next_back();
-    let delay_seconds = delay_seconds.or(backoff.copied()).unwrap_or(0);
-    open.state = if open.attempts < settings.deliveries_max {
-        OpenState::Backoff {
-            until: time.plus_seconds(delay_seconds.into()),
+impl Stored {
+    pub fn is_in(&self, state: MessageState) -> bool {
+        match self.state {
+            State::NotImported => false,
+            State::Waiting => state == MessageState::Waiting,
+            State::Leased(_) => state == MessageState::Leased,
+            State::Delayed { .. } => state == MessageState::Delayed,
+            State::Dead { .. } => state == MessageState::Dead,
         }
-    } else {
-        OpenState::Dead(DeadReason::DeliveriesExceeded)
-    };
+    }
+
+    pub fn is_dead(&self) -> bool {
+        self.is_in(MessageState::Dead)
+    }
+
+    /// Returns true if no worker has got it, and it is not dead.
+    pub fn is_new(&self) -> bool {
+        matches!(self.state, State::NotImported | State::Waiting)
+    }
+
+    pub fn lease(&self) -> Option<&Lease> {
+        let State::Leased(lease) = &self.state else {
+            return None;
+        };
+        Some(lease)
+    }
+
+    /// Ends a failed attempt.
+    pub fn abandon(
+        &mut self,
+        settings: &SubscriptionSettings,
+        counts: &mut SubscriptionCounts,
+        delay_seconds: Option<u32>,
+        time: Time,
+    ) {
+        if self.attempts >= settings.deliveries_max {
+            return self.die(DeathCause::DeliveriesExceeded, counts, time);
+        }
+        let backoff = settings
+            .backoff_seconds
+            .iter()
+            .take(self.attempts as usize)
+            .next_back();
+        let delay_seconds = delay_seconds.or(backoff.copied()).unwrap_or(0);
+        self.state = State::Delayed {
+            until: time.plus_seconds(delay_seconds.into()),
+        };
+    }
+
+    pub fn die(&mut self, cause: DeathCause, counts: &mut SubscriptionCounts, time: Time) {
+        self.state = State::Dead { since: time, cause };
+        counts.dead_lettered += 1;
+    }
 }
