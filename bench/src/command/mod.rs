@@ -2,6 +2,7 @@
 
 pub mod accept;
 pub mod background_load;
+pub mod backlog;
 pub mod cluster;
 pub mod events;
 pub mod exactly_once;

@@ -1,7 +1,7 @@
 //! The `subscriptions` command: the rate of completions beside JetStream's, and the cost of a long backlog.
 
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -20,7 +20,7 @@ use crate::report;
 use crate::stats::Summary;
 
 /// The size of the NATS cluster.
-const SERVERS: usize = 3;
+pub(super) const SERVERS: usize = 3;
 /// The time after which the allocator has returned freed memory.
 const MEMORY_DELAY: Duration = Duration::from_millis(1_500);
 
@@ -76,7 +76,7 @@ pub struct SubscriptionsArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Store {
+pub(super) enum Store {
     Memory,
     Disk,
     Nats,
@@ -117,8 +117,6 @@ pub fn run(args: &SubscriptionsArgs) -> Result<()> {
     let machine = Machine::describe()?;
     let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "subscriptions");
     fs::create_dir(scratch.path())?;
-    let config = scratch.path().join("oncewire.toml");
-    fs::write(&config, "metrics = true\ndrain_seconds = 0\n")?;
     let cluster = args
         .stores
         .contains(&Store::Nats)
@@ -127,7 +125,6 @@ pub fn run(args: &SubscriptionsArgs) -> Result<()> {
     let bench = Bench {
         args,
         scratch,
-        config,
         cluster,
     };
     let mut figures = Figures::default();
@@ -143,23 +140,53 @@ pub fn run(args: &SubscriptionsArgs) -> Result<()> {
             .backlog(store, &mut figures)
             .with_context(|| format!("the backlog on {}", store.name()))?;
     }
-    figures.report(&machine)
+    figures.report("subscriptions", "completions and backlog", &machine)
 }
 
 impl Store {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
             Self::Disk => "disk",
             Self::Nats => "nats",
         }
     }
+
+    /// Starts a gateway on this store, with its files in `directory`. Gateways with the same `name` use the same
+    /// data.
+    pub(super) fn start(
+        self,
+        gateway: &GatewayArgs,
+        directory: &Path,
+        cluster: Option<&Nats>,
+        name: &str,
+    ) -> Result<RunningServer> {
+        let config = directory.join("oncewire.toml");
+        fs::write(&config, "metrics = true\ndrain_seconds = 0\n")?;
+        let mut arguments = vec![
+            format!("--store={}", self.name()),
+            format!("--config={}", config.display()),
+            "--log=error".to_owned(),
+        ];
+        match (self, cluster) {
+            (Self::Disk, _) => {
+                arguments.push(format!("--data-dir={}", directory.join(name).display()));
+            }
+            (Self::Nats, Some(nats)) => arguments.extend([
+                "--node-name=gateway".to_owned(),
+                format!("--nats-prefix={name}"),
+                format!("--nats-url={}", nats.urls().join(",")),
+                format!("--nats-monitor-url={}", nats.monitor_urls().join(",")),
+            ]),
+            _ => {}
+        }
+        gateway.server(&arguments).start(None)
+    }
 }
 
 struct Bench<'a> {
     args: &'a SubscriptionsArgs,
     scratch: ScratchDirectory,
-    config: PathBuf,
     /// The NATS servers, if that store is measured.
     cluster: Option<Nats>,
 }
@@ -275,27 +302,13 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Starts a gateway. Gateways with the same `name` use the same data.
     fn start(&self, store: Store, name: &str) -> Result<RunningServer> {
-        let mut arguments = vec![
-            format!("--store={}", store.name()),
-            format!("--config={}", self.config.display()),
-            "--log=error".to_owned(),
-        ];
-        match (store, &self.cluster) {
-            (Store::Disk, _) => arguments.push(format!(
-                "--data-dir={}",
-                self.scratch.path().join(name).display()
-            )),
-            (Store::Nats, Some(nats)) => arguments.extend([
-                "--node-name=gateway".to_owned(),
-                format!("--nats-prefix={name}"),
-                format!("--nats-url={}", nats.urls().join(",")),
-                format!("--nats-monitor-url={}", nats.monitor_urls().join(",")),
-            ]),
-            _ => {}
-        }
-        self.args.gateway.server(&arguments).start(None)
+        store.start(
+            &self.args.gateway,
+            self.scratch.path(),
+            self.cluster.as_ref(),
+            name,
+        )
     }
 }
 
@@ -392,27 +405,27 @@ impl Contenders<'_> {
 }
 
 /// Waits until a gateway has released its unused memory, and returns its resident memory in MiB.
-fn settled_mib(gateway: &RunningServer) -> Result<f64> {
+pub(super) fn settled_mib(gateway: &RunningServer) -> Result<f64> {
     thread::sleep(MEMORY_DELAY);
     Ok(resident_bytes(gateway.pid())? as f64 / f64::from(1 << 20))
 }
 
 /// The measured values by table and row, in the order in which they first occurred.
 #[derive(Default)]
-struct Figures(Vec<(String, Vec<Row>)>);
+pub(super) struct Figures(Vec<(String, Vec<Row>)>);
 
 /// A row's name and values.
 type Row = (String, Vec<f64>);
 
 impl Figures {
-    fn add(&mut self, table: &str, row: &str, value: f64) {
+    pub(super) fn add(&mut self, table: &str, row: &str, value: f64) {
         entry(entry(&mut self.0, table), row).push(value);
     }
 
-    fn report(&self, machine: &Machine) -> Result<()> {
+    pub(super) fn report(&self, benchmark: &str, about: &str, machine: &Machine) -> Result<()> {
         let mut out = io::stderr();
         let mut figures = json!({});
-        report::write_titles(&mut out, "subscriptions: completions and backlog", machine)?;
+        report::write_titles(&mut out, &format!("{benchmark}: {about}"), machine)?;
         for (table, rows) in &self.0 {
             writeln!(out, "{table}")?;
             for (row, values) in rows {
@@ -424,7 +437,7 @@ impl Figures {
         }
         let command = report::command_line();
         report::print_json(
-            &json!({"benchmark": "subscriptions", "command": command, "machine": machine, "figures": figures}),
+            &json!({"benchmark": benchmark, "command": command, "machine": machine, "figures": figures}),
         )
     }
 }

@@ -13,8 +13,12 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::features::QUEUE_HUB;
+
 /// The timeout for a start or a stop. It is generous, because the machine may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The environment variable that names a hub whose log the gateway trims every few records.
+pub(crate) const TRIMMED_HUB_VARIABLE: &str = "ONCEWIRE_TEST_TRIMMED_HUB";
 
 /// The command that starts a gateway.
 #[derive(Debug, Clone)]
@@ -31,6 +35,7 @@ pub struct Gateway {
     port: Port,
     child: Option<Child>,
     log: Option<PathBuf>,
+    trimmed_hub: Option<&'static str>,
 }
 
 impl Gateway {
@@ -39,19 +44,22 @@ impl Gateway {
     /// # Errors
     /// Fails if it can't be started, exits, or does not become ready in time.
     pub async fn start(command: GatewayCommand) -> Result<Self> {
-        Self::start_with_log(command, None).await
+        Self::start_with(command, None, Some(QUEUE_HUB)).await
     }
 
-    /// Like [`Gateway::start`], but appends the standard error of every start to `log`.
-    pub(crate) async fn start_with_log(
+    /// Like [`Gateway::start`], but appends the standard error of every start to `log`, and trims
+    /// `trimmed_hub` every few records.
+    pub(crate) async fn start_with(
         command: GatewayCommand,
         log: Option<PathBuf>,
+        trimmed_hub: Option<&'static str>,
     ) -> Result<Self> {
         let mut gateway = Self {
             command,
             port: Port::free()?,
             child: None,
             log,
+            trimmed_hub,
         };
         gateway.restart().await?;
         Ok(gateway)
@@ -161,6 +169,7 @@ impl Gateway {
             .args(&self.command.arguments)
             .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+            .envs(self.trimmed_hub.map(|hub| (TRIMMED_HUB_VARIABLE, hub)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(stderr)

@@ -109,7 +109,8 @@ enum Command {
     /// Damages one stored file after a kill or a stop, many times, and checks that no message is lost silently
     ///
     /// A file is deleted, truncated, extended, bit-flipped or replaced by an older copy. In each case the sessions must get
-    /// all their messages, or the gateway must refuse them and log why.
+    /// all their messages, or the gateway must refuse them and log why. A subscription's worker must get all its
+    /// messages, or the gateway must report the loss and count it exactly.
     StorageFaults {
         /// The number of cases on the disk store
         #[arg(long, default_value_t = 1000)]
@@ -294,7 +295,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
         .as_ref()
         .map(FeatureLoad::configuration)
         .unwrap_or_default();
-    std::fs::write(&configuration, fast.configuration() + &feature_hubs)?;
+    std::fs::write(&configuration, feature_hubs + &fast.configuration())?;
     let mut command = arguments.program.command(&data_dir)?;
     command
         .arguments

@@ -1,5 +1,5 @@
-//! A REST client that retries until it gets a definite answer, a reader of history, the requests of a
-//! subscription's workers, and the check of the delivery audit.
+//! A REST client that retries until it gets a definite answer, a reader of lists, the requests of a
+//! subscription's workers, and the checks of health, metrics and the delivery audit.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -67,19 +67,51 @@ impl Request {
     /// Sends the request once. Returns `None` if there is no complete response.
     pub async fn attempt(&self, address: SocketAddr) -> Option<(u16, Value)> {
         let Self { head, body } = self;
-        let mut socket = TcpStream::connect(address).await.ok()?;
         let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
-        socket.write_all(request.as_bytes()).await.ok()?;
-        let mut response = String::new();
-        socket.read_to_string(&mut response).await.ok()?;
-        let (head, body) = response.split_once("\r\n\r\n")?;
+        let (head, body) = exchange(address, &request).await?;
         let body = if head.contains("application/json") {
-            serde_json::from_str(body).ok()?
+            serde_json::from_str(&body).ok()?
         } else {
             Value::Null
         };
         Some((head.split(' ').nth(1)?.parse().ok()?, body))
     }
+}
+
+/// Returns the head and the body of the response, or `None` if there is none.
+async fn exchange(address: SocketAddr, request: &str) -> Option<(String, String)> {
+    let mut socket = TcpStream::connect(address).await.ok()?;
+    socket.write_all(request.as_bytes()).await.ok()?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    Some((head.to_owned(), body.to_owned()))
+}
+
+/// Returns the body of a path that needs no token, or `None` if the gateway does not answer in time.
+async fn get(address: SocketAddr, path: &str) -> Option<String> {
+    let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
+    let (_, body) = timeout(SILENCE_TIMEOUT, exchange(address, &request))
+        .await
+        .ok()??;
+    Some(body)
+}
+
+/// Returns true if a gateway's health check names this subscription.
+pub async fn is_degraded(address: SocketAddr, hub: &str, subscription: &str) -> bool {
+    get(address, "/api/health")
+        .await
+        .is_some_and(|body| body.contains(&format!("{hub}/{subscription}")))
+}
+
+/// Returns the number of backlog pages that a gateway has read since its start, or `None` if it serves no
+/// metrics.
+pub async fn page_reads(address: SocketAddr) -> Option<u64> {
+    let metrics = get(address, "/metrics").await?;
+    let count = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("oncewire_page_reads_total "));
+    count?.parse().ok()
 }
 
 /// Returns the messages of all pages of a group's history, or the status with which a page was refused.
@@ -92,10 +124,23 @@ pub async fn read_history(
     group: &str,
     query: &str,
 ) -> Result<Result<Vec<Value>, u16>> {
+    read_list(address, hub, &format!("groups/{group}/messages"), query).await
+}
+
+/// Like [`read_history`], for the list at any path below `/api/hubs/{hub}/`.
+///
+/// # Errors
+/// Fails if a page is malformed.
+pub async fn read_list(
+    address: SocketAddr,
+    hub: &str,
+    path: &str,
+    query: &str,
+) -> Result<Result<Vec<Value>, u16>> {
     let mut query = query.to_owned();
     let mut messages = Vec::new();
     loop {
-        let (status, page) = Request::new("GET", hub, &format!("groups/{group}/messages?{query}"))
+        let (status, page) = Request::new("GET", hub, &format!("{path}?{query}"))
             .send(address)
             .await;
         if status != 200 {
@@ -149,13 +194,16 @@ pub async fn transact(address: SocketAddr, hub: &str, transaction: &Value) -> Re
     Ok(status == 202)
 }
 
-/// The number of a subscription's messages in each state.
-#[derive(Debug)]
+/// The number of a subscription's messages in each state, and its totals.
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionCounts {
-    /// The messages that are waiting or outstanding.
+    /// The messages that are waiting, leased or delayed.
     pub backlog: u64,
+    pub dead: u64,
+    pub lost: u64,
     pub completed: u64,
     pub dead_lettered: u64,
+    pub replayed: u64,
     pub skipped: u64,
 }
 
@@ -178,8 +226,11 @@ pub async fn subscription_counts(
     };
     Ok(SubscriptionCounts {
         backlog: count("waiting")? + count("outstanding")?,
+        dead: count("dead")?,
+        lost: count("lost")?,
         completed: count("completed")?,
         dead_lettered: count("deadLettered")?,
+        replayed: count("replayed")?,
         skipped: count("skipped")?,
     })
 }

@@ -22,6 +22,13 @@ const NAME: &str = "bench";
 /// A WebSocket worker sends a sequence ack after this many deliveries, far below the outbox limit.
 const ACKNOWLEDGE_EVERY: u64 = 128;
 
+/// The number of messages or settlements in a full transaction.
+pub const TRANSACTION_SIZE: u16 = 100;
+/// The size of a message of other traffic, in bytes.
+const TRAFFIC_MESSAGE_BYTES: usize = 1_000_000;
+/// The number of unacknowledged requests if they are large.
+const LARGE_WINDOW: u64 = 4;
+
 /// How workers get and settle messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
@@ -48,7 +55,7 @@ pub struct Counts {
     outstanding: u64,
     completed: u64,
     redelivered: u64,
-    dead_lettered: u64,
+    pub dead_lettered: u64,
     skipped: u64,
 }
 
@@ -78,7 +85,7 @@ struct Pulled<'a> {
 }
 
 impl<'a> Subscription<'a> {
-    /// Creates the subscription, which must not exist.
+    /// Creates the subscription. If it exists, it must have completed no message.
     ///
     /// # Errors
     /// Fails if the gateway refuses.
@@ -251,7 +258,7 @@ impl Queue for Publishes<'_> {
     }
 
     fn drain(&mut self, count: u64) -> Result<Duration> {
-        publish(self.endpoint, count, self.outstanding.into())
+        send_requests(self.endpoint, count, self.outstanding.into(), write_job)
     }
 }
 
@@ -277,26 +284,118 @@ pub fn counts(endpoint: &Endpoint) -> Result<Counts> {
 /// # Errors
 /// Fails if the gateway refuses one, or stalls.
 pub fn fill(endpoint: &Endpoint, count: u64) -> Result<()> {
-    publish(endpoint, count, FILL_WINDOW).map(drop)
+    send_requests(endpoint, count, FILL_WINDOW, write_job).map(drop)
 }
 
-/// Returns how many times a gateway with the disk store has synced a file. It must have `metrics = true`.
+/// Like [`fill`], but faster: it publishes transactions of equal messages.
+///
+/// # Errors
+/// Fails if the gateway refuses one, or stalls.
+pub fn fill_in_transactions(endpoint: &Endpoint, count: u64) -> Result<()> {
+    let size = u64::from(TRANSACTION_SIZE);
+    let job =
+        json!({"group": GROUP, "dataType": "text", "data": "x".repeat(PAYLOAD_BYTES)}).to_string();
+    let write = |Stamp { number, .. }, text: &mut Vec<u8>| {
+        let jobs = vec![job.as_str(); size.min(count - number * size) as usize].join(",");
+        let ack_id = number + 1;
+        *text = format!(r#"{{"type":"transaction","ackId":{ack_id},"messages":[{jobs}]}}"#)
+            .into_bytes();
+    };
+    send_requests(endpoint, count.div_ceil(size), LARGE_WINDOW, write).map(drop)
+}
+
+/// Publishes `megabytes` to a group that the subscription does not have, at up to `rate` megabytes a second.
+/// Returns the time that took.
+///
+/// # Errors
+/// Fails if the gateway refuses a message, or stalls.
+pub fn publish_elsewhere(endpoint: &Endpoint, megabytes: u64, rate: u32) -> Result<Duration> {
+    let started_at = Instant::now();
+    let write = |stamp: Stamp, text: &mut Vec<u8>| {
+        let due = Duration::from_secs(stamp.number) / rate;
+        thread::sleep(due.saturating_sub(started_at.elapsed()));
+        message::write_publish_to(
+            "other",
+            stamp.number + 1,
+            stamp,
+            TRAFFIC_MESSAGE_BYTES,
+            text,
+        );
+    };
+    send_requests(endpoint, megabytes, LARGE_WINDOW, write)
+}
+
+/// Makes dead letters of the `count` messages that wait in the subscription, each with a reason.
+///
+/// # Errors
+/// Fails if the gateway refuses a request, or delivers too few messages.
+pub fn reject(endpoint: &Endpoint, count: u64) -> Result<()> {
+    let query = format!("max={TRANSACTION_SIZE}&waitSeconds=20");
+    let pull = RequestHead::new(endpoint, "POST", &path("/:pull"), &query)?;
+    let transact = RequestHead::new(
+        endpoint,
+        "POST",
+        &format!("/api/hubs/{HUB}/:transaction"),
+        "",
+    )?;
+    let reason = "x".repeat(PAYLOAD_BYTES);
+    let mut connection = Connection::open(endpoint)?;
+    let mut rejected = 0;
+    while rejected < count {
+        let body = connection.call(&pull, "")?;
+        let Pulled { value } = serde_json::from_str(&body)?;
+        ensure!(
+            !value.is_empty(),
+            "only {rejected} of {count} messages were delivered"
+        );
+        let mut settlements = Vec::new();
+        for message in value {
+            let Delivery { id } = message.delivery.context("a message without a delivery")?;
+            settlements.push(json!({"subscription": NAME, "delivery": id, "outcome": "deadLetter", "reason": reason}));
+            rejected += 1;
+        }
+        connection.call(&transact, &json!({"settle": settlements}).to_string())?;
+    }
+    Ok(())
+}
+
+/// Returns how many times a gateway with the disk store has synced a file.
+///
+/// # Errors
+/// See [`metric`].
+pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
+    metric(endpoint, "oncewire_sync_duration_seconds_count")
+}
+
+/// Returns the value of a metric without labels, which takes a second. The gateway must have `metrics = true`.
 ///
 /// # Errors
 /// Fails if the gateway does not serve that metric.
-pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
+pub fn metric(endpoint: &Endpoint, name: &str) -> Result<u64> {
     // The gateway answers from a cache for a second after a scrape.
     thread::sleep(Duration::from_millis(1_050));
     let metrics = Connection::open(endpoint)?
         .call(&RequestHead::new(endpoint, "GET", "/metrics", "")?, "")?;
-    let count = metrics
+    let value = metrics
         .lines()
-        .find_map(|line| line.strip_prefix("oncewire_sync_duration_seconds_count "));
-    Ok(count.context("the gateway does not count syncs")?.parse()?)
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    Ok(value
+        .with_context(|| format!("the gateway has no metric {name}"))?
+        .parse()?)
 }
 
-/// Publishes `count` messages with at most `window` unacknowledged, and returns the time that took.
-fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
+fn write_job(stamp: Stamp, text: &mut Vec<u8>) {
+    message::write_publish(stamp.number + 1, stamp, PAYLOAD_BYTES, text);
+}
+
+/// Sends `count` requests with at most `window` unacknowledged, and returns the time that took. `write` must give
+/// each request the ack id that follows its stamp's number.
+fn send_requests(
+    endpoint: &Endpoint,
+    count: u64,
+    window: u64,
+    write: impl Fn(Stamp, &mut Vec<u8>),
+) -> Result<Duration> {
     let mut socket = Socket::open(endpoint, &endpoint.client_target(ClientRole::Publish))?;
     let started_at = Instant::now();
     let mut text = Vec::new();
@@ -304,15 +403,11 @@ fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
     let mut acknowledged = 0;
     while acknowledged < count {
         while sent < count.min(acknowledged + window) {
-            message::write_publish(
-                sent + 1,
-                Stamp {
-                    publisher: 0,
-                    number: sent,
-                },
-                PAYLOAD_BYTES,
-                &mut text,
-            );
+            let stamp = Stamp {
+                publisher: 0,
+                number: sent,
+            };
+            write(stamp, &mut text);
             frame::push_client_frame(Opcode::Text, &text, &mut socket.output);
             sent += 1;
         }

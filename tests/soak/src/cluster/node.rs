@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::link::Link;
 use super::progress::{log_progress, wait_until};
-use crate::gateway::GatewayCommand;
+use crate::features::QUEUE_HUB;
+use crate::gateway::{GatewayCommand, TRIMMED_HUB_VARIABLE};
 
 /// The exit code of a gateway that the cluster has declared gone.
 const GONE_EXIT_CODE: i32 = 3;
@@ -228,6 +229,7 @@ impl Node {
         command
             .args(&self.command.arguments)
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+            .env(TRIMMED_HUB_VARIABLE, QUEUE_HUB)
             .process_group(0);
         command
             .stdout(Stdio::null())

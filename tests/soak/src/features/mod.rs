@@ -33,6 +33,7 @@ use self::handler::Handler;
 pub use self::oracle::FeatureCounts;
 use self::oracle::Oracle;
 pub(crate) use self::session::Session;
+pub(crate) use self::subscriptions::HUB as QUEUE_HUB;
 use crate::connection::Stage;
 use crate::rest::check_audit;
 
@@ -54,7 +55,7 @@ pub struct FeatureLoad {
 pub(crate) struct FeatureRun {
     /// The address to connect to, such as a balancer's.
     pub address: SocketAddr,
-    /// The addresses of all gateways, for their audits.
+    /// The addresses of all gateways, for their audits and metrics.
     pub gateways: Vec<SocketAddr>,
     /// The maximum pause between two steps of an actor, in milliseconds. It is clamped to 50 to 400.
     pub pause_ms_max: u64,
@@ -80,7 +81,7 @@ impl FeatureLoad {
         })
     }
 
-    /// Returns the hubs' sections of the gateway's configuration file.
+    /// Returns a part of the gateway's configuration file. No section may precede it.
     pub fn configuration(&self) -> String {
         let settings = [
             "retry_guard_seconds = 60",
@@ -93,11 +94,13 @@ impl FeatureLoad {
                 self.handler.address
             )
         };
-        HUBS.into_iter()
+        let sections: String = HUBS
+            .into_iter()
             .zip(settings)
             .map(section)
             .chain([history::configuration(), subscriptions::configuration()])
-            .collect()
+            .collect();
+        format!("metrics = true\n{sections}")
     }
 
     /// Runs the actors until the stage is `Heal`. Then checks their streams, and the audit at every gateway.
@@ -113,11 +116,7 @@ impl FeatureLoad {
             try_join_all(HUBS.map(|hub| self.run_hub(&run, hub, &name))),
             history::run(&run, &name),
             streams::run(&run, &stream_group),
-            try_join_all([1, 8].map(|outstanding_max| subscriptions::run(
-                &run,
-                &name,
-                outstanding_max
-            ))),
+            try_join_all(subscriptions::KINDS.map(|kind| subscriptions::run(&run, &name, kind))),
         )?;
         hubs.iter()
             .chain(&queues)

@@ -2,13 +2,17 @@
 //! tasks 0, 1, 2 and so on as fast as backpressure lets it.
 //!
 //! A worker completes a task in a transaction whose output names the delivery. Workers also abandon, renew,
-//! reject and outlast their leases. An observer must see each task end once: as an output or as a dead letter.
+//! reject and outlast their leases. At the end, the dead letters are listed and replayed. An observer must see one
+//! output for each task.
+//!
+//! The hub's log is trimmed every few records, so dead letters and the tasks of a subscription that lags are in
+//! pages.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -18,96 +22,144 @@ use tokio::time::{sleep, timeout};
 use super::session::{Session, outcome};
 use super::{END, FeatureCounts, FeatureRun, STEP_TIMEOUT};
 use crate::connection::Stage;
-use crate::rest::{RETRY_PAUSE, Request, pull, subscription_counts, transact};
+use crate::rest::{
+    RETRY_PAUSE, Request, SubscriptionCounts, page_reads, pull, read_list, subscription_counts,
+    transact,
+};
 
 pub const HUB: &str = "queues";
 const ACK_WAIT: Duration = Duration::from_secs(2);
+/// The number of tasks that a backlog may have in addition to its lag.
 const BACKLOG_MAX: u64 = 20;
 /// Workers abandon one in this many tasks at each attempt, so that it runs out of attempts.
 const FAILING_TASK_INTERVAL: u64 = 17;
+/// The size of a message that makes the log grow enough for a trim, in bytes.
+const FILLER_BYTES: usize = 8_000;
 
-/// Returns the hub's section of the gateway's configuration file. History keeps the dead letters.
+/// The load on one subscription.
+#[derive(Clone, Copy)]
+pub struct Kind {
+    name: &'static str,
+    outstanding_max: u32,
+    /// The number of tasks that the workers leave waiting until the end.
+    lag: u64,
+    padding_bytes: usize,
+}
+
+pub const KINDS: [Kind; 3] = [
+    Kind {
+        name: "ordered",
+        outstanding_max: 1,
+        lag: 0,
+        padding_bytes: 0,
+    },
+    Kind {
+        name: "parallel",
+        outstanding_max: 8,
+        lag: 0,
+        padding_bytes: 0,
+    },
+    // The lag fills several pages, and is more than the leader keeps in memory.
+    Kind {
+        name: "lagging",
+        outstanding_max: 8,
+        lag: 100,
+        padding_bytes: 12_000,
+    },
+];
+
+/// Returns the hub's section of the gateway's configuration file.
 pub fn configuration() -> String {
-    format!(
-        "[hubs.{HUB}]\nsession_retention_seconds = 600\nhistory_bytes_max = 1048576\n\
-         [[hubs.{HUB}.history]]\ngroups = \"*.dead\"\n"
-    )
+    format!("[hubs.{HUB}]\nsession_retention_seconds = 600\n")
 }
 
 struct Queue<'a> {
     run: &'a FeatureRun,
-    /// The subscription's name. Its groups are `NAME.tasks`, `NAME.outputs` and `NAME.dead`.
+    kind: Kind,
+    /// The subscription's name. Its groups are `NAME.tasks` and `NAME.outputs`.
     name: String,
+    /// The number of tasks that were acknowledged.
+    published: Cell<u64>,
+    /// True while the workers must keep the lag.
+    is_lagging: Cell<bool>,
     ledger: RefCell<Ledger>,
     counts: RefCell<FeatureCounts>,
 }
 
-/// Runs a subscription with this `outstandingMax` until the stage is `Heal` and all its tasks have ended.
-pub async fn run(run: &FeatureRun, round: &str, outstanding_max: u32) -> Result<FeatureCounts> {
-    let name = format!("q{outstanding_max}-{round}");
+/// Runs a subscription until the stage is `Heal` and all its tasks are completed.
+pub async fn run(run: &FeatureRun, round: &str, kind: Kind) -> Result<FeatureCounts> {
     let ledger = RefCell::new(Ledger {
-        is_ordered: outstanding_max == 1,
+        is_ordered: kind.outstanding_max == 1,
         ..Ledger::default()
     });
     let queue = Queue {
         run,
-        name,
+        kind,
+        name: format!("{}-{round}", kind.name),
+        published: Cell::new(0),
+        is_lagging: Cell::new(kind.lag > 0),
         ledger,
         counts: RefCell::default(),
     };
     queue
-        .run(outstanding_max)
+        .run()
         .await
         .with_context(|| format!("subscription {}", queue.name))?;
     Ok(queue.counts.take())
 }
 
 impl Queue<'_> {
-    async fn run(&self, outstanding_max: u32) -> Result<()> {
-        let mut random = SmallRng::seed_from_u64(self.run.seed ^ u64::from(outstanding_max));
+    async fn run(&self) -> Result<()> {
+        let Kind {
+            outstanding_max,
+            lag,
+            ..
+        } = self.kind;
+        let mut random = SmallRng::seed_from_u64(self.run.seed ^ u64::from(outstanding_max) ^ lag);
         let settings = json!({
-            "groups": [self.group("tasks")], "deadLetterGroup": self.group("dead"), "deliveriesMax": 5,
-            "ackWaitSeconds": ACK_WAIT.as_secs(), "backoffSeconds": [], "outstandingMax": outstanding_max,
-            "backlogMax": BACKLOG_MAX,
+            "groups": [self.group("tasks")], "deliveriesMax": 5, "ackWaitSeconds": ACK_WAIT.as_secs(),
+            "backoffSeconds": [], "outstandingMax": outstanding_max, "backlogMax": BACKLOG_MAX + lag,
         });
-        let request = |method| Request::new(method, HUB, &format!("subscriptions/{}", self.name));
-        let (status, body) = request("PUT").json(&settings).send(self.run.address).await;
+        let put = self.request("PUT", "").json(&settings);
+        let (status, body) = put.send(self.run.address).await;
         ensure!([200, 201].contains(&status), "PUT got {status} {body}");
 
-        let groups = json!({"webpubsub.group": [self.group("outputs"), self.group("dead")]});
+        let groups = json!({"webpubsub.group": [self.group("outputs")]});
         let mut observer = Session::new(self.run.address, HUB, groups, random.random());
         observer.connect().await?;
-        let workers =
-            [false, false, true, true].map(|has_socket| self.work(has_socket, random.random()));
-        let tasks = tokio::select! {
-            result = async { tokio::try_join!(self.produce(random.random()), self.observe(observer)) } => result?.0,
+        // A worker with a socket can't lag, because the gateway pushes tasks to it.
+        let workers = [false, false, lag == 0, lag == 0]
+            .map(|has_socket| self.work(has_socket, random.random()));
+        tokio::select! {
+            result = async { tokio::try_join!(self.produce(random.random()), self.observe(observer)) } => result?,
             result = try_join_all(workers) => bail!("a worker has stopped: {result:?}"),
         };
 
-        let (completed, dead) = self.ledger.borrow().finish(tasks)?;
+        let tasks = self.published.get();
+        self.ledger.borrow().finish(tasks)?;
+        let dead = self.ledger.borrow().dead.len() as u64;
+        let expected = SubscriptionCounts {
+            completed: tasks,
+            dead_lettered: dead,
+            replayed: dead,
+            ..SubscriptionCounts::default()
+        };
         for gateway in &self.run.gateways {
             let counts = subscription_counts(*gateway, HUB, &self.name).await?;
             ensure!(
-                (
-                    counts.backlog,
-                    counts.completed,
-                    counts.dead_lettered,
-                    counts.skipped
-                ) == (0, completed, dead, 0),
-                "{gateway} has {counts:?} after {completed} outputs and {dead} dead letters"
+                counts == expected,
+                "{gateway} has {counts:?} instead of {expected:?}"
             );
         }
-        self.count("Completed", completed);
-        self.count("DeadLettered", dead);
-        ensure!(
-            request("DELETE").send(self.run.address).await.0 == 204,
-            "DELETE was refused"
-        );
+        self.count("Completed", tasks);
+        self.count("Replayed", dead);
+        let (status, body) = self.request("DELETE", "").send(self.run.address).await;
+        ensure!(status == 204, "DELETE got {status} {body}");
         Ok(())
     }
 
-    /// Publishes tasks until the stage is `Heal`, waits for their end, and ends the observer. Returns their number.
-    async fn produce(&self, seed: u64) -> Result<u64> {
+    /// Publishes tasks until the stage is `Heal`, has them all completed, and ends the observer.
+    async fn produce(&self, seed: u64) -> Result<()> {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut session = Session::new(
             self.run.address,
@@ -116,36 +168,101 @@ impl Queue<'_> {
             seed,
         );
         let publish = |group, ack_id: u64, data: Value| json!({"type": "sendToGroup", "group": self.group(group), "ackId": ack_id, "dataType": "json", "data": data});
-        let mut tasks = 0;
-        while tasks == 0 || *self.run.stage.borrow() != Stage::Heal {
+        while self.published.get() == 0 || *self.run.stage.borrow() != Stage::Heal {
+            let task = self.published.get();
             let ack = session
-                .request(publish("tasks", tasks, tasks.into()))
+                .request(publish("tasks", task, self.data_of(task)))
                 .await?;
             match outcome(&ack) {
-                "ok" | "Duplicate" => tasks += 1,
+                "ok" | "Duplicate" => self.published.set(task + 1),
                 "TooManyRequests" => self.count("Backpressure", 1),
-                _ => bail!("task {tasks} got {ack}"),
+                _ => bail!("task {task} got {ack}"),
             }
             sleep(self.run.pause(&mut random) / 2).await;
         }
-        let drained = async {
-            while subscription_counts(self.run.address, HUB, &self.name)
-                .await?
-                .backlog
-                > 0
-            {
-                sleep(RETRY_PAUSE).await;
-            }
-            anyhow::Ok(())
-        };
-        timeout(STEP_TIMEOUT, drained)
-            .await
-            .context("the backlog is stuck")??;
+        if self.is_lagging.get() {
+            timeout(STEP_TIMEOUT, self.wait_for_page())
+                .await
+                .context("no gateway has read a page")??;
+            self.is_lagging.set(false);
+        }
+        self.wait_until_drained().await?;
+        self.replay().await?;
+        self.wait_until_drained().await?;
         let ack = session
             .request(publish("outputs", u32::MAX.into(), END.into()))
             .await?;
         ensure!(["ok", "Duplicate"].contains(&outcome(&ack)), "{ack}");
-        Ok(tasks)
+        Ok(())
+    }
+
+    /// Waits until a gateway reports that it has read a page. A restart resets that count, so this causes trims
+    /// and reads the oldest task meanwhile.
+    async fn wait_for_page(&self) -> Result<()> {
+        let path = format!("groups/{}/:send", self.group("nobody"));
+        let filler = Request::new("POST", HUB, &path).body("text/plain", "x".repeat(FILLER_BYTES));
+        let oldest = self.request("GET", "/messages?state=waiting&maxpagesize=1");
+        loop {
+            let (status, body) = filler.send(self.run.address).await;
+            ensure!(status == 202, "a publish got {status} {body}");
+            let (status, body) = oldest.send(self.run.address).await;
+            ensure!(status == 200, "the waiting tasks got {status} {body}");
+            for gateway in &self.run.gateways {
+                if page_reads(*gateway).await.is_some_and(|count| count > 0) {
+                    return Ok(());
+                }
+            }
+            sleep(4 * RETRY_PAUSE).await;
+        }
+    }
+
+    /// Waits until every task is completed or dead.
+    async fn wait_until_drained(&self) -> Result<()> {
+        let drained = async {
+            loop {
+                let counts = subscription_counts(self.run.address, HUB, &self.name).await?;
+                ensure!(counts.lost == 0, "tasks are lost: {counts:?}");
+                if counts.backlog == 0 {
+                    return anyhow::Ok(());
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        timeout(STEP_TIMEOUT, drained)
+            .await
+            .context("the backlog is stuck")?
+    }
+
+    /// Checks the dead letters, and replays them.
+    async fn replay(&self) -> Result<()> {
+        let path = format!("subscriptions/{}/messages", self.name);
+        let letters = read_list(self.run.address, HUB, &path, "state=dead&maxpagesize=7")
+            .await?
+            .map_err(|status| anyhow!("the dead letters got {status}"))?;
+        for letter in letters {
+            let task = self.task_in(&letter)?;
+            let key = letter["key"].as_str().context("a letter without a key")?;
+            let is_explained = match letter["cause"].as_str() {
+                Some("deadLetter") => letter["reason"] == reason_for(task, "deadLetter"),
+                Some("deliveriesMax") => {
+                    letter["reason"].is_null() || letter["reason"] == reason_for(task, "abandon")
+                }
+                _ => false,
+            };
+            ensure!(
+                is_explained,
+                "task {task} has died of {} with the reason {}",
+                letter["cause"],
+                letter["reason"]
+            );
+            self.ledger.borrow_mut().on_dead(task, key)?;
+        }
+        let (status, body) = self
+            .request("POST", "/:replay")
+            .send(self.run.address)
+            .await;
+        ensure!(status == 200, "the replay got {status} {body}");
+        Ok(())
     }
 
     async fn observe(&self, mut observer: Session) -> Result<()> {
@@ -156,14 +273,10 @@ impl Queue<'_> {
                 observer.close().await;
                 return Ok(());
             }
-            // An output names its task and its delivery. A dead letter is the task itself.
-            let task = data["task"]
-                .as_u64()
-                .or(data.as_u64())
-                .with_context(|| format!("unexpected {message}"))?;
-            self.ledger
-                .borrow_mut()
-                .on_ended(task, data["delivery"].as_str())?;
+            let parsed = data["task"].as_u64().zip(data["delivery"].as_str());
+            let (task, delivery) = parsed.with_context(|| format!("unexpected {message}"))?;
+            let output = (task, delivery.to_owned());
+            self.ledger.borrow_mut().outputs.push(output);
         }
     }
 
@@ -179,30 +292,37 @@ impl Queue<'_> {
             ack_id: 0,
         };
         loop {
+            let waiting = self
+                .published
+                .get()
+                .saturating_sub(self.ledger.borrow().keys.len() as u64);
+            if self.is_lagging.get() && waiting <= self.kind.lag {
+                sleep(RETRY_PAUSE).await;
+                continue;
+            }
             let Some(message) = worker.next_delivery().await? else {
                 continue;
             };
-            let parsed = message["data"]
-                .as_u64()
-                .zip(message["delivery"]["id"].as_str());
-            let (task, delivery) = parsed.with_context(|| format!("unexpected {message}"))?;
+            let task = self.task_in(&message)?;
+            let delivery = message["delivery"]["id"].as_str();
+            let delivery = delivery.with_context(|| format!("task {task} has no delivery id"))?;
             self.ledger.borrow_mut().on_delivered(task, delivery)?;
+            // A replayed task must not die again.
+            let was_dead = self.ledger.borrow().dead.contains_key(&task);
             let choice = random.random_range(0..100);
             let outcome = match choice {
+                _ if was_dead => "complete",
                 _ if task % FAILING_TASK_INTERVAL == FAILING_TASK_INTERVAL - 1 => "abandon",
                 0..10 => "abandon",
                 10..13 => "deadLetter",
                 _ => "complete",
             };
             match choice {
-                13..15 => sleep(ACK_WAIT.mul_f64(random.random_range(0.9..1.5))).await,
-                15..25 => _ = worker.settle(delivery, "renew", Vec::new()).await?,
+                13..15 if !was_dead => sleep(ACK_WAIT.mul_f64(random.random_range(0.9..1.5))).await,
+                15..25 => _ = worker.settle(task, delivery, "renew").await?,
                 _ => {}
             }
-            let data = json!({"task": task, "delivery": delivery});
-            let output = json!({"group": self.group("outputs"), "dataType": "json", "data": data});
-            let outputs = Vec::from_iter((outcome == "complete").then_some(output));
-            let is_accepted = worker.settle(delivery, outcome, outputs).await?;
+            let is_accepted = worker.settle(task, delivery, outcome).await?;
             self.ledger
                 .borrow_mut()
                 .answers
@@ -218,6 +338,22 @@ impl Queue<'_> {
         }
     }
 
+    fn data_of(&self, task: u64) -> Value {
+        json!({"task": task, "padding": "x".repeat(self.kind.padding_bytes)})
+    }
+
+    /// Returns the task in a delivery or a dead letter, whose data must be intact.
+    fn task_in(&self, message: &Value) -> Result<u64> {
+        let task = message["data"]["task"].as_u64();
+        task.filter(|task| message["data"] == self.data_of(*task))
+            .with_context(|| format!("unexpected {message}"))
+    }
+
+    /// Creates a request for a path below the subscription's.
+    fn request(&self, method: &str, path: &str) -> Request {
+        Request::new(method, HUB, &format!("subscriptions/{}{path}", self.name))
+    }
+
     fn group(&self, kind: &str) -> String {
         format!("{}.{kind}", self.name)
     }
@@ -227,6 +363,10 @@ impl Queue<'_> {
             .borrow_mut()
             .count(format!("Subscription/{what}"), count);
     }
+}
+
+fn reason_for(task: u64, outcome: &str) -> String {
+    format!("{outcome} of task {task}")
 }
 
 /// The transport of a worker: WebSocket if it has a session, otherwise HTTP.
@@ -261,10 +401,20 @@ impl Worker<'_> {
         Ok(None)
     }
 
-    /// Settles the delivery and publishes `messages` in one transaction. Returns false if the lease was stale.
-    async fn settle(&mut self, delivery: &str, result: &str, messages: Vec<Value>) -> Result<bool> {
+    /// Settles the delivery in a transaction, which publishes an output if it completes the task. Returns false
+    /// if the lease was stale.
+    async fn settle(&mut self, task: u64, delivery: &str, result: &str) -> Result<bool> {
         let Queue { run, name, .. } = self.queue;
-        let settle = json!([{"subscription": name, "delivery": delivery, "outcome": result}]);
+        let mut settle = json!([{"subscription": name, "delivery": delivery, "outcome": result}]);
+        let mut messages = Vec::new();
+        if result == "complete" {
+            let data = json!({"task": task, "delivery": delivery});
+            messages.push(
+                json!({"group": self.queue.group("outputs"), "dataType": "json", "data": data}),
+            );
+        } else if result != "renew" {
+            settle[0]["reason"] = reason_for(task, result).into();
+        }
         let Some(session) = &mut self.session else {
             return transact(
                 run.address,
@@ -284,25 +434,46 @@ impl Worker<'_> {
     }
 }
 
-/// Compares what the workers were given and told with what the observer has seen.
+/// Compares what the workers were given and told with the dead letters, and with what the observer has seen.
 #[derive(Default)]
 struct Ledger {
     is_ordered: bool,
-    /// The idempotency key of each task that was delivered, and the other way round.
-    keys: BTreeMap<u64, String>,
+    /// The idempotency key of each task that was delivered, and whether that was after its replay.
+    keys: BTreeMap<(u64, bool), String>,
+    /// The task of each key.
     tasks: BTreeMap<String, u64>,
     /// For each delivery whose settlement was answered, true if it has published an output.
     answers: BTreeMap<String, bool>,
-    /// For each task that has ended, the delivery that its output names, or `None` for a dead letter.
-    ends: BTreeMap<u64, Option<String>>,
+    /// The key with which each dead letter was listed.
+    dead: BTreeMap<u64, String>,
+    /// The task and the delivery of each output, in the observer's order.
+    outputs: Vec<(u64, String)>,
 }
 
 impl Ledger {
     fn on_delivered(&mut self, task: u64, delivery: &str) -> Result<()> {
-        let (key, _lease) = delivery
-            .rsplit_once('.')
-            .with_context(|| format!("the id {delivery}"))?;
-        let first_key = self.keys.entry(task).or_insert_with(|| key.to_owned());
+        self.on_key(task, key_of(delivery)?)?;
+        ensure!(
+            !self.answers.contains_key(delivery),
+            "the lease {delivery} was given twice"
+        );
+        Ok(())
+    }
+
+    fn on_dead(&mut self, task: u64, key: &str) -> Result<()> {
+        ensure!(!self.dead.contains_key(&task), "task {task} is dead twice");
+        self.on_key(task, key)?;
+        self.dead.insert(task, key.to_owned());
+        Ok(())
+    }
+
+    /// Checks that a task has one key of its own, and at most one more after its replay.
+    fn on_key(&mut self, task: u64, key: &str) -> Result<()> {
+        let is_replayed = self.dead.get(&task).is_some_and(|old| old != key);
+        let first_key = self
+            .keys
+            .entry((task, is_replayed))
+            .or_insert_with(|| key.to_owned());
         ensure!(
             first_key == key,
             "task {task} has the keys {first_key} and {key}"
@@ -312,81 +483,96 @@ impl Ledger {
             first_task == task,
             "the tasks {first_task} and {task} share the key {key}"
         );
-        ensure!(
-            !self.answers.contains_key(delivery),
-            "the lease {delivery} was given twice"
-        );
         Ok(())
     }
 
-    fn on_ended(&mut self, task: u64, delivery: Option<&str>) -> Result<()> {
-        let next = self.ends.len() as u64;
+    /// Checks that exactly the first `tasks` have one output each, and that no worker was misinformed.
+    fn finish(&self, tasks: u64) -> Result<()> {
+        let mut ended = Vec::new();
+        let mut deliveries = Vec::new();
+        for (task, delivery) in &self.outputs {
+            ensure!(
+                self.dead.get(task).map(String::as_str) != Some(key_of(delivery)?),
+                "task {task} was both dead and completed as {delivery}"
+            );
+            ended.push(*task);
+            deliveries.push(delivery);
+        }
+        // A replay puts tasks at the end of the queue.
+        let is_in_order = ended.is_sorted_by_key(|task| (self.dead.contains_key(task), *task));
         ensure!(
-            self.ends
-                .insert(task, delivery.map(str::to_owned))
-                .is_none(),
-            "task {task} has ended twice"
+            is_in_order || !self.is_ordered,
+            "the tasks have ended out of order: {ended:?}"
         );
+        ended.sort_unstable();
         ensure!(
-            !self.is_ordered || task == next,
-            "task {task} has ended before task {next}"
+            ended.iter().copied().eq(0..tasks),
+            "of {tasks} tasks, these have ended: {ended:?}"
         );
-        Ok(())
-    }
-
-    /// Checks that exactly the first `tasks` have ended, and that no worker was misinformed. Returns the number
-    /// of outputs and of dead letters.
-    fn finish(&self, tasks: u64) -> Result<(u64, u64)> {
-        let ended = self.ends.keys().copied();
-        ensure!(
-            ended.clone().eq(0..tasks),
-            "of {tasks} tasks, these have ended: {:?}",
-            Vec::from_iter(ended)
-        );
-        let mut outputs: Vec<_> = self.ends.values().flatten().collect();
-        outputs.sort();
+        deliveries.sort_unstable();
         for (delivery, was_published) in &self.answers {
-            let is_published = outputs.binary_search(&delivery).is_ok();
+            let is_published = deliveries.binary_search(&delivery).is_ok();
             ensure!(
                 is_published == *was_published,
                 "the answer to {delivery} contradicts the outputs"
             );
         }
-        Ok((outputs.len() as u64, tasks - outputs.len() as u64))
+        Ok(())
     }
+}
+
+/// Returns the idempotency key in a delivery id.
+fn key_of(delivery: &str) -> Result<&str> {
+    let (key, _lease) = delivery
+        .rsplit_once('.')
+        .with_context(|| format!("the id {delivery}"))?;
+    Ok(key)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_one_end_for_each_task_in_order_and_as_answered_passes() {
-        let check = |ends: &[(u64, Option<&str>)]| {
-            let answers = [("a.1".to_owned(), false), ("a.2".to_owned(), true)].into();
-            let mut ledger = Ledger {
-                is_ordered: true,
-                answers,
-                ..Ledger::default()
-            };
-            ends.iter()
-                .try_for_each(|(task, delivery)| ledger.on_ended(*task, *delivery))?;
-            ledger.finish(2)
+    /// Checks two tasks with these outputs. Task 0 has died with the key `a`.
+    fn check(outputs: &[(u64, &str)]) -> Result<()> {
+        let mut ledger = Ledger {
+            is_ordered: true,
+            answers: [("b.1".to_owned(), false), ("b.2".to_owned(), true)].into(),
+            ..Ledger::default()
         };
-        let output = (0, Some("a.2"));
-        assert_eq!(check(&[output, (1, None)]).unwrap(), (1, 1));
-        let violations: [(&[_], &str); 5] = [
-            (&[output, (0, None), (1, None)], "twice"),
-            (&[(1, None), output], "before"),
-            (&[output], "these have ended"),
-            (&[(0, Some("a.1")), (1, None)], "contradicts"),
-            (&[(0, None), (1, None)], "contradicts"),
-        ];
-        for (ends, expected) in violations {
-            assert!(
-                check(ends).unwrap_err().to_string().contains(expected),
-                "{ends:?}"
-            );
+        ledger.on_dead(0, "a")?;
+        for (task, delivery) in outputs {
+            ledger.outputs.push((*task, (*delivery).to_owned()));
         }
+        ledger.finish(2)
+    }
+
+    #[test]
+    fn only_one_output_for_each_task_in_order_and_as_answered_passes() {
+        let plain = (1, "b.2");
+        let replayed = (0, "c.1");
+        check(&[plain, replayed]).unwrap();
+        let violations: [(&[_], &str); 5] = [
+            (&[plain, replayed, (0, "c.2")], "these have ended"),
+            (&[plain], "these have ended"),
+            (&[replayed, plain], "out of order"),
+            (&[plain, (0, "a.1")], "both dead and completed"),
+            (&[(1, "b.1"), replayed], "contradicts"),
+        ];
+        for (outputs, expected) in violations {
+            let error = check(outputs).unwrap_err();
+            assert!(error.to_string().contains(expected), "{outputs:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn only_a_replay_changes_a_key() {
+        let mut ledger = Ledger::default();
+        ledger.on_delivered(0, "a.1").unwrap();
+        ledger.on_dead(0, "b").unwrap_err();
+        ledger.on_dead(0, "a").unwrap();
+        ledger.on_delivered(0, "c.1").unwrap();
+        ledger.on_delivered(0, "d.1").unwrap_err();
+        ledger.on_delivered(1, "c.2").unwrap_err();
     }
 }

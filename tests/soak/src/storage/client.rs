@@ -119,8 +119,7 @@ impl Client {
     pub async fn publish(&mut self, number: u64, events: &mut Vec<Event>) -> Result<()> {
         let connection = self.state.id.clone();
         let message = self.marker(number);
-        // Sizes vary, so that commits fill the pages of a file unevenly.
-        let data = format!("{message} {}", "x".repeat(number as usize * 997 % 3000));
+        let data = payload(self.state.hub, number);
         events.push(Event::Publish(Publish {
             connection: connection.clone(),
             group: GROUP.to_owned(),
@@ -246,6 +245,12 @@ impl Client {
         }
         Ok(frame)
     }
+}
+
+/// Returns the text of a hub's message `number`. Sizes vary, so that commits fill the blocks of a file unevenly.
+pub fn payload(hub: &str, number: u64) -> String {
+    let padding = "x".repeat(number as usize * 997 % 3000);
+    format!("{MARKER_PREFIX}{hub}-{number} {padding}")
 }
 
 async fn connect(

@@ -8,7 +8,11 @@
 //!
 //! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why
 //! they don't. A session that has ended must stay ended after another restart, and damage to one hub must not
-//! affect the other. The history and the subscription of a hub that goes on must be complete.
+//! affect the other. The history of a hub that goes on must be complete. Its worker must get every message, unless
+//! the gateway reports a loss, and a purge counts exactly the messages that never arrive.
+//!
+//! Both subscriptions have pages. The first hub's log is trimmed, in most scenarios every few records. The second
+//! hub's subscription starts with messages that were published before its creation.
 
 mod client;
 mod damage;
@@ -16,6 +20,7 @@ mod history;
 mod subscription;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, fs};
@@ -45,6 +50,8 @@ const LONG_SCENARIO_INTERVAL: u64 = 4;
 /// The size of a long scenario's log, in messages of [`PADDING_BYTES`].
 const PADDING_MESSAGES: u64 = 150;
 const PADDING_BYTES: usize = 1_000_000;
+/// The number of each hub's first messages. It is more than its worker takes before the damage.
+const LAG_MESSAGES: u64 = 25;
 const NATS_SERVERS: usize = 3;
 /// A hub that has neither served nor ended its sessions after this long is unavailable.
 const HUB_TIMEOUT: Duration = Duration::from_secs(90);
@@ -62,8 +69,10 @@ pub enum Target {
 /// The result of a case that passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
-    /// Every session got every message.
+    /// Every session and every worker got every message.
     Survived,
+    /// Every session got every message, but a subscription reported lost messages, and gave them up.
+    JobsLost,
     /// Sessions were closed with 1008, and the gateway logged the reason.
     SessionsEnded,
     /// On NATS only: a hub was not served within the timeout, and the gateway logged the reason.
@@ -186,9 +195,11 @@ struct Scenario {
 impl Scenario {
     async fn prepare(binary: &Path, target: Target, number: u64) -> Result<Self> {
         let mut random = SmallRng::seed_from_u64(!number);
-        let mut scenario = Self::start(binary, target, number, &mut random).await?;
         let is_long =
             target == Target::Disk && number % LONG_SCENARIO_INTERVAL == LONG_SCENARIO_INTERVAL - 1;
+        // Frequent trims would leave a long scenario without a second segment.
+        let trimmed_hub = (!is_long).then_some(HUBS[0]);
+        let mut scenario = Self::start(binary, target, number, trimmed_hub, &mut random).await?;
         for run in 0..random.random_range(1..=3) {
             if run > 0 {
                 scenario.end_gateway(random.random()).await?;
@@ -198,11 +209,6 @@ impl Scenario {
             scenario.publish(&mut random).await?;
             scenario.back_up()?;
             if is_long && run == 0 {
-                // A backlog would keep the log from being trimmed.
-                let hub = &mut scenario.hubs[0];
-                hub.worker
-                    .drain(scenario.gateway.address(), hub.published)
-                    .await?;
                 for index in 0..PADDING_MESSAGES {
                     scenario.hubs[0]
                         .publisher
@@ -223,6 +229,7 @@ impl Scenario {
         binary: &Path,
         target: Target,
         number: u64,
+        trimmed_hub: Option<&'static str>,
         random: &mut SmallRng,
     ) -> Result<Self> {
         let directory = TempDir::with_prefix("oncewire-storage-")?;
@@ -253,7 +260,8 @@ impl Scenario {
         command
             .arguments
             .push(format!("--config={}", configuration.display()));
-        let gateway = Gateway::start_with_log(command, Some(directory.path().join("log"))).await?;
+        let log = directory.path().join("log");
+        let gateway = Gateway::start_with(command, Some(log), trimmed_hub).await?;
         let mut hubs = Vec::new();
         let mut events = Vec::new();
         for name in HUBS {
@@ -295,6 +303,7 @@ impl Scenario {
                         hub.published,
                     )
                     .await?;
+                ensure!(hub.worker.purged == 0, "jobs are lost without any damage");
             }
         }
         Ok(())
@@ -364,10 +373,12 @@ impl Scenario {
             .filter(|file| hub_of(file).is_some())
             .cloned()
             .collect();
+        let of_pages: Vec<_> = all.iter().filter(|file| has_pages(file)).cloned().collect();
+        ensure!(!of_pages.is_empty(), "the scenario has no page");
+        let pools = [&all, &of_hubs, &of_pages];
         for _ in 0..1000 {
-            let file = if random.random() { &of_hubs } else { &all }
-                .choose(random)
-                .context("no files")?;
+            let pool = pools[random.random_range(0..pools.len())];
+            let file = pool.choose(random).context("no files")?;
             if let Some(description) = damage.apply(&self.store, file, &self.backups, random)? {
                 return Ok((file.clone(), description));
             }
@@ -390,7 +401,8 @@ impl Scenario {
             outcome != Outcome::Unavailable || self.nats.is_some(),
             "a hub neither serves nor ends its sessions"
         );
-        let is_silent = outcome != Outcome::Survived && self.last_problem().is_none();
+        // Lost jobs are given up only once the health check has reported them.
+        let is_silent = outcome > Outcome::JobsLost && self.last_problem().is_none();
         ensure!(!is_silent, "{outcome:?}, and the operator was not told");
         Ok(outcome)
     }
@@ -410,6 +422,7 @@ impl Scenario {
             "OW_CLUSTER",
             "OW_KEYS",
             "OW_CHECKPOINTS",
+            "OW_PAGES",
             "OW_H_alpha",
             "OW_H_bravo",
         ] {
@@ -444,30 +457,16 @@ impl Scenario {
         let mut ended = Vec::new();
         for (index, hub) in hubs.iter_mut().enumerate() {
             let outcome = hub.exchange(&self.gateway, 3, true, &mut events).await?;
+            let outcome = timeout(HUB_TIMEOUT, hub.check(self.gateway.address(), outcome))
+                .await
+                .context("the history or the subscription is not served")??;
             let is_bystander = hub_of(file).is_some_and(|damaged| damaged != hub.name);
             ensure!(
                 outcome == Outcome::Survived || !is_bystander,
                 "{outcome:?} in the intact hub {}",
                 hub.name
             );
-            let address = self.gateway.address();
-            let check = async {
-                match outcome {
-                    Outcome::Survived => {
-                        hub.check_history(address).await?;
-                        hub.worker.drain(address, hub.published).await
-                    }
-                    Outcome::SessionsEnded => {
-                        hub.check_history_or_refusal(address).await?;
-                        hub.worker.check_whole_or_gone(address, hub.published).await
-                    }
-                    _ => Ok(()),
-                }
-            };
-            timeout(HUB_TIMEOUT, check)
-                .await
-                .context("the history or the subscription is not served")??;
-            if outcome != Outcome::Survived {
+            if outcome > Outcome::JobsLost {
                 hub.clients()
                     .for_each(|client| client.disconnect(&mut events));
             }
@@ -527,7 +526,7 @@ fn validate_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
     }
     ensure!(verdict.is_ok(), "{verdict}");
     ensure!(
-        outcome != Outcome::Survived || verdict.statistics.must_arrive > 0,
+        outcome > Outcome::JobsLost || verdict.statistics.must_arrive > 0,
         "nothing had to arrive"
     );
     Ok(())
@@ -537,6 +536,13 @@ fn validate_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
 fn hub_of(file: &Path) -> Option<&'static str> {
     HUBS.into_iter()
         .find(|hub| file.to_string_lossy().contains(hub))
+}
+
+/// Returns true if a stored file is a page on disk, or has messages of the NATS stream for pages.
+fn has_pages(file: &Path) -> bool {
+    file.parent().is_some_and(|directory| {
+        directory.ends_with("pages") || directory.ends_with("OW_PAGES/msgs")
+    })
 }
 
 /// The clients of one hub.
@@ -564,16 +570,50 @@ impl Hub {
         let mut absent = open("absent", &[GROUP]).await?;
         absent.disconnect(events);
         let start = history::end_position(gateway.address(), name).await?;
-        let worker = Worker::create(gateway.address(), name).await?;
-        Ok(Self {
+        let mut hub = Self {
             name,
             publisher,
             reader,
             absent,
-            worker,
+            worker: Worker::new(name),
             published: 0,
             start,
-        })
+        };
+        // Only the second hub retains its log, so only there can a subscription start in the past.
+        let starts_in_past = name == HUBS[1];
+        if !starts_in_past {
+            hub.worker.subscribe(gateway.address(), 0).await?;
+        }
+        let outcome = hub.exchange(gateway, LAG_MESSAGES, false, events).await?;
+        ensure!(
+            outcome == Outcome::Survived,
+            "{outcome:?} without any damage"
+        );
+        if starts_in_past {
+            timeout(
+                HUB_TIMEOUT,
+                hub.worker.subscribe(gateway.address(), hub.published),
+            )
+            .await
+            .context("the subscription lacks earlier messages")??;
+        }
+        Ok(hub)
+    }
+
+    /// Checks the history and the subscription, given the outcome for the sessions. Returns the hub's outcome.
+    async fn check(&mut self, address: SocketAddr, outcome: Outcome) -> Result<Outcome> {
+        if outcome == Outcome::Survived {
+            self.check_history(address).await?;
+            if self.worker.drain(address, self.published).await? > 0 {
+                return Ok(Outcome::JobsLost);
+            }
+        } else if outcome == Outcome::SessionsEnded {
+            self.check_history_or_refusal(address).await?;
+            self.worker
+                .check_whole_or_gone(address, self.published)
+                .await?;
+        }
+        Ok(outcome)
     }
 
     fn fork(&self) -> Self {

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::client::{GROUP, MARKER_PREFIX};
-use crate::rest::{Request, pull, subscription_counts, transact};
+use super::client::{GROUP, MARKER_PREFIX, payload};
+use crate::rest::{RETRY_PAUSE, Request, is_degraded, pull, subscription_counts, transact};
 
 const NAME: &str = "worker";
 const ACK_WAIT: Duration = Duration::from_secs(20);
@@ -21,24 +21,39 @@ pub struct Worker {
     completed: BTreeSet<u64>,
     /// The delivery id of each leased message, and a time before the lease began.
     leases: BTreeMap<u64, (String, Instant)>,
+    /// The number of messages that were given up as lost, according to the purges.
+    pub purged: u64,
 }
 
 impl Worker {
-    /// Creates the subscription.
-    pub async fn create(address: SocketAddr, hub: &'static str) -> Result<Self> {
-        let settings =
-            json!({"groups": [GROUP], "ackWaitSeconds": ACK_WAIT.as_secs(), "deliveriesMax": 100});
-        let request = Request::new("PUT", hub, &format!("subscriptions/{NAME}")).json(&settings);
-        let (status, body) = request.send(address).await;
-        ensure!([200, 201].contains(&status), "PUT got {status} {body}");
-        Ok(Self {
+    pub fn new(hub: &'static str) -> Self {
+        Self {
             hub,
             completed: BTreeSet::new(),
             leases: BTreeMap::new(),
-        })
+            purged: 0,
+        }
     }
 
-    /// Completes the leased messages, and then leases up to `count` more of the `published` ones.
+    /// Creates the subscription, and waits until it has the `published` messages. The gateway copies those into a
+    /// page, so the hub's log must still have them.
+    pub async fn subscribe(&self, address: SocketAddr, published: u64) -> Result<()> {
+        let settings = json!({
+            "groups": [GROUP], "from": if published > 0 { "first" } else { "new" },
+            "ackWaitSeconds": ACK_WAIT.as_secs(), "deliveriesMax": 100,
+        });
+        let request =
+            Request::new("PUT", self.hub, &format!("subscriptions/{NAME}")).json(&settings);
+        let (status, body) = request.send(address).await;
+        ensure!([200, 201].contains(&status), "PUT got {status} {body}");
+        while subscription_counts(address, self.hub, NAME).await?.backlog < published {
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Completes the leased messages, and then leases up to `count` more of the `published` ones. If both the
+    /// status and the health check report a loss, it gives up the lost messages instead.
     pub async fn work(&mut self, address: SocketAddr, count: u64, published: u64) -> Result<()> {
         for (number, (delivery, leased_after)) in std::mem::take(&mut self.leases) {
             let settle =
@@ -55,9 +70,14 @@ impl Worker {
         let counts = subscription_counts(address, self.hub, NAME).await?;
         let completed = self.completed.len() as u64;
         ensure!(
-            (counts.completed, counts.backlog) == (completed, published - completed),
-            "{counts:?} after {published} messages and {completed} completions"
+            (counts.completed, counts.skipped) == (completed, self.purged)
+                && counts.backlog + completed + self.purged == published,
+            "{counts:?} after {published} messages, {completed} completions and {} purged",
+            self.purged
         );
+        if counts.lost > 0 && is_degraded(address, self.hub, NAME).await {
+            return self.purge_lost(address).await;
+        }
         if count == 0 || counts.backlog == 0 {
             return Ok(());
         }
@@ -71,6 +91,10 @@ impl Worker {
                 .and_then(|text| text.parse().ok())
                 .zip(message["delivery"]["id"].as_str());
             let (number, delivery) = parsed.with_context(|| format!("unexpected {message}"))?;
+            ensure!(
+                message["data"] == payload(self.hub, number),
+                "message {number} is damaged: {message}"
+            );
             let is_open = (1..=published).contains(&number) && !self.completed.contains(&number);
             ensure!(
                 is_open,
@@ -82,12 +106,30 @@ impl Worker {
         Ok(())
     }
 
-    /// Completes all of the `published` messages.
-    pub async fn drain(&mut self, address: SocketAddr, published: u64) -> Result<()> {
-        while (self.completed.len() as u64) < published {
-            self.work(address, 100, published).await?;
+    /// Sends the request only once, because a repeat would not count what the first attempt has purged.
+    async fn purge_lost(&mut self, address: SocketAddr) -> Result<()> {
+        let path = format!("subscriptions/{NAME}/:purge?state=lost");
+        let response = Request::new("POST", self.hub, &path).attempt(address).await;
+        match response.context("a purge got no response")? {
+            (200, body) => {
+                self.purged += body["purged"].as_u64().context("a purge without a count")?
+            }
+            // The caller tries again, and notices if this attempt has purged anything.
+            (503, _) => sleep(RETRY_PAUSE).await,
+            (status, body) => bail!("a purge got {status} {body}"),
         }
         Ok(())
+    }
+
+    /// Completes or gives up all of the `published` messages. Returns the number that were given up, which is
+    /// exactly the number that were not completed.
+    pub async fn drain(&mut self, address: SocketAddr, published: u64) -> Result<u64> {
+        while self.completed.len() as u64 + self.purged < published {
+            self.work(address, 100, published).await?;
+        }
+        // This compares the final counts with the gateway's.
+        self.work(address, 0, published).await?;
+        Ok(self.purged)
     }
 
     /// Checks a hub whose sessions have ended. Its subscription may be gone, so that workers get an error, but
