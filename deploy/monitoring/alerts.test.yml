@@ -72,13 +72,11 @@ tests:
         expr: *firing
         exp_samples: []
 
-  - name: skipped messages and dead letters fire for 15 minutes
+  - name: skipped messages fire for 15 minutes
     interval: 1m
     input_series:
       - series: oncewire_subscription_skipped_total{hub="shop",subscription="mailer",instance="a"}
         values: 0x30 1x60
-      - series: oncewire_subscription_dead_lettered_total{hub="shop",subscription="mailer",instance="a"}
-        values: 0x60 5x30
     promql_expr_test:
       - eval_time: 30m
         expr: *firing
@@ -88,13 +86,6 @@ tests:
         exp_samples:
           - { labels: '{alertname="OncewireSubscriptionMessagesSkipped",hub="shop",subscription="mailer"}', value: 1 }
       - eval_time: 50m
-        expr: *firing
-        exp_samples: []
-      - eval_time: 65m
-        expr: *firing
-        exp_samples:
-          - { labels: '{alertname="OncewireSubscriptionDeadLetters",hub="shop",subscription="mailer"}', value: 1 }
-      - eval_time: 80m
         expr: *firing
         exp_samples: []
 
@@ -127,5 +118,81 @@ tests:
         expr: *firing
         exp_samples: []
       - eval_time: 85m
+        expr: *firing
+        exp_samples: []
+
+  - name: a message that has waited for 15 minutes fires until a worker takes it
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0+60x30 0x10
+      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="b"}
+        values: 0+60x30 0x10
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 18m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesWaiting",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 32m
+        expr: *firing
+        exp_samples: []
+
+  - name: a dead letter fires for as long as it is kept
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_dead_messages{hub="shop",subscription="mailer",instance="a"}
+        values: 0x10 1x120 0x10
+      - series: oncewire_subscription_dead_messages{hub="shop",subscription="mailer",instance="b"}
+        values: 0x10 1x120 0x10
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 2h
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionDeadLetters",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 135m
+        expr: *firing
+        exp_samples: []
+
+  - name: lost messages fire until they are given up
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_lost_messages{hub="shop",subscription="mailer",instance="a"}
+        values: 0x10 3x120 0x10
+      - series: oncewire_subscription_lost_messages{hub="shop",subscription="mailer",instance="b"}
+        values: 0x10 3x120 0x10
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 2h
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesLost",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 135m
+        expr: *firing
+        exp_samples: []
+
+  - name: a stalled subscription fires until it goes on
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_stalled{hub="shop",subscription="mailer",instance="a"}
+        values: 0x10 1x120 0x10
+      - series: oncewire_subscription_stalled{hub="shop",subscription="mailer",instance="b"}
+        values: 0x10 1x120 0x10
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 2h
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionStalled",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 135m
         expr: *firing
         exp_samples: []

@@ -118,7 +118,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has used {{ $value | humanizePercentage }} of its backlog limit
-          description: At the limit, the hub refuses all publishes or the subscription skips messages. Start its workers, or delete it.
+          description: At the limit, publishes to its groups are refused. Start its workers, replay or purge its dead letters, or delete it.
 
       - alert: OncewireSubscriptionBacklogAlmostFull
         expr: max without (instance) (oncewire_subscription_backlog_fill_ratio) > 0.75
@@ -126,7 +126,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has used {{ $value | humanizePercentage }} of its backlog limit
-          description: At the limit, the hub refuses all publishes or the subscription skips messages. Start its workers, raise its limit, or delete it.
+          description: At the limit, publishes to its groups are refused. Start its workers, replay or purge its dead letters, or raise its limit.
 
       - alert: OncewireSubscriptionMessagesSkipped
         # Not increase(): it misses the first messages of a new series, and takes a gateway that replays its log for a reset.
@@ -138,18 +138,40 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has dropped messages that no worker completed
-          description: They failed or expired and no dead-letter group stores them, or the backlog was full. Check oncewire subscription show.
+          description: They were dead letters for retentionSeconds, or someone purged them. The audit log has each purge.
 
-      - alert: OncewireSubscriptionDeadLetters
-        expr: |
-          max without (instance) (oncewire_subscription_dead_lettered_total) > 0
-            unless max without (instance) (oncewire_subscription_dead_lettered_total)
-              == max without (instance) (last_over_time(oncewire_subscription_dead_lettered_total[1d] offset 15m))
+      - alert: OncewireSubscriptionMessagesWaiting
+        # Set this to the longest time that your jobs may wait.
+        expr: max without (instance) (oncewire_subscription_oldest_waiting_seconds) > 900
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has new dead letters
-          description: Their metadata gives the reason. Fix the cause, then run oncewire subscription replay.
+          summary: A message of subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has waited for {{ $value | humanizeDuration }}
+          description: Its workers are gone or too slow. Check oncewire subscription show.
+
+      - alert: OncewireSubscriptionDeadLetters
+        expr: max without (instance) (oncewire_subscription_dead_messages) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has dead letters
+          description: oncewire subscription messages NAME --state dead gives the reasons. Fix the cause, then replay or purge them.
+
+      - alert: OncewireSubscriptionMessagesLost
+        expr: max without (instance) (oncewire_subscription_lost_messages) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Messages of subscription {{ $labels.subscription }} of hub {{ $labels.hub }} are missing or damaged in the store
+          description: Later messages wait behind them. Restore a backup, or give them up with oncewire subscription purge NAME --state lost.
+
+      - alert: OncewireSubscriptionStalled
+        expr: max without (instance) (oncewire_subscription_stalled) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} starts no further message
+          description: Too many of its messages are delayed or dead. Fix the cause, then replay or purge them.
 
       - alert: OncewireHandlersFailing
         expr: |

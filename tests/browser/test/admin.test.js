@@ -2,12 +2,14 @@
  * The admin page, with real clients to look at.
  */
 import assert from "node:assert/strict";
+import { rm } from "node:fs/promises";
 import { test } from "node:test";
 
 import axe from "axe-core";
 
 import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../../operations/support/admin.js";
-import { Worker, subscriptionCommand } from "../../operations/support/subscriptions.js";
+import { temporaryFolder } from "../../operations/support/programs.js";
+import { Worker, createWithPages, subscriptionCommand } from "../../operations/support/subscriptions.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -76,7 +78,9 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await publish(await gateway.client(name, [HOSTILE, "W".repeat(1000)]), HOSTILE);
   await (await gateway.client(name)).close();
   await subscriptionCommand(gateway, "create", "W".repeat(128), "--group", "jobs", "--group", HOSTILE.replace("\n", ""), "--ack-wait-seconds", "600");
-  await publish(await gateway.client("ada"), "jobs");
+  const ada = await gateway.client("ada");
+  ada.send({ type: "sendToGroup", group: "jobs", dataType: "text", data: name });
+  await publish(ada, "other");
   const page = await (await Browser.launch(gateway, { refusals: [401] })).page();
   await page.goto(gateway.admin);
   await page.evaluate(axe.source);
@@ -102,9 +106,13 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await check("select[aria-label=Reason]");
   await page.getByRole("link", { name: "Subscriptions" }).click();
   await check("text=1 subscription");
-  await Worker.connect(t, gateway, "W".repeat(128));
+  await (await Worker.connect(t, gateway, "W".repeat(128))).settleNext("deadLetter", { reason: HOSTILE });
   await page.getByRole("button", { name: "WWW" }).click();
-  await check("dialog td");
+  await page.getByLabel("State").selectOption("dead");
+  await page.getByRole("button", { name: "<img" }).click();
+  await check("dialog .drawer dl");
+  await page.getByRole("button", { name: "Settings…" }).click();
+  await check("dialog form");
   await page.keyboard.press("Escape");
   await page.getByRole("link", { name: "Groups" }).click();
   await page.getByRole("link", { name: "<img" }).click();
@@ -113,8 +121,39 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await check("dialog .chips");
 });
 
-test("the page shows each subscription's backlog, leases and dead letters", async (t) => {
-  const gateway = await AdminGateway.start(t, { toml: "log_retention_bytes_max = 4194304" });
+/** Waits until the table's rows match these patterns, in which `|` separates the cells. */
+async function expectRows(page, table, expected) {
+  const cellTexts = (rows) => rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
+  const rows = () => page.getByRole("table", { name: table, exact: true }).locator("tbody tr").evaluateAll(cellTexts);
+  const pattern = new RegExp(`^${expected.join("\n").replaceAll("|", "\\|")}$`);
+  await until(table, async () => pattern.test((await rows()).join("\n"))).catch(async () => assert.deepEqual(await rows(), expected));
+}
+
+/** Signs in, and opens the dialog of a subscription. */
+async function openSubscription(gateway, name, refusals = []) {
+  const page = await (await Browser.launch(gateway, { refusals: [401, ...refusals] })).page();
+  await page.goto(`${gateway.admin}/admin/#/subscriptions`);
+  await signIn(page, ADMIN_KEY);
+  await page.getByRole("button", { name }).click();
+  return page;
+}
+
+async function click(page, ...names) {
+  for (const name of names) await page.getByRole("button", { name, exact: true }).click();
+}
+
+/** Publishes the texts `job 1` and so on to the group `mail`. */
+async function publishJobs(gateway, count) {
+  const ada = await gateway.client("ada");
+  for (let number = 1; number <= count; number++) ada.send({ type: "sendToGroup", group: "mail", dataType: "text", data: `job ${number}` });
+  await publish(ada, "other");
+}
+
+/** The pattern of a row in the list of messages. */
+const job = (number, rest = "0||") => `job ${number}|…[.\\d]+|\\d+ \\w+|${rest}`;
+
+test("the page shows each subscription's backlog, and its messages by state", async (t) => {
+  const gateway = await AdminGateway.start(t);
   const page = await (await Browser.launch(gateway, { refusals: [401, 404] })).page();
   await page.goto(gateway.admin);
   await signIn(page, ADMIN_KEY);
@@ -122,44 +161,85 @@ test("the page shows each subscription's backlog, leases and dead letters", asyn
   assert.ok(await page.getByText("Fullest backlogs").isHidden());
 
   const create = (...args) => subscriptionCommand(gateway, "create", ...args);
-  const ada = await gateway.client("ada");
-  await create("unused", "--group", "old");
-  await publish(ada, "old");
-  ada.send({ type: "sendToGroup", group: "other", dataType: "text", data: "x".repeat(900_000) });
-  await publish(ada, "other");
-  await create("dead", "--group", "dead");
-  await create("mailer", "--group", "mail", "--dead-letter-group", "dead", "--outstanding-max", "5", "--ack-wait-seconds", "600");
-  await publish(ada, "mail", 12);
-  const worker = await Worker.connect(t, gateway, "mailer", { credit: 2 });
-  for (const outcome of ["complete", "complete", "complete", "complete", "deadLetter"]) await worker.settleNext(outcome);
-  await worker.settleNext("abandon", { delaySeconds: 600 });
+  await create("unused", "--group", "old", "--backlog-bytes-max", "1000000");
+  (await gateway.client("ada")).send({ type: "sendToGroup", group: "old", dataType: "text", data: "x".repeat(150_000) });
+  await create("mailer", "--group", "mail", "--ack-wait-seconds", "600");
+  await publishJobs(gateway, 26);
+  const worker = await Worker.connect(t, gateway, "mailer", { name: "w1" });
+  await worker.settleNext("complete");
+  await worker.settleNext("deadLetter", { reason: "no such user" });
+  await worker.settleNext("abandon", { delaySeconds: 600, reason: "busy" });
 
-  async function expectRows(table, expected) {
-    const cellTexts = (rows) => rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
-    const rows = () => page.getByRole("table", { name: table }).locator("tr").evaluateAll(cellTexts);
-    const pattern = new RegExp(`^${expected.join("\n").replaceAll("|", "\\|")}$`);
-    await until(table, async () => pattern.test((await rows()).join("\n"))).catch(async () => assert.deepEqual(await rows(), expected));
-  }
-  const expected = [
-    "Subscription|Hub|Workers|Waiting|Leased|In backoff|Completed|Dead letters|Skipped|Backlog",
-    "unused|chat|none|1|0|0|0|0|0|1\\d%",
-    "dead|chat|none|1|0|0|0|0|0|<1%",
-    "mailer|chat|1|4|2|1|4|1|0|<1%",
-  ];
+  const expected = ["unused|chat|none|1|\\d+ \\w+|0|0|0|0|15%", "mailer|chat|1|22|\\d+ \\w+|1|1|1|0|<1%"];
   await page.getByRole("link", { name: "All subscriptions" }).click();
-  await expectRows("Subscriptions", expected);
+  await expectRows(page, "Subscriptions", expected);
   await page.getByRole("searchbox").fill("MAIL");
-  await expectRows("Subscriptions", [expected[0], expected[3]]);
+  await expectRows(page, "Subscriptions", [expected[1]]);
 
-  await page.getByRole("button", { name: "mailer" }).click();
-  const { connectionId } = await worker.client.connected();
-  const message = (state) => `…[.\\d]+|${state}|${connectionId}|1|\\d+ \\w+|\\d+ min`;
-  await expectRows("Outstanding messages", ["Message|State|Last worker|Attempts|Age|Ends in", ...["backoff", "leased", "leased"].map(message)]);
-  await page.getByText("1, published to dead").waitFor();
-  const details = JSON.stringify(await gateway.get("hubs/chat/subscriptions/mailer"));
-  for (const secret of ["hello", worker.client.of("message").at(-1).delivery.id]) assert.ok(!details.includes(secret), secret);
+  await click(page, "mailer");
+  const firstPage = Array.from({ length: 10 }, (_, index) => job(5 + index));
+  for (const [state, rows] of [["dead", [job(2, "1|no such user|")]], ["delayed", [job(3, "1|busy|")]], ["leased", [job(4, "1||w1")]], ["waiting", firstPage]]) {
+    await page.getByLabel("State").selectOption(state);
+    await expectRows(page, "Messages", rows);
+  }
+  await click(page, "Next", "Next");
+  await expectRows(page, "Messages", [job(25), job(26)]);
+  assert.ok(await page.getByRole("button", { name: "Next" }).isDisabled());
+  await click(page, "Previous", "Previous");
+  await expectRows(page, "Messages", firstPage);
   await subscriptionCommand(gateway, "delete", "mailer");
   await page.getByText("This subscription has been deleted.").waitFor();
+});
+
+test("an operator replays one dead letter and then all, purges, and changes a setting", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  await subscriptionCommand(gateway, "create", "mailer", "--group", "mail", "--ack-wait-seconds", "600", "--backlog-max", "50");
+  await publishJobs(gateway, 4);
+  const worker = await Worker.connect(t, gateway, "mailer");
+  for (let settled = 0; settled < 3; settled++) await worker.settleNext("deadLetter");
+  const show = async () => JSON.parse(await subscriptionCommand(gateway, "show", "mailer", "--json"));
+  const page = await openSubscription(gateway, "mailer", [400]);
+
+  await click(page, "job 2", "Replay this message");
+  await page.getByText("Replayed 1 message.").waitFor();
+  await click(page, "Replay all…", "Yes, replay them");
+  await page.getByText("Replayed 2 messages.").waitFor();
+  await page.getByLabel("State").selectOption("waiting");
+  await expectRows(page, "Messages", [job(2), job(1), job(3)]);
+
+  await click(page, "Purge…");
+  await page.keyboard.press("Enter");
+  assert.equal((await show()).waiting, 3, "a second key press confirms nothing");
+  await click(page, "Purge…", "Yes, drop them");
+  await page.getByText("Purged 3 messages.").waitFor();
+
+  await click(page, "Settings…");
+  await page.getByLabel("deliveriesMax").fill("0");
+  await click(page, "Save");
+  await page.getByText("'deliveriesMax' must be between").waitFor();
+  await subscriptionCommand(gateway, "update", "mailer", "--outstanding-max", "7");
+  await page.getByLabel("deliveriesMax").fill("3");
+  await page.getByLabel("backlogMax").fill("");
+  await click(page, "Save");
+  await page.getByText("The settings are saved.").waitFor();
+  const { deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased } = await show();
+  assert.deepEqual([deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased], [3, undefined, 7, 600, 1]);
+});
+
+test("the page reports lost messages, and gives them up", async (t) => {
+  const data = await temporaryFolder(t);
+  const options = { args: ["--data-dir", data], toml: "hubs.chat.log_retention_seconds = 3600" };
+  const before = await AdminGateway.start(t, options);
+  await publishJobs(before, 3);
+  await createWithPages(before, "mailer", "mail");
+  await before.daemon.stop();
+  await rm(`${data}/hubs/chat/pages`, { recursive: true });
+  const page = await openSubscription(await AdminGateway.start(t, options), "mailer", [409]);
+  await page.getByText("3 lost").waitFor();
+  await page.getByText("Some of these messages are lost").waitFor();
+  await click(page, "Give up lost messages…", "Yes, drop them");
+  await page.getByText("Purged 3 messages.").waitFor();
+  await page.getByText("No message is waiting.").waitFor();
 });
 
 test("the link that dev prints needs no key, and the page says when the API is off", async (t) => {

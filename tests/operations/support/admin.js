@@ -50,8 +50,9 @@ export class AdminGateway {
     defer(this.t, leave);
   }
 
-  ask(operation, { method, headers = { authorization: `Bearer ${ADMIN_KEY}` } } = {}) {
-    return fetch(`${this.admin}/admin/api/${operation}`, { method, headers });
+  ask(operation, { method, json, headers = { authorization: `Bearer ${ADMIN_KEY}` } } = {}) {
+    const content = json && { "content-type": "application/json" };
+    return fetch(`${this.admin}/admin/api/${operation}`, { method, headers: { ...content, ...headers }, body: JSON.stringify(json) });
   }
 
   async get(operation) {

@@ -16,14 +16,20 @@ export async function subscriptionCommand({ endpoint }, ...args) {
   return (await run(binary("oncewire"), ["subscription", ...args], { env })).stdout;
 }
 
+/** Creates a subscription of the messages that the hub's log retains for `group`, and waits until they are copied into pages. */
+export async function createWithPages(gateway, name, group) {
+  await subscriptionCommand(gateway, "create", name, "--group", group, "--from", "first");
+  await until("the pages", async () => JSON.parse(await subscriptionCommand(gateway, "show", name, "--json")).waiting);
+}
+
 export class Worker {
   #settled = 0;
   #lastAckId = 0;
 
-  static async connect(t, gateway, subscription, { credit = 1, key } = {}) {
+  static async connect(t, gateway, subscription, { credit = 1, key, name } = {}) {
     const { url } = await serviceOf(gateway, { key }).getClientAccessToken({ roles: ["oncewire.subscribe"] });
     const worker = Object.assign(new Worker(), { subscription, client: await JsonClient.connect(t, url) });
-    await worker.#request({ type: "subscribe", credit });
+    await worker.#request({ type: "subscribe", credit, worker: name });
     return worker;
   }
 

@@ -9,6 +9,7 @@ import { binary } from "../../sdk/js/support/processes.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../support/admin.js";
 import { Daemon, run } from "../support/programs.js";
+import { Worker, createWithPages, subscriptionCommand } from "../support/subscriptions.js";
 
 const bearer = (key) => ({ authorization: `Bearer ${key}` });
 
@@ -17,7 +18,9 @@ test("the API accepts only the admin key in its header, and only on the admin li
   const ada = await gateway.client("ada");
   const one = `hubs/chat/connections/${ada.id}`;
   const wrong = [{}, { cookie: `admin_key=${ADMIN_KEY}` }, ...[ACCESS_KEY, ADMIN_KEY.slice(0, -1), `${ADMIN_KEY}x`].map(bearer)];
-  for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ended-sessions"], [one], [one, "DELETE"], [one, "OPTIONS"]]) {
+  const jobs = "hubs/chat/subscriptions/jobs";
+  const ofSubscriptions = [[`${jobs}/messages`], [jobs, "PATCH"], [`${jobs}/replay`, "POST"], [`${jobs}/purge`, "POST"]];
+  for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ended-sessions"], [one], [one, "DELETE"], [one, "OPTIONS"], ...ofSubscriptions]) {
     for (const headers of wrong) {
       const response = await gateway.ask(`${operation}?access_token=${ADMIN_KEY}`, { method, headers: { ...headers, origin: "http://other.example" } });
       assert.deepEqual([response.status, response.headers.get("access-control-allow-origin")], [401, null], operation);
@@ -136,4 +139,44 @@ test("a command that can't use the admin API says how to fix the problem", async
     assert.match(ended.stderr, said);
     assert.equal(ended.code, code, url);
   }
+});
+
+test("a subscription's messages are listed in part, and only a valid JSON request changes them", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  const jobs = "hubs/chat/subscriptions/jobs";
+  await subscriptionCommand(gateway, "create", "jobs", "--group", "jobs", "--ack-wait-seconds", "600");
+  const ada = await gateway.client("ada");
+  ada.send({ type: "sendToGroup", group: "jobs", dataType: "text", data: "x".repeat(5000) });
+  await publish(ada, "jobs", 2);
+  const worker = await Worker.connect(t, gateway, "jobs");
+  await worker.settleNext("deadLetter");
+  const { delivery } = await until("the next lease", () => worker.client.of("message")[1]);
+  assert.deepEqual((await gateway.get(`${jobs}/messages?state=dead`)).rows.map(({ data }) => data), [`${"x".repeat(1024)}…`]);
+  const leased = JSON.stringify(await gateway.get(`${jobs}/messages?state=leased`));
+  assert.ok(leased.includes(delivery.id.replace(/\.\d+$/, "")) && !leased.includes(delivery.id), "the key is shown, but not the id that settles it");
+
+  const asForm = { authorization: `Bearer ${ADMIN_KEY}`, "content-type": "text/plain" };
+  for (const [operation, request, status] of [
+    [`${jobs}/replay`, { method: "POST", json: {}, headers: asForm }, 400],
+    [`${jobs}/purge`, { method: "POST", json: { state: "dead" }, headers: asForm }, 400],
+    [`${jobs}/replay`, { method: "POST", json: { keys: null } }, 400],
+    [`${jobs}/replay`, { method: "POST", json: { key: "1.2.3" } }, 400],
+    [`${jobs}/purge`, { method: "POST", json: { state: "all" } }, 400],
+    [jobs, { method: "PATCH", json: { deliveriesMax: 0 } }, 400],
+    [`${jobs}/messages?state=dead&offset=x`, {}, 400],
+    [`${jobs}x/replay`, { method: "POST", json: {} }, 404],
+    [`${jobs}x`, { method: "PATCH", json: {} }, 404],
+  ]) {
+    assert.equal((await gateway.ask(operation, request)).status, status, `${operation} ${JSON.stringify(request.json)}`);
+  }
+  const { waiting, leased: leasedCount, dead } = await gateway.get(jobs);
+  assert.deepEqual([waiting, leasedCount, dead], [1, 1, 1]);
+});
+
+test("log verify reads the pages of a running cluster", async (t) => {
+  const [gateway] = await AdminGateway.cluster(t, ["a"], "hubs.chat.log_retention_seconds = 3600");
+  await publish(await gateway.client("ada"), "jobs", 3);
+  await createWithPages(gateway, "jobs", "jobs");
+  const { stdout } = await run(binary("oncewire"), ["log", "verify", "--config", gateway.config]);
+  assert.match(stdout, /^hub chat: .*: ok$/m);
 });

@@ -10,6 +10,7 @@ import { binary } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE } from "../support/admin.js";
 import { run, temporaryFolder } from "../support/programs.js";
+import { subscriptionCommand } from "../support/subscriptions.js";
 
 const JSON_LOG = ["--store", "memory", "--log-format", "json"];
 
@@ -47,6 +48,22 @@ test("changes are logged with caller, address, operation and outcome; reads, sen
     line("remove_from_group", "/api/hubs/chat/:removeFromGroups", { details: `filter=userId eq 'ada'&group=a%26group=b&group=c` }),
     line("grant", `/api/hubs/chat/permissions/sendToGroup/connections/${id}`, { caller: "key:secondary", details: "targetName=news" }),
     line("close", `/admin/api/hubs/chat/connections/${id}`, { caller: "key:admin" }),
+  ]);
+});
+
+test("the admin API's changes of a subscription are logged", async (t) => {
+  const gateway = await AdminGateway.start(t, { args: JSON_LOG });
+  await subscriptionCommand(gateway, "create", "jobs", "--group", "jobs");
+  const jobs = "hubs/chat/subscriptions/jobs";
+  await gateway.get(`${jobs}/messages?state=dead`);
+  await gateway.ask(`${jobs}/replay`, { method: "POST", json: {} });
+  await gateway.ask(`${jobs}/purge`, { method: "POST", json: { state: "dead" } });
+  await gateway.ask(jobs, { method: "PATCH", json: { deliveriesMax: 0 } });
+  const lines = (await audited(gateway)).filter(({ caller }) => caller === "key:admin");
+  assert.deepEqual(lines.map(({ action, object, details, outcome }) => [action, object, details, outcome]), [
+    ["replay", `/admin/api/${jobs}/replay`, "{}", "success"],
+    ["purge", `/admin/api/${jobs}/purge`, '{"state":"dead"}', "success"],
+    ["patch_subscription", `/admin/api/${jobs}`, '{"deliveriesMax":0}', "failure"],
   ]);
 });
 

@@ -1,10 +1,10 @@
 /**
  * A real Prometheus with the files of deploy/monitoring. Each alert gets its real cause, on gateways that run at the
- * same time. Only the targets, the intervals and `for` are changed.
+ * same time. Only the targets, the intervals, `for` and the longest wait of a message are changed.
  */
 import assert from "node:assert/strict";
 import { existsSync, readFileSync, readdirSync } from "node:fs";
-import { mkdir, writeFile } from "node:fs/promises";
+import { mkdir, rm, writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
@@ -15,7 +15,7 @@ import { serviceOf } from "../../sdk/js/support/service.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
-import { Worker, subscriptionCommand } from "../support/subscriptions.js";
+import { Worker, createWithPages, subscriptionCommand } from "../support/subscriptions.js";
 
 const sample = (name) => readFileSync(repositoryFile(`deploy/monitoring/${name}`), "utf8");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
@@ -70,12 +70,24 @@ async function startHandler(t, status) {
     user_event_pattern = "*"\nabuse_protection = false\ntimeout_seconds = 5`;
 }
 
+/** Serves a gateway's metrics with the value 1 instead of 0 in one series, and returns the instance to scrape. */
+async function startForger(t, gateway, series) {
+  const proxy = http.createServer(async (_, response) => {
+    const metrics = await fetch(`http://${gateway.instance}/metrics`);
+    response.setHeader("content-type", metrics.headers.get("content-type"));
+    response.end((await metrics.text()).replace(`\n${series} 0`, `\n${series} 1`));
+  });
+  await new Promise((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+  defer(t, () => proxy.close().closeAllConnections());
+  return `127.0.0.1:${proxy.address().port}`;
+}
+
 /** Starts Prometheus, and returns a function that runs a query. */
 async function startPrometheus(t, instances) {
   const [address, folder] = [`${ownAddress()}:31090`, await temporaryFolder(t)];
   const config = sample("prometheus.yml").replace('["127.0.0.1:7081"]', JSON.stringify(instances));
   await writeFile(`${folder}/prometheus.yml`, config.replaceAll("15s", "2s"));
-  await writeFile(`${folder}/alerts.yml`, sample("alerts.yml").replaceAll(/for: \w+/g, "for: 0s"));
+  await writeFile(`${folder}/alerts.yml`, sample("alerts.yml").replaceAll(/for: \w+/g, "for: 0s").replace("> 900", "> 20"));
   const args = [`--config.file=${folder}/prometheus.yml`, `--storage.tsdb.path=${folder}/data`, `--web.listen-address=${address}`];
   await startDoomed(t, ["prometheus", ...args]).says(/Server is ready/);
   return async (query) => {
@@ -159,14 +171,7 @@ const TROUBLES = {
   async bug(t) {
     const gateway = await startGateway(t, 'store = "memory"');
     await gateway.connect();
-    const proxy = http.createServer(async (_, response) => {
-      const metrics = await fetch(`http://${gateway.instance}/metrics`);
-      response.setHeader("content-type", metrics.headers.get("content-type"));
-      response.end((await metrics.text()).replace(/^(oncewire_audit_imbalance{hub="chat"}) 0$/m, "$1 1"));
-    });
-    await new Promise((resolve) => proxy.listen(0, "127.0.0.1", resolve));
-    defer(t, () => proxy.close().closeAllConnections());
-    return [{ instance: `127.0.0.1:${proxy.address().port}` }, { AuditImbalance() {} }];
+    return [{ instance: await startForger(t, gateway, 'oncewire_audit_imbalance{hub="chat"}') }, { AuditImbalance() {} }];
   },
 
   async fullDisk(t) {
@@ -185,26 +190,42 @@ const TROUBLES = {
   },
 
   async forgottenSubscription(t) {
-    const gateway = await startGateway(t, 'store = "memory"\nlog_retention_bytes_max = 1048576');
-    await gateway.subscription("create", "forgotten", "--group", "g");
+    const gateway = await startGateway(t, 'store = "memory"');
+    await gateway.subscription("create", "forgotten", "--group", "g", "--backlog-bytes-max", "2097152");
     const client = await gateway.connect();
     // The alerts fire while publishes are still accepted: these fill 85 % of the limit.
     for (let sent = 0; sent < 178; sent++) assert.ok((await ask(client, publish("x".repeat(10_000)))).success);
-    return [{ ...gateway, name: "forgotten" }, { SubscriptionBacklogGrowing() {}, SubscriptionBacklogAlmostFull() {} }];
+    return [{ ...gateway, name: "forgotten" }, { SubscriptionBacklogGrowing() {}, SubscriptionBacklogAlmostFull() {}, SubscriptionMessagesWaiting() {} }];
   },
 
   async failedMessages(t) {
     const gateway = await startGateway(t, 'store = "memory"');
-    await gateway.subscription("create", "dead", "--group", "dead");
-    await gateway.subscription("create", "failing", "--group", "g", "--dead-letter-group", "dead");
-    const [client, worker] = [await gateway.connect(), await Worker.connect(t, gateway, "failing")];
-    await ask(client, publish("stored as a dead letter"));
-    await worker.settleNext("deadLetter");
-    await poll("the dead letter", async () => JSON.parse(await gateway.subscription("show", "dead", "--json")).waiting);
-    await gateway.subscription("delete", "dead");
-    await ask(client, publish("skipped"));
-    await worker.settleNext("deadLetter");
+    await gateway.subscription("create", "failing", "--group", "g");
+    const client = await gateway.connect();
+    await ask(client, publish("purged"));
+    await gateway.subscription("purge", "failing", "--state", "waiting");
+    await ask(client, publish("a dead letter"));
+    await (await Worker.connect(t, gateway, "failing")).settleNext("deadLetter");
     return [{ ...gateway, name: "failing" }, { SubscriptionDeadLetters() {}, SubscriptionMessagesSkipped() {} }];
+  },
+
+  async deletedPages(t) {
+    const data = await temporaryFolder(t);
+    const settings = `data_dir = "${data}"\nhubs.chat.log_retention_seconds = 3600`;
+    const before = await startGateway(t, settings);
+    await ask(await before.connect(), publish("lost"));
+    await createWithPages(before, "robbed", "g");
+    await before.daemon.stop();
+    await rm(`${data}/hubs/chat/pages`, { recursive: true });
+    return [{ ...(await startGateway(t, settings)), name: "robbed" }, { SubscriptionMessagesLost() {} }];
+  },
+
+  // A real stall takes 100,000 failed messages.
+  async stall(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    await gateway.subscription("create", "stalled", "--group", "g");
+    const instance = await startForger(t, gateway, 'oncewire_subscription_stalled{hub="chat",subscription="stalled"}');
+    return [{ instance, name: "stalled" }, { SubscriptionStalled() {} }];
   },
 
   async noIssuer(t) {
