@@ -48,7 +48,7 @@ def handle(message):
             except Exception as error:
                 # The task comes back after the backoff. After the last attempt, it becomes a dead letter.
                 report(f"failed: {error}")
-                hub.settle(message, "abandon")
+                hub.settle(message, "abandon", reason=str(error))
                 return
             report(f"wrote {text}")
             failpoint("before-store", task["id"])

@@ -23,7 +23,6 @@ BACKOFF_SECONDS = [1, 1, 2]
 
 def create_subscriptions():
     hub.put_subscription("results", {"groups": ["agents.results"]})
-    hub.put_subscription("dead-letters", {"groups": ["agents.dead"]})
     for agent in AGENTS:
         settings = {
             "groups": [f"agents.{agent}.tasks.**"],
@@ -31,7 +30,6 @@ def create_subscriptions():
             "ackWaitSeconds": ACK_WAIT_SECONDS,
             "backoffSeconds": BACKOFF_SECONDS,
             "deliveriesMax": len(BACKOFF_SECONDS) + 1,
-            "deadLetterGroup": "agents.dead",
         }
         hub.put_subscription(agent, settings)
 
@@ -102,7 +100,10 @@ def take_all(subscription):
 def reconcile():
     """Compares three independent accounts: the dispatcher's list, the agents' database and the hub."""
     results = [(message["data"]["task"], message["data"]["text"]) for message in take_all("results")]
-    dead = [message["data"]["id"] for message in take_all("dead-letters")]
+    dead = {}
+    for agent in AGENTS:
+        for message in hub.get(f"subscriptions/{agent}/messages?state=dead")["value"]:
+            dead[message["data"]["id"]] = message.get("reason")
     with contextlib.closing(sqlite3.connect(sandbox.directory / "results.db")) as database:
         stored = database.execute("SELECT task, text FROM results").fetchall()
     statuses = [hub.get(f"subscriptions/{agent}") for agent in AGENTS]
@@ -110,10 +111,10 @@ def reconcile():
 
     print(f"\nassigned {len(assigned)}, completed {completed}, dead letters {len(dead)}, redeliveries {redelivered}")
     print(f"results in the database {len(stored)}, results in the hub {len(results)}")
-    expect("the tasks that ended", sorted([task for task, _ in results] + dead), sorted(assigned))
+    expect("the tasks that ended", sorted([task for task, _ in results] + list(dead)), sorted(assigned))
     expect("the results in the hub", sorted(results), sorted(stored))
     expect("the completed tasks", completed, len(results))
-    expect("the dead letters", dead, ["prove-it-safe"])
+    expect("the dead letters and their reasons", dead, {"prove-it-safe": "the model refused"})
     expect("the hub's delivery audit balances", hub.get("audit")["balanced"], True)
     print("Each task ended once, and no result was published twice.")
 

@@ -16,6 +16,8 @@ import uuid
 RETRY_SECONDS_MAX = 240
 # Longer than a pull, which waits for up to 20 seconds.
 RESPONSE_SECONDS_MAX = 30
+# The gateway refuses a settlement with a longer reason.
+REASON_BYTES_MAX = 1024
 
 
 class Refused(Exception):
@@ -60,10 +62,12 @@ class Hub:
         _, page = self._request("POST", f"subscriptions/{subscription}/:pull?max=1&waitSeconds={wait_seconds}")
         return next(iter(page["value"]), None)
 
-    def settle(self, message, outcome):
+    def settle(self, message, outcome, reason=None):
         """The outcome is `complete`, `abandon`, `deadLetter` or `renew`. Raises Stale if the lease has ended."""
         delivery = message["delivery"]
         body = {"delivery": delivery["id"], "outcome": outcome}
+        if reason:
+            body["reason"] = reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
         self._request("POST", f"subscriptions/{delivery['subscription']}/:settle", body)
 
     def complete(self, message, outputs):

@@ -46,7 +46,7 @@ def wait_until(what, condition):
 
 
 def backlog(hub, subscription):
-    """Returns the number of messages that are neither completed nor dead-lettered yet."""
+    """Returns the number of messages that are neither completed nor dead yet."""
     status = hub.get(f"subscriptions/{subscription}")
     return status["waiting"] + status["outstanding"]
 

@@ -1,7 +1,7 @@
 """Applies each ledger entry to the balances in SQLite exactly once, wherever it is killed.
 
 Adding an amount is not idempotent, and a message can be delivered again. So the consumer stores a *watermark*, the
-place in the hub's log of the last entry that it has applied, in the same transaction as the balance.
+idempotency key of the last entry that it has applied, in the same transaction as the balance.
 """
 
 import sqlite3
@@ -19,7 +19,7 @@ database = sqlite3.connect("ledger.db", timeout=60, isolation_level=None)
 database.executescript("""
     PRAGMA synchronous = EXTRA;
     CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, amount INTEGER NOT NULL);
-    CREATE TABLE IF NOT EXISTS watermarks (subscription TEXT PRIMARY KEY, epoch TEXT, revision INTEGER, part INTEGER);
+    CREATE TABLE IF NOT EXISTS watermarks (subscription TEXT PRIMARY KEY, epoch TEXT, serial INTEGER, part INTEGER);
 """)
 
 
@@ -27,13 +27,13 @@ def apply(message):
     """Applies the entry unless it is at or below the watermark. Returns True if it did."""
     entry = message["data"]
     # The last field names the lease, and differs for each attempt. The others name the message.
-    epoch, revision, part, _lease = message["delivery"]["id"].split(".")
-    place = (int(revision), int(part))
+    epoch, serial, part, _lease = message["delivery"]["id"].split(".")
+    place = (int(serial), int(part))
 
     with database:  # Commits at the end of the block, or rolls back after an exception.
         # Take the write lock before reading the watermark. A second consumer may have the same message.
         database.execute("BEGIN IMMEDIATE")
-        query = "SELECT epoch, revision, part FROM watermarks WHERE subscription = ?"
+        query = "SELECT epoch, serial, part FROM watermarks WHERE subscription = ?"
         if watermark := database.execute(query, [SUBSCRIPTION]).fetchone():
             if watermark[0] != epoch:
                 sys.exit(f"  {entry['id']}: from another log than the watermark. Stopping, because the two can't be compared")

@@ -16,7 +16,6 @@ SETTINGS = {
     "backoffSeconds": [1],
     # A ledger must not go on without an entry, so it tries for as long as it can.
     "deliveriesMax": 100,
-    "deadLetterGroup": "ledger.dead",
 }
 KILLS = {
     "before-write": "before it writes anything",
@@ -29,13 +28,12 @@ KILLS = {
 
 def connect():
     hub = Hub("bank", sandbox.connection_string)
-    hub.put_subscription("dead-letters", {"groups": ["ledger.dead"]})
     hub.put_subscription("balances", SETTINGS)
     return hub
 
 
 def transfer(number):
-    """Publishes a debit and a credit in one transaction. They share a revision, and differ in their part."""
+    """Publishes a debit and a credit in one transaction. They share a serial number, and differ in their part."""
     # With powers of ten, each digit of a balance shows how often one transfer was applied.
     amount = 10 ** (number - 1)
     entries = [
@@ -99,7 +97,7 @@ with Sandbox() as sandbox:
     expected.update(transfer(8))
     finish(frozen)
 
-    print("9. The gateway's data is wiped, so its revisions start again below the watermark.")
+    print("9. The gateway's data is wiped, so its messages have a new epoch.")
     kill_gateway()
     shutil.rmtree(sandbox.directory / "data")
     sandbox.start_gateway()

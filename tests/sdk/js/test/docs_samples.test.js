@@ -283,16 +283,20 @@ test("the sample worker publishes one output per input while its socket is cut",
 
 test("the samples for durable subscriptions do what the page says", async (t) => {
   const [reader, guide] = [await Reader.start(t), page("docs/subscriptions.md")];
-  const files = { "hub.py": "hmac", "worker.py": "def resize", "dead.py": "source-group", "producer.py": "backlogMax" };
+  const files = { "hub.py": "hmac", "worker.py": "def resize", "producer.py": "backlogMax" };
   for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word).replace("7080", reader.port));
   await dev(reader);
   await reader.run(guide.block("sh", "create resize")).done();
   const listener = reader.run("oncewire listen thumbnails");
   await until("the join", () => listener.errors.includes("listening to thumbnails"));
   const worker = reader.run(guide.block("sh", "worker.py"));
-  assert.deepEqual(await reader.run("python3 dead.py").done(), guide.block("text", "from jobs.images").trim().split("\n"));
   await worker.printed(/notes.txt, attempt 2/);
   assert.deepEqual(worker.lines, guide.block("text", "cat.png, attempt 1").trim().split("\n"));
+  const replay = await reader.run(guide.block("sh", "subscription replay")).done();
+  assert.match(replay.at(-2), / 2 +- +not an image +jobs.images +"notes.txt"/);
+  assert.equal(replay.at(-1), "replayed dead letters: 1");
+  await until("two new attempts", () => worker.lines.length === 5);
+  assert.deepEqual(worker.lines.slice(3), worker.lines.slice(1, 3));
 
   const producer = await reader.run("python3 producer.py").done();
   assert.equal(producer.at(-1), "published 5.png");
@@ -517,21 +521,29 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   await start("worker").printed(/^attempt 1: water the plants$/);
 });
 
-test("the operator's guide to subscriptions replays a dead letter", async (t) => {
+test("the operator's guide to subscriptions lists, replays and purges a dead letter", async (t) => {
   const [reader, guide] = [await Reader.start(t), page("docs/operations/subscriptions.md")];
   await dev(reader);
   const run = (...words) => reader.run(guide.block("sh", ...words)).done();
-  const listed = (pattern) => until(`${pattern}`, async () => pattern.test((await run("subscription list")).join("\n")));
+  const columns = (line) => line.trim().split(/ {2,}/);
+  /** Compares a table with the page's, apart from the columns that differ in each run. */
+  function assertTable([header, row], documented, varying) {
+    const [names, cells] = documented.trim().split("\n").map(columns);
+    const fixed = (values) => values.filter((_, index) => !varying.includes(names[index]));
+    assert.deepEqual([columns(header), fixed(columns(row))], [names, fixed(cells)]);
+  }
   await run("subscription create mailer", "oncewire send");
-  await listed(/^mailer +1 +0 /m);
-  await run("subscription create dead-mail");
+  assertTable(await run("subscription list"), guide.block("text", "BACKLOG"), ["OLDEST", "BACKLOG"]);
+  assert.ok((await run("subscription update")).includes("  deliveries-max: 3"));
   const worker = await Worker.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, "mailer", { key: KEY_OF_DEV });
-  const failed = await worker.settleNext("deadLetter");
-  await listed(/^dead-mail +1 +0 /m);
+  const failed = await worker.settleNext("deadLetter", { reason: "no such address" });
+  assertTable(await run("subscription messages"), guide.block("text", "ATTEMPTS"), ["KEY", "AGE"]);
   assert.deepEqual(await run("subscription replay"), ["replayed dead letters: 1"]);
-  const replayed = await worker.settleNext("complete");
-  assert.deepEqual([replayed.group, replayed.data, replayed.metadata], [failed.group, failed.data, failed.metadata]);
-  assert.equal((await run("subscription delete")).length, 2);
+  const replayed = await worker.settleNext("deadLetter");
+  assert.deepEqual([replayed.group, replayed.data, replayed.delivery.attempt], [failed.group, failed.data, 1]);
+  const [purged, deleted] = await run("subscription purge");
+  assert.equal(purged, "purged dead messages: 1");
+  assert.match(deleted, /^deleted subscription mailer/);
 });
 
 test("the documented repository commands exist", async () => {

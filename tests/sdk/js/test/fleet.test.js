@@ -17,12 +17,10 @@ const [TASKS, GATEWAY_KILLS, FAULT_INTERVAL] = IS_FULL_SIZE ? [10_000, 20, 50] :
 const FAULTS = ["crash", "hang", "fail", "reject"];
 const DELIVERIES_MAX = 12;
 
-/** History keeps the dead letters. They share a group with the outputs, so that the order of both shows. */
 const TOML = `message_id_metadata = "message-id"
-session_retention_seconds = 600
-history_bytes_max = 1048576
-[[hubs.chat.history]]
-groups = "ended"`;
+session_retention_seconds = 600`;
+
+const isHopeless = ({ fault }) => ["fail", "reject"].includes(fault);
 
 /** Sends a request until its outcome is known, and returns its status, headers and body. */
 function persist(via, method, resource, options) {
@@ -96,22 +94,24 @@ describe("a fleet of workers", { concurrency: 2 }, () => {
       const agents = Array.from({ length: AGENTS }, (_, index) => `agent-${index}`);
       const settings = { outstandingMax: 1, ackWaitSeconds: 2, backoffSeconds: [0], deliveriesMax: DELIVERIES_MAX };
       for (const name of agents) {
-        const json = { ...settings, groups: [`${name}.**`], deadLetterGroup: "ended" };
+        const json = { ...settings, groups: [`${name}.**`] };
         assert.equal((await persist(gateways[0], "PUT", `subscriptions/${name}`, { json })).status, 201);
       }
       const observer = await Client.connect(t, await deployment.route(), { token: { groups: ["ended", "copies"] } });
-      const ends = [];
-      observer.sdk.on("group-message", ({ message }) => message.group === "ended" && ends.push(message.data));
+      const outputs = [];
+      observer.sdk.on("group-message", ({ message }) => message.group === "ended" && outputs.push(message.data));
       const routes = await Promise.all(agents.map(() => deployment.route()));
       const dispatcher = await deployment.route();
       const fleet = await Fleet.create(deployment);
       agents.forEach((name, index) => fleet.start(name, routes[index]));
-      const ended = (count) => fleet.progress("tasks that have ended", () => ends.length, count);
 
       const tasks = Array.from({ length: TASKS }, (_, number) => {
         const turn = (number + 1) / FAULT_INTERVAL;
         return Number.isInteger(turn) ? { number, fault: FAULTS[turn % FAULTS.length] } : { number };
       });
+      const hopeful = (list) => list.filter((task) => !isHopeless(task));
+      /** Waits for as many outputs as the first `count` tasks give. */
+      const ended = (count) => fleet.progress("outputs", () => outputs.length, hopeful(tasks.slice(0, count)).length);
       // Faults are injected while the next batch is published and worked on.
       const batch = Math.ceil(TASKS / (GATEWAY_KILLS + 1));
       async function dispatch(first) {
@@ -136,7 +136,7 @@ describe("a fleet of workers", { concurrency: 2 }, () => {
       /** Wakes the workers that hung with a task which has ended since. */
       async function wakeHungWorkers() {
         for (const { worker, number, run } of fleet.saw("hang").filter((hang) => fleet.workers.has(hang.worker))) {
-          assert.ok(ends.some((end) => end.number === number));
+          assert.ok(outputs.some((output) => output.number === number));
           worker.child.stdin.write("\n");
           const answer = () => fleet.events.find((one) => one.run === run && one.event !== "hang");
           assert.equal((await until("the late completion", answer)).event, "stale");
@@ -152,14 +152,19 @@ describe("a fleet of workers", { concurrency: 2 }, () => {
       await observer.send("copies", "last");
       await until("the last message", () => observer.texts("copies").includes("last"));
       assert.ok(observer.connectionId);
-      for (const index of agents.keys()) {
+      for (const [index, name] of agents.entries()) {
         const numbers = (list) => list.map(({ number }) => number).filter((number) => number % AGENTS === index);
-        assert.deepEqual(numbers(ends), numbers(tasks));
+        assert.deepEqual(numbers(outputs), numbers(hopeful(tasks)));
+        for (const gateway of gateways) {
+          await until(`the end of the last task of ${name}`, async () => {
+            const { waiting, outstanding } = (await persist(gateway, "GET", `subscriptions/${name}`)).body;
+            return waiting + outstanding === 0;
+          });
+        }
+        const letters = (await persist(gateways[0], "GET", `subscriptions/${name}/messages?state=dead`)).body.value;
+        assert.deepEqual(letters.map(({ data }) => data.number), numbers(tasks.filter(isHopeless)));
       }
-      const [outputs, dead] = [ends.filter(({ run }) => run), ends.filter(({ run }) => !run)];
       assert.deepEqual(observer.texts("copies"), [...outputs, "last"]);
-      const hopeless = tasks.filter(({ fault }) => ["fail", "reject"].includes(fault));
-      assert.deepEqual(dead.toSorted((a, b) => a.number - b.number), hopeless);
       const published = new Set(outputs.map(({ run }) => run));
       for (const { event, run } of fleet.events) assert.equal(published.has(run), event === "completed", `${event} ${run}`);
       assert.ok(fleet.saw("crash").length > 0 && fleet.saw("hang").length > 0);
@@ -167,10 +172,10 @@ describe("a fleet of workers", { concurrency: 2 }, () => {
       for (const gateway of gateways) {
         const { value } = (await persist(gateway, "GET", "subscriptions")).body;
         const sum = (count) => value.reduce((total, subscription) => total + subscription[count], 0);
-        const counts = ["completed", "deadLettered", "waiting", "outstanding", "skipped"].map(sum);
-        assert.deepEqual(counts, [outputs.length, dead.length, 0, 0, 0]);
+        const counts = ["completed", "dead", "waiting", "outstanding", "skipped"].map(sum);
+        assert.deepEqual(counts, [outputs.length, TASKS - outputs.length, 0, 0, 0]);
         const audit = (await persist(gateway, "GET", "audit")).body;
-        assert.deepEqual([audit.balanced, audit.delivered], [true, ends.length + outputs.length + 1]);
+        assert.deepEqual([audit.balanced, audit.delivered], [true, 2 * outputs.length + 1]);
         if (gateway === gateways[0]) t.diagnostic(`${counts[0]} completed, ${counts[1]} dead, ${sum("redelivered")} redelivered`);
       }
     });

@@ -119,14 +119,19 @@ test("a transaction needs the right of each message, and fencing and the audit h
   assert.equal(JSON.parse(audit.body).published, 8, "a refused transaction publishes nothing");
 });
 
-test("reading, changing and consuming subscriptions are three rights, and a transaction that settles needs the third", async () => {
+test("reading, peeking into, changing and consuming subscriptions are four rights, and a transaction that settles needs the last", async () => {
   const [read, write, consume, send] = ["subscription/read", "subscription/write", "subscription/consume/action", "group/send/action"];
+  const peek = "subscription/peek/action";
   const [path, settlement] = ["/subscriptions/s", { delivery: "0123456789abcdef.1.0.2", outcome: "complete" }];
   const settle = [{ subscription: "s", ...settlement }];
   for (const [needed, request, status] of [
     [[write], { method: "PUT", path, json: { groups: ["g"] } }, 201],
     [[read], { method: "GET", path }, 200],
     [[read], { method: "GET", path: "/subscriptions" }, 200],
+    [[peek], { method: "GET", path: `${path}/messages?state=dead` }, 200],
+    [[write], { method: "PATCH", path, json: { deliveriesMax: 3 } }, 200],
+    [[write], { path: `${path}/:replay` }, 200],
+    [[write], { path: `${path}/:purge?state=dead` }, 200],
     [[consume], { path: "/subscriptions/none/:pull" }, 404],
     [[consume], { path: `${path}/:settle`, json: settlement }, 409],
     [[consume], { path: "/:transaction", json: { settle } }, 409],
@@ -135,10 +140,10 @@ test("reading, changing and consuming subscriptions are three rights, and a tran
   ]) {
     const statusWith = (roles) => restStatus(gateway, issuer.sign({ roles }), { ...request, hub: "queues" });
     for (const right of needed) {
-      assert.equal(await statusWith([read, write, consume, send].filter((other) => other !== right)), 403, right);
+      assert.equal(await statusWith([read, peek, write, consume, send].filter((other) => other !== right)), 403, right);
       assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
     }
-    assert.deepEqual([await statusWith(["reader"]), await statusWith(needed)], [request.method === "GET" ? 200 : 403, status]);
+    assert.deepEqual([await statusWith(["reader"]), await statusWith(needed)], [needed.includes(read) ? 200 : 403, status]);
   }
 });
 

@@ -34,13 +34,21 @@ def before_call(context, case, kwargs):
             del case.query[name]
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
+        # These limits count bytes, and the description counts characters.
+        if "worker" in case.query:
+            case.query["worker"] = case.query["worker"][:32]
+        if case.path.endswith((":settle", ":transaction")):
+            for settlement in [case.body, *(case.body.get("settle") or [])]:
+                if settlement.get("reason"):
+                    settlement["reason"] = settlement["reason"][:256]
         if case.path.endswith(":transaction"):
             # It needs at least one part, and may settle a delivery only once.
             case.body["messages"] = [consistent(message) for message in case.body.get("messages") or [{}]]
             case.body["settle"] = list({part["delivery"]: part for part in case.body.get("settle") or []}.values())
-        if case.path.endswith("{subscription}") and case.method == "PUT":
-            # Nothing in a new hub keeps dead letters.
-            case.body.pop("deadLetterGroup", None)
+        if case.path.endswith("{subscription}") and case.method in ("PUT", "PATCH"):
+            # Its limit depends on the store.
+            if case.body.get("backlogBytesMax"):
+                case.body["backlogBytesMax"] = min(case.body["backlogBytesMax"], 1 << 20)
             if case.body.get("from") not in (None, "new"):
                 case.body["from"] = "first"
 

@@ -20,6 +20,8 @@ SOURCE = SUITE.parents[2] / "src"
 
 # Any operation can get these. The tests of OpenID Connect, proxies and limits cause them.
 CAUSED_ELSEWHERE = {403, 429, 503}
+# These get 409 if the store has lost messages, which the tests of the disk store cause.
+READS_BACKLOG = ["listSubscriptionMessages", "replayDeadLetters"]
 
 
 def described(gateway):
@@ -78,6 +80,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         {"query": {"from": "0123456789abcdef.1", "rewind": "0123456789abcdef.1"}},
         {"auth": None},
         {"headers": too_old},
+        {"headers": {"x-oncewire-producer": "p@0123456789abcdef.1"}},
         {"headers": {"content-type": "image/png"}},
         {"group": "long" * 30},
         {"padding": {"padding": "x" * 200_000}},
@@ -94,18 +97,19 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
             # With "a", one less than the most groups that a connection can have.
             groups = {"groups": list(map(str, range(19_998)))}
             requests.post(f"{gateway.endpoint}/api/hubs/{hub}/:addToGroups", json=groups, auth=Signed()).raise_for_status()
-        statuses = set()
+        statuses = {409} if hub in READS_BACKLOG else set()
         for attempt in (usual | changed for changed in attempts):
             group = attempt["group"]
             body = {
                 "sendTransaction": {"messages": [{"data": group}]},
                 "putSubscription": {"groups": [group], "from": "0123456789abcdef.1" if group == "c" else "new"},
+                "replayDeadLetters": {},
                 "settleDelivery": {"subscription": group, "delivery": delivery, "outcome": "renew"},
             }.get(hub, {"groups": [group]})
             answer = requests.request(
                 method,
                 gateway.endpoint + path.format(name=group, subscription=group, **attempt),
-                params={"targetName": group, "connectionId": attempt["connectionId"], **attempt.get("query", {})},
+                params={"targetName": group, "state": "dead", "connectionId": attempt["connectionId"], **attempt.get("query", {})},
                 json=body | attempt.get("padding", {}) if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
