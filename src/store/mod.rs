@@ -209,8 +209,7 @@ pub trait Log: Send + Sync + 'static {
     /// may exist, each one whole.
     ///
     /// # Errors
-    /// When space is short, pages are refused after publishes, but before they would use the space that the
-    /// records of workers need.
+    /// When space is short, pages are refused only after publishes, because they let the log be trimmed.
     fn write_pages(
         &self,
         pages: Vec<(PageId, Bytes)>,

@@ -11,9 +11,8 @@
 //! |---|---|
 //! | 3 reserves | Logs are trimmed early. |
 //! | 1 reserve | Publishes and other ordinary records are refused. |
-//! | 3/4 reserve | The messages of subscriptions can no longer be copied into pages. |
 //! | 1/2 reserve | The workers of subscriptions can no longer get or settle messages. |
-//! | 1/4 reserve | Checkpoints can no longer copy messages from the log. |
+//! | 1/4 reserve | Messages can no longer be copied from the log into pages or checkpoints. |
 //! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
 //!
 //! Another process may take all free space. For that case a ballast file occupies some space in advance,
@@ -68,10 +67,11 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other ordinary records.
     Publish,
-    /// The pages that hold the backlog of a subscription, so that the log can be trimmed past it.
-    Page,
     /// The records with which workers drain the backlog of a subscription.
     Worker,
+    /// The pages that hold the backlog of a subscription. They outlast the workers' records, which only add to
+    /// the log until pages let it be trimmed.
+    Page,
     /// Unacknowledged messages that a checkpoint copies from the log, so that the log can be trimmed past
     /// them. They can be large, so they are refused before the rest of the checkpoint.
     MessageCopy,
@@ -294,9 +294,10 @@ impl State {
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
             Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
-            Priority::Page => self.reserve_bytes() / 4 * 3 + self.missing_ballast_bytes(),
             Priority::Worker => self.reserve_bytes() / 2 + self.missing_ballast_bytes(),
-            Priority::MessageCopy => self.reserve_bytes() / 4 + self.missing_ballast_bytes(),
+            Priority::Page | Priority::MessageCopy => {
+                self.reserve_bytes() / 4 + self.missing_ballast_bytes()
+            }
             Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
             Priority::Essential => 0,
         };

@@ -84,7 +84,7 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
 }
 
 #[tokio::test]
-async fn pages_are_refused_after_publishes_and_before_the_records_of_workers() {
+async fn pages_are_refused_after_the_records_of_workers_and_before_checkpoints() {
     let harness = Harness {
         durability: Durability::Os,
         ..Harness::with_disk(FaultyDisk::with_faults(volume(0)))
@@ -104,7 +104,9 @@ async fn pages_are_refused_after_publishes_and_before_the_records_of_workers() {
     assert!(error.is_full(), "{error}");
     assert!(written > 10, "{written} pages");
     assert_eq!(harness.page_file_count() as u64, written);
-    assert!(opened.store.space.claim(Priority::Worker, 200_000).is_ok());
+    assert!(opened.store.space.claim(Priority::Worker, 10).is_err());
+    let checkpoint = vec![save("hub", 0, 10_000)];
+    opened.log.checkpoint(Offset(0), checkpoint).await.unwrap();
 
     let ids = (0..written).map(page_id).collect();
     opened.log.delete_pages(ids).await.unwrap();
