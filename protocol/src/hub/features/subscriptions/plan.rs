@@ -277,7 +277,12 @@ impl Planner<'_> {
         let spares_worker = retries
             .waiting_since
             .is_some_and(|since| self.is_time_to_spare(since));
-        let messages = self.fit(candidates, spares_worker);
+        // A pull that got other messages as it joins would never be seen idle.
+        let expected_credit = match retries.waiting_since {
+            Some(_) => 0,
+            None => self.expected.credit,
+        };
+        let messages = self.fit(candidates, expected_credit, spares_worker);
         if messages.is_empty() {
             return None;
         }
@@ -299,16 +304,11 @@ impl Planner<'_> {
     fn fit<'m>(
         &self,
         candidates: impl Iterator<Item = &'m QueuedMessage>,
-        needs_idle_worker: bool,
+        mut expected_credit: usize,
+        spares_worker: bool,
     ) -> Vec<QueuedMessage> {
         let subscription = self.subscription;
-        let mut picker = subscription.workers.picker(needs_idle_worker);
-        // A pull that got other messages as it joins would never be seen idle.
-        let mut expected_credit = if needs_idle_worker {
-            0
-        } else {
-            self.expected.credit
-        };
+        let mut picker = subscription.workers.picker(spares_worker);
         let mut messages = Vec::new();
         let mut bytes = 0;
         for message in candidates {

@@ -230,6 +230,16 @@ fn a_last_attempt_does_not_keep_the_only_worker_waiting_for_a_long_job() {
 }
 
 #[test]
+fn a_last_attempt_gets_the_next_pull_however_long_it_has_been_due() {
+    let mut world = with_deliveries_max(2);
+    world.publish_numbers(0..3, 0);
+    world.pull_one("q");
+    world.pass_ms(ACK_WAIT_MS);
+    world.pass_ms(ACK_WAIT_MS);
+    assert_eq!(summaries(&world.pull("q", 9)), ["0/2"]);
+}
+
+#[test]
 fn a_last_attempt_gets_the_next_pull_to_itself_although_messages_wait() {
     let mut world = with_deliveries_max(2);
     world.publish_numbers(0..4, 0);
