@@ -4,13 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Client, Request};
+use async_nats::{Client, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::BootId;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use super::client::connection::Connection;
+use super::client::connection::{Connection, REQUEST_TIMEOUT};
 use super::client::space::Priority;
 use super::client::stream::{Stream, StreamInfo, is_active};
 use super::errors::transient;
@@ -41,15 +43,44 @@ pub struct NatsCluster {
 impl NatsCluster {
     /// Starts to answer the probes addressed to any gateway or to `boot`, this gateway's own id, until the
     /// heartbeat log is closed. They are answered on the main connection to NATS and on the standbys.
-    pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
-        self.answer_probes_on(&self.connection.client, boot).await?;
-        for standby in &self.connection.standbys {
-            self.answer_probes_on(&standby.client, boot).await?;
-        }
+    pub async fn answer_probes(self: &Arc<Self>, boot: BootId) -> Result<()> {
+        let answers = self.subscribe_to_probes(&self.connection.client, boot);
+        tokio::spawn(answers.await?);
+        tokio::spawn(Arc::clone(self).answer_probes_on_standbys(boot));
         Ok(())
     }
 
-    async fn answer_probes_on(&self, client: &Client, boot: BootId) -> Result<()> {
+    async fn answer_probes_on_standbys(self: Arc<Self>, boot: BootId) {
+        let Some(mut standbys) = self.connection.standbys.clone() else {
+            return;
+        };
+        let mut tasks = JoinSet::new();
+        loop {
+            let mut new_tasks = JoinSet::new();
+            let current = standbys.borrow_and_update().clone();
+            for standby in current {
+                let subscribe = self.subscribe_to_probes(&standby.requester.client, boot);
+                // A standby that fails here is disconnected, and is about to be replaced.
+                if let Ok(Ok(answers)) = timeout(REQUEST_TIMEOUT, subscribe).await {
+                    new_tasks.spawn(answers);
+                }
+            }
+            // End the old subscriptions only now, so that a probe finds a subscriber at all times.
+            tasks.shutdown().await;
+            tasks = new_tasks;
+            tokio::select! {
+                Ok(()) = standbys.changed() => {}
+                _ = self.heartbeats.fetcher.stopped() => return,
+            }
+        }
+    }
+
+    /// Returns the future that answers the probes on `client`.
+    async fn subscribe_to_probes(
+        &self,
+        client: &Client,
+        boot: BootId,
+    ) -> Result<BoxFuture<'static, ()>> {
         let own_probes = client
             .subscribe(self.probe_subject(Some(boot)))
             .await
@@ -62,15 +93,14 @@ impl NatsCluster {
         let fetcher = Arc::clone(&self.heartbeats.fetcher);
         let mut probes = stream::select(own_probes, broadcast_probes)
             .take_until(async move { fetcher.stopped().await }.boxed());
-        tokio::spawn(async move {
+        Ok(Box::pin(async move {
             while let Some(probe) = probes.next().await {
                 if let Some(reply) = probe.reply {
                     // If the reply can't be sent, the probe times out with `ProbeResult::Unknown`.
                     let _ = client.publish(reply, Bytes::new()).await;
                 }
             }
-        });
-        Ok(())
+        }))
     }
 
     /// Probes the given boot, or any gateway if `boot` is `None`.
@@ -78,13 +108,13 @@ impl NatsCluster {
         let connection = Arc::clone(&self.connection);
         let subject = self.probe_subject(boot);
         async move {
-            // Use a separate inbox (reply subject), because the NATS client never frees an unanswered request
-            // on its shared inbox.
-            let request = Request::new().inbox(connection.client.new_inbox());
-            match connection.request(&subject, request, PROBE_TIMEOUT).await {
-                Ok(Some(_)) => ProbeResult::Alive,
-                Ok(None) => ProbeResult::NoResponders,
-                Err(_) => ProbeResult::Unknown,
+            let response = timeout(PROBE_TIMEOUT, connection.requester.ask(subject)).await;
+            let Ok(Some(response)) = response else {
+                return ProbeResult::Unknown;
+            };
+            match response.status {
+                Some(StatusCode::NO_RESPONDERS) => ProbeResult::NoResponders,
+                _ => ProbeResult::Alive,
             }
         }
         .boxed()

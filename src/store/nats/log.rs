@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use async_nats::Subscriber;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, join, ready};
 use futures_util::stream::StreamExt;
@@ -14,6 +13,7 @@ use tokio::time::timeout;
 
 use super::checkpoints::CheckpointSets;
 use super::client::connection::Connection;
+use super::client::router::Route;
 use super::client::stream::StreamInfo;
 use super::errors::transient;
 use super::layout::{StreamKind, epoch_of, live_subject};
@@ -55,7 +55,7 @@ impl NatsLog {
         let settings = &connection.settings;
         let epoch = epoch_of(info)?;
         let source = LogSource::new(connection, kind, epoch);
-        let subscription = connection.subscribe(live_subject(settings, epoch)).await?;
+        let subscription = connection.follow(live_subject(settings, epoch)).await?;
         let fetcher = Arc::new(Fetcher::at_end(source, info).await?);
         let batcher = Arc::new(Batcher::new(Arc::clone(&fetcher), kind.bytes_max(settings)));
         if let StreamKind::Hub(hub) = kind {
@@ -117,7 +117,7 @@ impl NatsLog {
 /// NATS accepts the entry.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
-    subscription: Subscriber,
+    subscription: Route,
     kind: StreamKind,
     losses: Arc<LossTracker>,
 ) {

@@ -97,7 +97,7 @@ impl NatsStore {
     /// `Unreachable` if NATS does not respond within 15 s.
     /// `Misconfigured` if the login fails or NATS has no heartbeat log under the configured `nats_prefix`.
     pub async fn connect_as_tool(settings: NatsSettings) -> Result<Self, StoreError> {
-        let connection = Arc::new(Connection::open(settings, Timeouts::default()).await?);
+        let connection = Arc::new(Connection::open(settings, Timeouts::default(), false).await?);
         failover::spawn(
             &connection,
             StreamKind::Heartbeats.name(&connection.settings),
@@ -143,7 +143,7 @@ impl NatsStore {
         timeouts: Timeouts,
     ) -> Result<Self> {
         // Both futures are large. Unboxed, they can overflow the stack in a debug build.
-        let connection = Arc::new(Box::pin(Connection::open(settings, timeouts)).await?);
+        let connection = Arc::new(Box::pin(Connection::open(settings, timeouts, true)).await?);
         failover::spawn(
             &connection,
             StreamKind::Heartbeats.name(&connection.settings),
@@ -185,6 +185,8 @@ impl NatsStore {
             .connection
             .with_retries(|| store.cluster.answer_probes(boot))
             .await?;
+        // NATS does not confirm a subscription. If it refuses one, it says so before it responds to this.
+        store.connection.space.measure_account().await;
         Ok(store)
     }
 

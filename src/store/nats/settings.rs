@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use async_nats::ServerAddr;
 use oncewire_protocol::wire::HubName;
 use url::{Position, Url};
 
@@ -50,6 +51,19 @@ impl NatsSettings {
     pub(super) fn requires_tls(&self) -> bool {
         let is_tls = |url: &String| Url::parse(url).is_ok_and(|url| url.scheme() == "tls");
         self.tls_ca.is_some() || self.tls_cert_and_key.is_some() || self.urls.iter().any(is_tls)
+    }
+
+    /// Returns the valid ones among `urls`.
+    pub(super) fn servers(&self) -> Vec<ServerAddr> {
+        Vec::from_iter(self.urls.iter().filter_map(|url| url.parse().ok()))
+    }
+
+    /// Returns the URL if there is only one. It may stand for several servers, through DNS or a load balancer.
+    pub(super) fn only_server(&self) -> Option<ServerAddr> {
+        match self.urls.as_slice() {
+            [url] => url.parse().ok(),
+            _ => None,
+        }
     }
 
     /// Returns the servers' URLs, without credentials, as one string for an error message.

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use async_nats::connection::State;
+use async_nats::StatusCode;
 use async_nats::jetstream::context::{
     CreateStreamError, CreateStreamErrorKind, GetStreamError, GetStreamErrorKind, RequestError,
     RequestErrorKind,
@@ -14,10 +14,10 @@ use async_nats::jetstream::stream::{
     PurgeError, PurgeErrorKind, RawMessageError, RawMessageErrorKind,
 };
 use async_nats::jetstream::{self, ErrorCode};
-use async_nats::{Client, Request};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use super::router::Requester;
 use crate::store::error::{definite, in_doubt};
 use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::{StoreError, StoreErrorCause};
@@ -151,22 +151,19 @@ impl From<ApiError> for StoreError {
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or times
 /// out. A response that is not a valid `T` also yields `None`, and logs a throttled warning.
 ///
-/// Use this function for requests that are repeated throughout an outage. It gives each request an inbox
-/// (reply subject) of its own. A [`jetstream::Context`] would use the NATS client's shared inbox, which leaks
-/// memory for each unanswered request.
+/// Use this function for requests that are repeated throughout an outage, because a [`jetstream::Context`]
+/// leaks memory for each unanswered request.
 pub async fn query<T: DeserializeOwned>(
-    client: &Client,
+    requester: &Requester,
     subject: String,
     time_limit: Duration,
 ) -> Option<T> {
-    if client.connection_state() != State::Connected {
+    let message = timeout(time_limit, requester.ask(subject.clone()))
+        .await
+        .ok()??;
+    if message.status == Some(StatusCode::NO_RESPONDERS) {
         return None;
     }
-    let request = Request::new().inbox(client.new_inbox());
-    let message = timeout(time_limit, client.send_request(subject.clone(), request))
-        .await
-        .ok()?
-        .ok()?;
     match serde_json::from_slice::<Response<T>>(&message.payload) {
         Ok(Response::Ok(response)) => Some(response),
         Ok(Response::Err { .. }) => None,

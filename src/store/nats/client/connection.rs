@@ -12,7 +12,7 @@ use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{
     Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request,
-    RequestErrorKind, ServerAddr, Subscriber,
+    RequestErrorKind, ServerAddr,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,34 +25,26 @@ use tokio::time::{sleep, timeout};
 use super::api::{ApiError, NO_RESPONDERS_ADVICE};
 use super::login::Login;
 use super::monitor::Monitor;
+use super::router::{ROUTER_MESSAGES_MAX, Requester, Route, Router};
 use super::space::SpaceTracker;
+use super::standby::{self, Standby};
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::nats::settings::{NatsSettings, Timeouts, server_name};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::KeyedLogThrottle;
 
-/// The number of unread messages that the NATS client buffers for one NATS subscription. The client drops
-/// further messages, so they must be read from the stream instead.
-pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
+/// The largest number of NATS subscriptions on one connection. The main connection has two for responses, two
+/// for probes, and one for the new messages of all logs.
+pub const SUBSCRIPTIONS_MAX: usize = 5;
 /// The timeout of a request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed operation is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(40);
-/// The pause before a standby dials its server again.
-const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The part of the server's message size limit (`max_payload`) that is reserved for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
 const SERVER_ERROR: &str = "NATS reports an error";
 const RECONNECT_FAILURE: &str = "a NATS server can't be connected to";
-
-/// An idle connection to one configured URL. It shows whether that server reaches a stream's leader when the
-/// main connection does not.
-#[derive(Clone)]
-pub struct Standby {
-    pub address: ServerAddr,
-    pub client: Client,
-}
 
 /// The server that the main connection dials next. It is used for one attempt and then cleared. If none is
 /// set, the NATS client picks a server at random.
@@ -65,8 +57,8 @@ impl NextServer {
     }
 
     /// Adds a reconnect callback to `options`. The callback selects the server that was passed to `set`, if
-    /// any, and logs why earlier connection attempts failed.
-    fn install(&self, options: ConnectOptions) -> ConnectOptions {
+    /// any, or else `default`. It also logs why earlier connection attempts failed.
+    fn install(&self, options: ConnectOptions, default: Option<ServerAddr>) -> ConnectOptions {
         let next = self.clone();
         let throttle = KeyedLogThrottle::new(RECONNECT_FAILURE);
         options.reconnect_to_server_callback(move |pool, _| {
@@ -79,7 +71,8 @@ impl NextServer {
                     tracing::warn!(%server, %error, "{RECONNECT_FAILURE}");
                 }
             }
-            let address = next.0.lock().take().and_then(|next| {
+            let next = next.0.lock().take().or_else(|| default.clone());
+            let address = next.and_then(|next| {
                 let mut addresses = pool.into_iter().map(|server| server.addr);
                 addresses
                     .find(|address| (address.host(), address.port()) == (next.host(), next.port()))
@@ -93,6 +86,10 @@ impl NextServer {
 pub struct Connection {
     /// The main connection, which carries all reads and writes.
     pub client: Client,
+    /// Sends requests over `client` that may get several responses or none.
+    pub requester: Requester,
+    /// The new messages of all logs. `None` for a command-line tool, which does not read every hub.
+    live_messages: Option<Router>,
     /// The JetStream API over `client`. Pass its requests to [`Connection::call`].
     pub jetstream: jetstream::Context,
     /// The client for the servers' HTTP monitoring ports.
@@ -101,9 +98,8 @@ pub struct Connection {
     pub timeouts: Timeouts,
     /// Notified each time that the main connection connects or disconnects.
     pub state_changes: watch::Receiver<()>,
-    /// An idle connection to each configured URL. Empty if there is only one URL and the streams have only
-    /// one replica, because there is then no other server to move to.
-    pub standbys: Vec<Standby>,
+    /// An idle connection to each server, or `None` if there is no other server to move to.
+    pub standbys: Option<watch::Receiver<Vec<Standby>>>,
     /// The estimate of the free storage in NATS.
     pub space: Arc<SpaceTracker>,
     /// The server that the failover task has chosen for the next reconnect, if any.
@@ -116,14 +112,18 @@ pub struct Connection {
     /// Set when a message is refused because it exceeds `max_payload`. A background task (`payload_limit.rs`)
     /// clears the flag, and checks whether the limit has been raised.
     pub has_refused_payload: AtomicBool,
-    /// The error for the latest operation that the NATS user's permissions did not allow, if any.
+    /// The error for the latest operation that the NATS user's permissions or limits did not allow, if any.
     denial: watch::Receiver<Option<StoreError>>,
 }
 
 impl Connection {
     /// Connects to NATS, starts to connect the standbys, and measures the free space. Afterwards the client
     /// reconnects automatically, without a limit on attempts.
-    pub async fn open(settings: NatsSettings, timeouts: Timeouts) -> Result<Self> {
+    pub async fn open(
+        settings: NatsSettings,
+        timeouts: Timeouts,
+        is_gateway: bool,
+    ) -> Result<Self> {
         let (state_sender, state_changes) = watch::channel(());
         let (denial_sender, denial) = watch::channel(None);
         let events = Events {
@@ -137,18 +137,25 @@ impl Connection {
             dial(&settings, &next_server, &events)
         })
         .await?;
-        let standbys = dial_standbys(&settings, &login).await;
+        let standbys = standby::spawn(&settings, &login);
+        let requester = Requester::start(client.clone()).await?;
+        let mut live_messages = None;
+        if is_gateway {
+            live_messages = Some(Router::start(&client, settings.subject("live.*")).await?);
+        }
         let leader_failures = watch::Sender::default();
         let jetstream = jetstream::new(client.clone());
         let monitor = Monitor::new()?;
         let space = Arc::new(SpaceTracker::new(
-            client.clone(),
+            requester.clone(),
             monitor.clone(),
             &settings,
         ));
         space.measure().await;
         Ok(Self {
             client,
+            requester,
+            live_messages,
             jetstream,
             monitor,
             settings,
@@ -164,9 +171,9 @@ impl Connection {
         })
     }
 
-    /// Runs `operation`, but fails as soon as NATS reports a permissions violation on this connection, or at
-    /// once if it has reported one before. The error names the permissions that the NATS user needs. NATS
-    /// does not answer a denied request, so the operation itself could only time out.
+    /// Runs `operation`, but fails as soon as NATS reports a permissions violation or too many subscriptions
+    /// on this connection, or at once if it has before. The error names what the NATS user needs. NATS does
+    /// not answer a denied request, so the operation itself could only time out.
     pub async fn unless_denied<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
         let mut denial = self.denial.clone();
         let denied = async { denial.wait_for(Option::is_some).await.ok()?.clone() };
@@ -211,17 +218,20 @@ impl Connection {
             .map_err(|error| self.space.explain_error(error))
     }
 
-    pub async fn subscribe(&self, subject: String) -> Result<Subscriber> {
+    /// Starts to receive the copies of a log's new messages, which NATS sends to `live_subject`.
+    pub async fn follow(&self, live_subject: String) -> Result<Route> {
         self.check_connected()?;
-        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject))
-            .await
-            .map_err(transient)?
-            .map_err(transient)
+        if let Some(router) = &self.live_messages {
+            return Ok(router.route(live_subject));
+        }
+        let start = Router::start(&self.client, live_subject.clone());
+        let router = timeout(REQUEST_TIMEOUT, start).await.map_err(transient)??;
+        Ok(router.route(live_subject))
     }
 
     /// Sends a request once, and waits up to `time_limit` for the response. Returns `None` if the subject has
     /// no subscriber, in which case the request was not delivered.
-    pub async fn request(
+    async fn request(
         &self,
         subject: &str,
         request: Request,
@@ -375,31 +385,6 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     }
 }
 
-/// Starts to connect a standby to each URL in the background, unless there is one URL and one replica.
-async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
-    let mut standbys = Vec::new();
-    if settings.replicas == 1 && settings.urls.len() == 1 {
-        return standbys;
-    }
-    for address in settings
-        .urls
-        .iter()
-        .filter_map(|url| url.parse::<ServerAddr>().ok())
-    {
-        let options = login
-            .options()
-            .name("oncewire standby")
-            .retry_on_initial_connect()
-            .reconnect_delay_callback(|attempts| STANDBY_RETRY_PAUSE * u32::from(attempts > 1));
-        // `connect` retries in the background, so it fails only on an invalid setting, which opening the main
-        // connection has already reported.
-        if let Ok(client) = options.connect(address.clone()).await {
-            standbys.push(Standby { address, client });
-        }
-    }
-    standbys
-}
-
 /// Makes one attempt to open the main connection. Returns it with the login that worked.
 ///
 /// A NATS server with TLS either sends a plaintext greeting before the TLS handshake, or expects the
@@ -416,13 +401,14 @@ async fn dial(
     login.is_tls_first = settings.requires_tls();
     loop {
         let events = events.clone();
+        // By default, dial the only URL rather than an address of it, which may have left DNS since a move.
         let options = next_server
-            .install(login.options())
+            .install(login.options(), settings.only_server())
             .name("oncewire")
             .reconnect_delay_callback(|attempts| {
                 RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32
             })
-            .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
+            .subscription_capacity(ROUTER_MESSAGES_MAX)
             .event_callback(move |event| {
                 events.report(&event);
                 std::future::ready(())
@@ -471,6 +457,12 @@ impl Events {
             error += &format!(
                 ": allow the NATS user to publish to {prefix}.>, $JS.API.> and _INBOX.>, and to subscribe to \
                  {prefix}.> and _INBOX.>"
+            );
+            self.denial.send_replace(Some(misconfigured(&error)));
+        }
+        if kind.to_ascii_lowercase().contains("maximum subscriptions") {
+            error += &format!(
+                ": raise max_subscriptions of the NATS servers, account and user to at least {SUBSCRIPTIONS_MAX}"
             );
             self.denial.send_replace(Some(misconfigured(&error)));
         }

@@ -73,6 +73,14 @@ impl Login {
         if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
             options = options.add_client_certificate(certificate, key);
         }
+        if let Some(url) = self.settings.only_server() {
+            // A server that is dialed by its address must still have a certificate for the URL's host.
+            options = options.tls_server_name(url.host());
+            if !self.settings.requires_tls() {
+                // Otherwise, the name alone would make TLS mandatory.
+                options = options.tls_optional();
+            }
+        }
         if self.is_tls_first {
             options.tls_first()
         } else {

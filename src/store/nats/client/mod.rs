@@ -6,5 +6,7 @@ pub mod failover;
 pub mod login;
 pub mod monitor;
 pub mod payload_limit;
+pub mod router;
 pub mod space;
+pub mod standby;
 pub mod stream;

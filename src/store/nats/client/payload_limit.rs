@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::api::query;
 use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::router::Requester;
 use crate::telemetry::LogThrottle;
 
 /// The interval between two checks of the limit.
@@ -61,9 +62,10 @@ async fn run(connection: Weak<Connection>) {
 async fn current_limit(connection: &Connection) -> Option<usize> {
     let options = connection.login.options().name("oncewire limit check");
     let client = options.connect(&connection.settings.urls).await.ok()?;
+    let requester = Requester::start(client).await.ok()?;
     // The NATS account may have a lower limit than the server. NATS sends the account's limit after the
     // login, but before any response. So send an arbitrary request: once it is answered, the client knows the
     // limit.
-    query::<IgnoredAny>(&client, "$JS.API.INFO".to_owned(), REQUEST_TIMEOUT).await?;
-    Some(client.max_payload())
+    query::<IgnoredAny>(&requester, "$JS.API.INFO".to_owned(), REQUEST_TIMEOUT).await?;
+    Some(requester.client.max_payload())
 }

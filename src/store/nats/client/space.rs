@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_nats::Client;
 use async_nats::connection::State as ConnectionState;
 use async_nats::jetstream::account::{Account, Limits};
 use futures_util::future::{join_all, join3};
@@ -26,6 +25,7 @@ use tokio::time::timeout;
 
 use super::api::query;
 use super::monitor::Monitor;
+use super::router::Requester;
 use crate::store::error::{Result, definite};
 use crate::store::nats::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
@@ -88,7 +88,7 @@ pub struct StreamBudget {
 
 /// One gateway's estimate of the free space in NATS.
 pub struct SpaceTracker {
-    client: Client,
+    requester: Requester,
     monitor: Monitor,
     monitor_urls: Vec<String>,
     replicas: u8,
@@ -155,9 +155,9 @@ pub struct Claim<'a> {
 }
 
 impl SpaceTracker {
-    pub fn new(client: Client, monitor: Monitor, settings: &NatsSettings) -> Self {
+    pub fn new(requester: Requester, monitor: Monitor, settings: &NatsSettings) -> Self {
         Self {
-            client,
+            requester,
             monitor,
             monitor_urls: settings.monitor_urls.clone(),
             replicas: settings.replicas,
@@ -185,7 +185,7 @@ impl SpaceTracker {
         let checkpoints = async {
             let subject = format!("$JS.API.STREAM.INFO.{}", self.checkpoint_stream);
             if self.stream_budget().is_some()
-                && let Some(info) = query::<Value>(&self.client, subject, MEASURE_TIMEOUT).await
+                && let Some(info) = query::<Value>(&self.requester, subject, MEASURE_TIMEOUT).await
             {
                 let usage = info["state"]["bytes"]
                     .as_u64()
@@ -215,7 +215,7 @@ impl SpaceTracker {
     /// Asks NATS for the account's limits, and waits for the response or its timeout.
     pub async fn measure_account(&self) {
         if let Some(account) =
-            query::<Account>(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await
+            query::<Account>(&self.requester, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await
         {
             self.record(Scope::Account, account_usage(&account, self.replicas));
             let tier = account.tiers.get(&format!("R{}", self.replicas));
@@ -365,7 +365,7 @@ impl SpaceTracker {
     /// * Otherwise, if NATS rejected the latest write for lack of space, advice to raise the limits.
     /// * `None` if neither holds, or while the gateway is disconnected from NATS.
     fn exhaustion_reason(&self) -> Option<String> {
-        if self.client.connection_state() != ConnectionState::Connected {
+        if self.requester.client.connection_state() != ConnectionState::Connected {
             return None;
         }
         let state = self.state.lock();

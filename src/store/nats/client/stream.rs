@@ -9,11 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::stream::{ClusterInfo, Config, PeerInfo, RawMessageBuilder};
-use async_nats::{Message, StatusCode, Subscriber, header};
+use async_nats::{Message, StatusCode, header};
 
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt, select_all};
-use futures_util::stream::{StreamExt, iter};
 use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -23,7 +22,8 @@ use time::format_description::well_known::Rfc3339;
 use tokio::time::{sleep, timeout};
 
 use super::api::ApiError;
-use super::connection::{Connection, REQUEST_TIMEOUT, SUBSCRIPTION_MESSAGES_MAX};
+use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::router::{ROUTE_MESSAGES_MAX, Route};
 use crate::store::error::Result;
 use crate::store::nats::errors::transient;
 
@@ -357,9 +357,8 @@ impl Stream {
         from: u64,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>> {
-        // The responses arrive on a NATS subscription that buffers at most `SUBSCRIPTION_MESSAGES_MAX`
-        // messages. Leave space in it for the status message that marks their end.
-        let batch = SUBSCRIPTION_MESSAGES_MAX - 1;
+        // Leave space in the route of the responses for the status message that marks their end.
+        let batch = ROUTE_MESSAGES_MAX - 1;
         let body =
             json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let attempts = READ_ATTEMPT_DELAYS.map(|delay| Box::pin(self.query_replica(delay, &body)));
@@ -368,37 +367,34 @@ impl Stream {
         else {
             return Ok(Vec::new());
         };
-        let (first_response, subscription) = first_response?;
-        let mut responses = iter(first_response).chain(subscription);
+        let (mut next, mut responses) = first_response?;
         let mut messages = Vec::new();
-        while let Ok(Some(response)) = timeout(REQUEST_TIMEOUT, responses.next()).await
+        while let Some(response) = next
             && response
                 .status
                 .is_none_or(|status| status == StatusCode::OK)
         {
             messages.extend(StoredMessage::from_message(response));
+            next = timeout(REQUEST_TIMEOUT, responses.next())
+                .await
+                .unwrap_or_default();
         }
         Ok(messages)
     }
 
-    /// Sends a direct read after a delay. Returns its first response, and the subscription on which the
+    /// Sends a direct read after a delay. Returns its first response, and the route on which the
     /// remaining responses arrive.
     async fn query_replica(
         &self,
         delay: Duration,
         body: &Value,
-    ) -> Result<(Option<Message>, Subscriber)> {
+    ) -> Result<(Option<Message>, Route)> {
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        let client = &self.connection.client;
         let subject = format!("$JS.API.DIRECT.GET.{}", self.name);
-        let inbox = client.new_inbox();
-        let mut responses = self.connection.subscribe(inbox.clone()).await?;
-        client
-            .publish_with_reply(subject, inbox, body.to_string().into())
-            .await
-            .map_err(transient)?;
+        let requester = &self.connection.requester;
+        let mut responses = requester.send(subject, body.to_string().into()).await?;
         Ok((responses.next().await, responses))
     }
 

@@ -16,8 +16,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_nats::Subscriber;
-use futures_util::{FutureExt, StreamExt};
 use oncewire_protocol::log::{Offset, Record};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -26,7 +24,8 @@ use tokio::time::sleep;
 use super::record_batch::{BatchHeader, RecordBatch, offset_of};
 use super::source::LogSource;
 use crate::store::error::{Result, definite};
-use crate::store::nats::client::connection::{Connection, RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
+use crate::store::nats::client::connection::{Connection, RETRY_PAUSE};
+use crate::store::nats::client::router::Route;
 use crate::store::nats::client::space::Priority;
 use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, StreamInfo};
 use crate::store::nats::errors::{history_lost, transient};
@@ -175,7 +174,7 @@ impl Fetcher {
 
     /// Follows the stream until the log is closed or fails. `subscription` receives the republished messages.
     /// Returns the error to pass to [`Fetcher::fail`].
-    pub async fn run(&self, subscription: Subscriber) -> StoreError {
+    pub async fn run(&self, subscription: Route) -> StoreError {
         let Err(error) = tokio::select! {
             result = self.follow(subscription) => result,
             result = self.monitor() => result,
@@ -330,7 +329,7 @@ impl Fetcher {
     }
 
     /// Accepts republished messages, and reads from the stream after a gap, a silence or a reconnect.
-    async fn follow(&self, mut subscription: Subscriber) -> Result<Infallible> {
+    async fn follow(&self, mut subscription: Route) -> Result<Infallible> {
         let connection = &self.source.stream.connection;
         let mut state_changes = connection.state_changes.clone();
         let mut poll_interval = POLL_INTERVAL_MIN;
@@ -364,7 +363,7 @@ impl Fetcher {
     }
 
     /// Reads from the stream at least once, and continues up to the highest sequence known to be stored.
-    async fn catch_up(&self, subscription: &mut Subscriber) -> Result<()> {
+    async fn catch_up(&self, subscription: &mut Route) -> Result<()> {
         self.verify(subscription).await?;
         let (last_sequence, last_bytes, known_sequence) = {
             let state = self.state.lock();
@@ -398,7 +397,7 @@ impl Fetcher {
     /// Verifies the stream, unless it is verified already: checks that the leader has the same message as the
     /// last one that the fetcher accepted. Fails with `HistoryLost` if the leader has another message at that
     /// sequence, and with a transient error if the leader's stream ends before it.
-    async fn verify(&self, subscription: &mut Subscriber) -> Result<()> {
+    async fn verify(&self, subscription: &mut Route) -> Result<()> {
         let LogSource {
             stream, subject, ..
         } = &self.source;
@@ -407,11 +406,8 @@ impl Fetcher {
             state if state.verified_connect_count == connect_count => return Ok(()),
             state => (state.last_sequence, state.last_message),
         };
-        // Discard the messages queued in the subscription, which may predate a rollback. `unconstrained`
-        // keeps Tokio's cooperative budget from cutting this short.
-        for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
-            tokio::task::unconstrained(subscription.next()).now_or_never();
-        }
+        // The queued messages may predate a rollback.
+        subscription.clear().await;
         if let Some((header, _)) = last_message {
             let too_short_error = || {
                 transient(format!(

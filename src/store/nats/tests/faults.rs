@@ -4,6 +4,8 @@ use async_nats::{HeaderMap, header};
 use oncewire_proxy::{Action, Direction, Proxy};
 
 use super::*;
+use crate::store::nats::client::router::Router;
+use crate::store::nats::client::standby::FAKE_DNS;
 use crate::store::nats::client::stream::StreamInfo;
 use crate::store::nats::layout::live_subject;
 
@@ -100,7 +102,7 @@ async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
     // More messages than one read returns.
-    let count = client::connection::SUBSCRIPTION_MESSAGES_MAX as u64 + 10;
+    let count = client::router::ROUTE_MESSAGES_MAX as u64 + 10;
     for n in 0..count {
         writer.append(records(n..n + 1)).await.unwrap();
     }
@@ -339,6 +341,71 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
             .pop()
     });
     assert_eq!(read.await.sequence, 1);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn each_address_of_the_only_url_is_a_server_to_move_to() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = directory.path().join("certificate");
+    let key = directory.path().join("key");
+    // The certificate is not valid for the addresses.
+    let certificate = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    std::fs::write(&authority, certificate.cert.pem()).unwrap();
+    std::fs::write(&key, certificate.signing_key.serialize_pem()).unwrap();
+    let tls = format!("tls {{ cert_file: {authority:?}, key_file: {key:?}, timeout: 180 }}");
+    let mut nats = Nats::start_with(3, &tls).unwrap();
+    // The NATS client's own lookup always leads to server 0.
+    let url = format!("tls://localhost:{}", nats.address(0).port());
+    let settings = NatsSettings {
+        urls: vec![url.clone()],
+        tls_ca: Some(authority),
+        ..settings(&nats)
+    };
+    let log = connect_log_with(settings, QUICK_RESEND_TIMEOUTS).await;
+    let answer_probes = async |nats: &Nats, index, is_expected| {
+        let has_standby = || {
+            let page = nats.monitor_page(index, "connz?subs=1").ok()?;
+            (page.contains("ow.node.any") == is_expected).then_some(())
+        };
+        eventually(async || has_standby()).await;
+    };
+
+    let addresses = Vec::from_iter((0..3).map(|index| nats.address(index)));
+    FAKE_DNS.lock().insert(url.clone(), addresses.clone());
+    answer_probes(&nats, 1, true).await;
+    answer_probes(&nats, 2, true).await;
+    FAKE_DNS.lock().insert(url, addresses[..2].to_vec());
+    answer_probes(&nats, 2, false).await;
+
+    nats.cut_routes(0).unwrap();
+    let is_cut_off = |page: &String| page.contains("\"num_routes\": 0");
+    eventually(async || nats.monitor_page(0, "routez").ok().filter(is_cut_off)).await;
+    eventually(async || log.append(records(0..1)).await.ok()).await;
+    let server = log.fetcher.connection().client.server_info();
+    assert_eq!(server.server_name, "n1");
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn routes_of_one_subject_are_independent_and_a_full_one_holds_up_no_other() {
+    let nats = Nats::start(1).unwrap();
+    let client = async_nats::connect(nats.urls()).await.unwrap();
+    let router = Router::start(&client, "t.*".to_owned()).await.unwrap();
+    let mut first = router.route("t.busy".to_owned());
+    let mut second = router.route("t.busy".to_owned());
+    let mut quiet = router.route("t.quiet".to_owned());
+    for _ in 0..=client::router::ROUTE_MESSAGES_MAX {
+        client.publish("t.busy", "old".into()).await.unwrap();
+    }
+    client.publish("t.quiet", "other".into()).await.unwrap();
+    assert_eq!(quiet.next().await.unwrap().payload, "other");
+    assert_eq!(second.next().await.unwrap().payload, "old");
+
+    drop(second);
+    first.clear().await;
+    client.publish("t.busy", "new".into()).await.unwrap();
+    assert_eq!(first.next().await.unwrap().payload, "new");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::fs;
 use time::OffsetDateTime;
 
 use super::*;
+use crate::store::nats::client::connection::SUBSCRIPTIONS_MAX;
 
 async fn expect_misconfigured(settings: NatsSettings, advice: &str) {
     let opened = async {
@@ -237,6 +238,41 @@ async fn the_storage_limit_of_the_account_is_measured() {
             .await
     })
     .await;
+}
+
+fn start_with_max_subscriptions(limit: usize) -> Nats {
+    let account = format!(
+        "jetstream: enabled, limits {{ max_subscriptions: {limit} }}, users: [{{ user: ann }}]"
+    );
+    let accounts = format!("accounts {{ A {{ {account} }} }}\nno_auth_user: ann");
+    Nats::start_with(1, &accounts).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn more_hubs_need_no_more_nats_subscriptions() {
+    let nats = start_with_max_subscriptions(SUBSCRIPTIONS_MAX);
+    let store = connect(settings(&nats)).await;
+    for n in 0..12 {
+        let hub = HubName::new(&format!("h{n}")).unwrap();
+        let log = store.open_log(hub).await.unwrap();
+        log.append(records(0..1)).await.unwrap();
+        let source = &log.fetcher.source;
+        let read = async || source.stream.read_direct(&source.subject, 1, 1000).await;
+        eventually(async || read().await.ok()?.pop()).await;
+    }
+    let probe = store.cluster.send_probe(None).await;
+    assert_ne!(probe, ProbeResult::NoResponders);
+    assert!(!nats.log(0).contains("maximum subscriptions"));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_start_with_too_few_nats_subscriptions_names_the_limit() {
+    for limit in [1, SUBSCRIPTIONS_MAX - 1] {
+        let nats = start_with_max_subscriptions(limit);
+        expect_misconfigured(settings(&nats), "raise max_subscriptions").await;
+    }
 }
 
 #[tokio::test]
