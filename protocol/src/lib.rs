@@ -71,7 +71,8 @@
 //! the applied state plus the session's own pending records. A record that is in the log always takes effect,
 //! except that the fold ignores it in these cases:
 //!
-//! * Its key or its message id has been used, or its request is too old for the hub to tell (R8).
+//! * Its key or its message id has been used, or its request is too old for the hub to tell (R8). A transaction
+//!   takes effect without the messages that repeat a message id, unless one has other content.
 //! * It presents a producer epoch that is not the current one.
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
@@ -136,9 +137,12 @@
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a principal: the session's user, or else the client's address. Above the budget, the
-//! principal that uses the most is refused and evicted first, across all hubs. Hub-wide state and the history
-//! of groups have shares on top of the budget, so they never cause an eviction. A share is a separate
-//! allowance of memory for one kind of state.
+//! principal that uses the most is refused and evicted first, across all hubs. Hub-wide state, notifications
+//! and the history of groups have pools on top of the budget, so they never cause an eviction.
+//!
+//! Each entry of a shared, bounded pool is charged to the hub and principal that caused it, until it is
+//! released. When the pool is full, its largest holder waits, is refused, or loses its own entries
+//! ([`session::Pool`]). The fold ranks the holders of message ids and history within the hub, from the log alone.
 //!
 //! A session whose `Ended` record cannot be appended is doomed. Its socket is closed, and the append is
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),

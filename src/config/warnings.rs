@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use oncewire_protocol::hub::MESSAGE_ID_BYTES;
+use oncewire_protocol::log::MessageIdRules;
 use oncewire_protocol::session::MemoryBudget;
 
 use super::keys::hub_key;
@@ -60,9 +61,9 @@ pub enum ConfigWarning {
          {bytes_max}: lower it, or raise message_memory_bytes_max"
     )]
     MessageIdMemory {
-        /// The memory that the ids need if each hub remembers its maximum number, in bytes. All hubs that use
-        /// the top-level settings are counted as a single hub, because it is unknown how many of them will be
-        /// created.
+        /// The memory that the ids need if each hub with a raised limit reaches it, in bytes. All hubs that
+        /// use the top-level settings are counted as a single hub, because it is unknown how many of them
+        /// will be created.
         needed_bytes: usize,
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
@@ -181,16 +182,20 @@ impl Config {
     }
 
     /// Returns a warning if the hubs may remember more message ids than fit in the memory allowed for them.
+    /// Only raised limits count, because every hub has the default limit, whether or not it uses ids.
     fn message_id_memory_warning(&self) -> Option<ConfigWarning> {
-        let limits = self
-            .distinct_rules()
-            .into_iter()
-            .filter_map(|(_, rules)| rules.message_ids);
-        let ids: usize = limits.map(|ids| ids.messages_max as usize).sum();
-        let needed_bytes = ids.saturating_mul(MESSAGE_ID_BYTES);
+        let mut id_count: usize = 0;
+        for (_, rules) in self.distinct_rules() {
+            if let Some(ids) = rules.message_ids
+                && ids.messages_max > MessageIdRules::default().messages_max
+            {
+                id_count += ids.messages_max as usize;
+            }
+        }
+        let needed_bytes = id_count.saturating_mul(MESSAGE_ID_BYTES);
         let budget =
             MemoryBudget::new(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX));
-        let bytes_max = budget.message_id_bytes_max();
+        let bytes_max = budget.hub_state().capacity();
         (needed_bytes > bytes_max).then_some(ConfigWarning::MessageIdMemory {
             needed_bytes,
             bytes_max,

@@ -49,8 +49,8 @@ use axum::http::header::CONNECTION;
 use axum::middleware::map_response;
 use axum::response::Response;
 use futures_util::future::join_all;
+use oncewire_protocol::session;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -108,8 +108,8 @@ struct Shared {
     admission: Arc<Admission>,
     /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
     /// `connect` event handler accepts a session that then fails to open, the application is told so with
-    /// such an event. Without a free permit, the event is dropped.
-    disconnect_event_permits: Arc<Semaphore>,
+    /// such an event. An event that the pool refuses is dropped.
+    disconnect_events: Arc<session::Pool>,
     /// The open sockets, so that they can be counted, limited and closed.
     sockets: Arc<SocketRegistry>,
     /// Accounts for the memory of client messages that have arrived only in part.
@@ -137,7 +137,7 @@ impl Shared {
             admission,
             sockets,
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
-            disconnect_event_permits: Arc::new(Semaphore::new(DISCONNECT_EVENTS_MAX)),
+            disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
             refusals: RefusalReporter::new(counters),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
@@ -245,7 +245,7 @@ pub async fn serve_admin(
     let timeout = config.request_timeout();
     let router = routes::with_limits(
         router,
-        || ADMIN_CONNECTIONS_MAX,
+        ADMIN_CONNECTIONS_MAX,
         timeout,
         RequestAbort::Admin,
         &counters,

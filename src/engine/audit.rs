@@ -193,15 +193,15 @@ impl Engine {
         let mut was_overfull = false;
         loop {
             sleep(CHECK_INTERVAL).await;
-            let budget = self.memory_budget();
-            let bytes = budget.hub_state_bytes();
-            let bytes_max = budget.hub_state_bytes_max();
+            let pool = self.memory_budget().hub_state();
+            let bytes = pool.used();
+            let bytes_max = pool.capacity();
             let is_overfull = bytes > bytes_max;
             if is_overfull && !was_overfull {
                 tracing::warn!(
                     bytes,
                     bytes_max,
-                    "hub state, such as message ids, exceeds its share of the memory: raise \
+                    "hub state, such as message ids, exceeds its pool of memory: raise \
                      message_memory_bytes_max, and give all gateways the same value"
                 );
             }

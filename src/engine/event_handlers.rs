@@ -2,7 +2,8 @@
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
-use oncewire_protocol::log::{Disconnected, HandlerState, PresenceNotification};
+use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
@@ -44,6 +45,12 @@ pub trait EventHandlers: Send + Sync + 'static {
         hub: &HubName,
         event: PresenceNotification,
     ) -> BoxFuture<'static, bool>;
+}
+
+/// Returns the account that pays for the events of a session.
+pub fn account_of(hub: &HubName, subject: &EventSubject) -> Account {
+    let identity = &subject.identity;
+    Account::of(hub, identity.user_id.as_ref(), &identity.connection_id)
 }
 
 /// The `connect` event of a client that requests a new session. Its access token, if it has one, has been

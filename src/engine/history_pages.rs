@@ -49,7 +49,7 @@ impl Engine {
             };
             let permit = match &permit {
                 Some(permit) => permit,
-                None => permit.insert(self.0.scanner.acquire().await),
+                None => permit.insert(hub.0.scanner.acquire().await),
             };
             match permit
                 .scan(&hub.0.log, from, |offset, record| {
@@ -60,7 +60,7 @@ impl Engine {
                 Ok(()) => {}
                 Err(ScanError::Trimmed { first }) => reader.on_trimmed(first),
                 Err(error) => {
-                    self.0.scanner.report(&error);
+                    hub.0.scanner.report(&error);
                     return Err(ReadHistoryError::Unavailable);
                 }
             }

@@ -47,7 +47,7 @@ pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{
-    ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,
+    ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers, account_of,
 };
 pub use fatal::FatalError;
 pub use handle::{AttachedSocket, CommandTarget, HubHandle, ScanThrottle};
@@ -79,7 +79,7 @@ use std::time::Duration;
 
 use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::log::{BootId, Time};
-use oncewire_protocol::session::{MemoryBudget, OutboxLimits, is_within_group_limits};
+use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
 
@@ -130,10 +130,14 @@ pub(crate) struct EngineState {
     /// measure it, so using the latest value instead would make the rules change back and forth.
     store_capacity_bytes: AtomicU64,
     /// Runs the scans that requests ask for.
-    scanner: Arc<Scanner>,
-    /// Runs the scans that hubs ask for, to feed workers and to fill pages. It has its own permits, so that
+    scanner: Scanner,
+    /// Runs the scans that hubs ask for, to feed workers and to fill pages. It has its own pool, so that
     /// neither kind waits for the other.
-    hub_scanner: Arc<Scanner>,
+    hub_scanner: Scanner,
+    /// The bytes of the backlogs of the open hubs whose logs are persistent.
+    stored_backlogs: Arc<Pool>,
+    /// The same for the hubs whose logs are in memory.
+    memory_backlogs: Arc<Pool>,
     pulls: Pulls,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
@@ -213,8 +217,10 @@ impl Engine {
             hub_retention: options.hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
-            scanner: Arc::new(Scanner::new(options.counters.metrics.page_reads.clone())),
-            hub_scanner: Arc::new(Scanner::new(options.counters.metrics.page_reads.clone())),
+            scanner: Scanner::new(options.counters.metrics.page_reads.clone()),
+            hub_scanner: Scanner::new(options.counters.metrics.page_reads.clone()),
+            stored_backlogs: Pool::new(usize::MAX),
+            memory_backlogs: Pool::new(usize::MAX),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::hub::{Hub, RulesStatus, WantedRules};
-use oncewire_protocol::log::{Body, MessageRecord, Rules};
+use oncewire_protocol::log::{Body, MESSAGE_ID_KEY, MessageRecord, Rules, Sent};
 use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -180,16 +180,23 @@ impl Engine {
     ///   or is shutting down.
     async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
         loop {
-            let status = hub.rules_status().await?;
+            let inspect = |hub: &Hub| (hub.rules_status(), hub.message_id_count());
+            let (status, id_count) = hub.query(inspect).await?;
+            // A new hub has the default rules, which keep message ids. Until it has an id, it can lose nothing.
+            let is_blank = status.configured_offset.is_none() && id_count == 0;
             let config = self.0.current_config.get();
             let log_bytes_max = hub.0.log.bytes_max();
-            let known = self.wanted_rules(&config, name, log_bytes_max);
+            let mut known = self.wanted_rules(&config, name, log_bytes_max);
+            if let Some(known) = &mut known {
+                known.may_delete |= is_blank;
+            }
             self.report_rules(name, &status.rules, log_bytes_max, known.as_ref());
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
-            let wanted = known
+            let mut wanted = known
                 .clone()
                 .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
+            wanted.may_delete |= is_blank;
             match status.next_action(&wanted) {
                 None => {
                     let is_ready = !status.awaits_first_rules();
@@ -200,7 +207,7 @@ impl Engine {
                 }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
-                    if status.rules.loses_data_to(&wanted.rules) {
+                    if !is_blank && status.rules.loses_data_to(&wanted.rules) {
                         let data = deleted_data(&status.rules, &wanted.rules);
                         tracing::warn!(hub = %name, "the new rules delete {data}; only `oncewire dev` does that unasked");
                     }
@@ -372,18 +379,14 @@ impl Engine {
         match action {
             Action::Append(Body::Producer(producer)) => !producer.is_removed,
             Action::Append(Body::Message(MessageRecord::Sent(sent))) => {
-                let rules = rules();
-                let id = rules
-                    .message_id_key()
-                    .and_then(|key| sent.metadata.get_ignoring_case(key));
-                id.is_some_and(|id| !id.is_empty()) || rules.keeps(sent)
+                is_remembered(sent, &rules())
             }
             Action::Append(Body::Message(MessageRecord::Transaction(transaction))) => {
                 let rules = rules();
                 transaction
                     .items
                     .iter()
-                    .any(|item| rules.keeps(&item.message))
+                    .any(|item| is_remembered(&item.message, &rules))
             }
             Action::Append(_) | Action::Add { .. } | Action::Close { .. } => false,
         }
@@ -395,6 +398,18 @@ impl HubHandle {
     async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
         self.query(Hub::rules_status).await
     }
+}
+
+/// Returns true if a hub with these rules keeps the message or its id.
+fn is_remembered(sent: &Sent, rules: &Rules) -> bool {
+    let has_value = |key: &str| {
+        let value = sent.metadata.get_ignoring_case(key);
+        value.is_some_and(|value| !value.is_empty())
+    };
+    let has_id = rules
+        .message_id_key()
+        .is_some_and(|key| has_value(key) || has_value(MESSAGE_ID_KEY));
+    has_id || rules.keeps(sent)
 }
 
 /// Names the kinds of data that a change of rules deletes, as in `message ids and history`.
@@ -417,7 +432,9 @@ fn deleted_data(old: &Rules, new: &Rules) -> String {
 fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> Option<String> {
     let mut deletions = Vec::new();
     if old.loses_message_ids_to(new) {
-        let which = if old.message_id_key() == new.message_id_key() {
+        let keeps_key =
+            [new.message_id_key(), Some(MESSAGE_ID_KEY)].contains(&old.message_id_key());
+        let which = if keeps_key && new.message_ids.is_some() {
             "the message ids beyond the new limits"
         } else {
             "all message ids"

@@ -2,22 +2,25 @@
 //! outside the hub's task, so that it does not delay the hub (R15). An error fails only that scan, whereas a
 //! hub that can't read its log ends the process.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::StreamExt;
 use oncewire_protocol::hub::{BacklogRead, Source};
 use oncewire_protocol::log::{Offset, PageId, Record};
+use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_protocol::wire::HubName;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::store::{LogReader, StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-/// The maximum number of scans that one scanner runs at the same time. Further scans wait in order.
-pub(super) const GATEWAY_SCANS_MAX: usize = 4;
-/// The timeout of one read from a log. Without it, scans of a log that does not respond could reach
-/// `GATEWAY_SCANS_MAX` and block the scans of all other hubs.
+/// The capacity of a pool of running scans. A scan that the pool refuses waits.
+const GATEWAY_SCANS_MAX: usize = 4;
+/// The timeout of one read from a log. Without it, scans of a log that does not respond would hold their
+/// permits forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason why a scan of a log or of a backlog has ended early.
@@ -37,9 +40,19 @@ pub enum ScanError {
     NoResponse,
 }
 
-/// Runs one kind of scan for all hubs.
+/// Runs one kind of scan for one hub.
 pub(super) struct Scanner {
-    permits: Semaphore,
+    shared: Arc<Shared>,
+    account: Account,
+    /// Orders the hub's waiting scans. Only the first asks the pool, so a long queue gives a hub no advantage.
+    queue: Mutex<()>,
+}
+
+/// What the scanners of all hubs share.
+struct Shared {
+    scans: Arc<Pool>,
+    /// Notified when a permit is dropped.
+    released: Notify,
     failure_throttle: LogThrottle,
     page_reads: Counter,
 }
@@ -47,24 +60,45 @@ pub(super) struct Scanner {
 /// A permit to run any number of scans, one at a time. It counts against `GATEWAY_SCANS_MAX` until it is
 /// dropped.
 pub(super) struct ScanPermit<'a> {
-    _permit: Option<SemaphorePermit<'a>>,
+    charge: Charge,
+    released: &'a Notify,
 }
 
 impl Scanner {
+    /// Creates a scanner with a new pool, for no particular hub.
     pub(super) fn new(page_reads: Counter) -> Self {
-        let failure_throttle = LogThrottle::new("old records of a log could not be read", "");
-        Self {
-            permits: Semaphore::new(GATEWAY_SCANS_MAX),
-            failure_throttle,
+        let shared = Shared {
+            scans: Pool::new(GATEWAY_SCANS_MAX),
+            released: Notify::new(),
+            failure_throttle: LogThrottle::new("old records of a log could not be read", ""),
             page_reads,
+        };
+        Self {
+            shared: Arc::new(shared),
+            account: Account::application(HubId::default()),
+            queue: Mutex::default(),
         }
     }
 
-    /// Waits until fewer than `GATEWAY_SCANS_MAX` permits are in use.
+    /// Creates a scanner that charges its scans to `hub`, in the same pool.
+    pub(super) fn for_hub(&self, hub: &HubName) -> Arc<Self> {
+        Arc::new(Self {
+            shared: Arc::clone(&self.shared),
+            account: Account::application(HubId::of(hub)),
+            queue: Mutex::default(),
+        })
+    }
+
+    /// Waits until the pool admits another scan of the hub.
     pub(super) async fn acquire(&self) -> ScanPermit<'_> {
-        // This can't fail, because the semaphore is never closed.
-        ScanPermit {
-            _permit: self.permits.acquire().await.ok(),
+        let _first_in_queue = self.queue.lock().await;
+        let released = &self.shared.released;
+        loop {
+            let next_release = released.notified();
+            if let Some(charge) = self.shared.scans.try_charge(self.account, 1) {
+                return ScanPermit { charge, released };
+            }
+            next_release.await;
         }
     }
 
@@ -79,7 +113,7 @@ impl Scanner {
         while let Some(source) = read.next_source() {
             let outcome = match source {
                 Source::Page(id) => {
-                    self.page_reads.inc();
+                    self.shared.page_reads.inc();
                     read_page(log, id, read).await
                 }
                 Source::Log(from) => {
@@ -107,7 +141,7 @@ impl Scanner {
 
     /// Logs a failed scan, unless others have failed recently.
     pub(super) fn report(&self, error: &ScanError) {
-        if self.failure_throttle.should_log(Instant::now()) {
+        if self.shared.failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%error, "old records of a log could not be read");
         }
     }
@@ -142,6 +176,13 @@ impl ScanPermit<'_> {
     }
 }
 
+impl Drop for ScanPermit<'_> {
+    fn drop(&mut self) {
+        self.charge.set(0);
+        self.released.notify_waiters();
+    }
+}
+
 async fn read_page(
     log: &dyn LogReader,
     id: PageId,
@@ -152,4 +193,29 @@ async fn read_page(
     };
     read.on_page(page.map_err(ScanError::Store)?.as_deref());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_hub_that_fills_the_pool_of_scans_is_the_only_one_that_waits() {
+        let root = Scanner::new(Counter::default());
+        let [busy, other] = ["busy", "other"].map(|hub| root.for_hub(&HubName::new(hub).unwrap()));
+        let mut permits = Vec::new();
+        for _ in 0..GATEWAY_SCANS_MAX {
+            permits.push(busy.acquire().now_or_never().unwrap());
+        }
+        let mut waiting = pin!(busy.acquire());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(other.acquire().now_or_never().is_some());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        permits.pop();
+        assert!(waiting.now_or_never().is_some());
+    }
 }

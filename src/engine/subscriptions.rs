@@ -4,14 +4,16 @@
 //! still be in flight. So the hub answers only once the log shows whether the pull got messages, and no
 //! message is leased to a pull that got an empty answer.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{CommandId, Hub, Input, PullRequest, SubscriptionStatus};
 use oncewire_protocol::log::{LogEpoch, ProducerEpoch, SubscriptionError, Time};
+use oncewire_protocol::session::Pool;
 use oncewire_protocol::wire::{HubName, Message, SubscriptionName, WorkerName};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::task::{HubMessage, Inbox, send_from_drop};
@@ -22,7 +24,7 @@ use crate::store::Log;
 /// The reason why a pull failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PullError {
-    /// The gateway has reached its limit on pulls in progress. The value is that limit.
+    /// The pool of pulls in progress is full, and refuses the hub. The value is its capacity.
     #[error("the limit of {0} pulls is reached")]
     TooMany(usize),
     /// The subscription does not exist or has too many workers, the producer epoch is not current, the hub is
@@ -33,20 +35,17 @@ pub enum PullError {
 
 /// The pulls in progress, across all hubs.
 pub(super) struct Pulls {
-    /// The maximum number of pulls in progress. It is half of `http_connections_max`, so that connections
-    /// remain for settlements and other requests.
-    count_max: usize,
-    permits: Semaphore,
+    /// Its capacity is half of `http_connections_max`, so that connections remain for settlements and other
+    /// requests.
+    pool: Arc<Pool>,
     /// Cancelled when the gateway starts to drain.
     drain_token: CancellationToken,
 }
 
 impl Pulls {
     pub(super) fn new(config: &Config) -> Self {
-        let count_max = (config.http_connections_max / 2).max(1);
         Self {
-            count_max,
-            permits: Semaphore::new(count_max),
+            pool: Pool::new((config.http_connections_max / 2).max(1)),
             drain_token: CancellationToken::new(),
         }
     }
@@ -75,17 +74,13 @@ impl Engine {
         worker: Option<WorkerName>,
         producer: Option<ProducerEpoch>,
     ) -> Result<Vec<(Message, Time)>, PullError> {
-        let Pulls {
-            count_max,
-            permits,
-            drain_token,
-        } = &self.0.pulls;
+        let Pulls { pool, drain_token } = &self.0.pulls;
         if drain_token.is_cancelled() {
             return Err(CommandError::Unavailable.into());
         }
-        let _permit = permits
-            .try_acquire()
-            .map_err(|_| PullError::TooMany(*count_max))?;
+        let _charge = pool
+            .try_charge(hub.0.account, 1)
+            .ok_or(PullError::TooMany(pool.capacity()))?;
         // Check that the subscription exists: first in the records applied so far, and if it is not there,
         // again after catching up with the log. The fold would refuse the pull too, but a worker that
         // misspells the subscription's name would then append a record with each retry.
@@ -153,7 +148,7 @@ impl Engine {
 
     /// Returns the number of pulls in progress.
     pub fn pull_count(&self) -> usize {
-        self.0.pulls.count_max - self.0.pulls.permits.available_permits()
+        self.0.pulls.pool.used()
     }
 
     /// Ends the wait of all pulls and refuses new ones, so that workers move to another gateway.

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
+use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::WebhookConfigError;
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
-use super::memory::EventReservation;
 use super::metrics::CallMetrics;
 use super::request::{Event, EventKind, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
@@ -26,17 +26,14 @@ use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
-/// The maximum number of notifications of one kind in flight to one handler. The kinds are `connected`,
-/// `disconnected`, and presence events (`joined` and `left`). If `SenderContext::requests_max` is
-/// lower, that is the limit for each kind. Notifications have their own limits so that they don't delay
-/// events that clients wait for.
-const NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX: usize = 128;
-/// The maximum number of `connected` notifications that are waiting or in flight for one handler. Further
-/// ones are dropped.
+/// The maximum number of `connected` notifications in flight to one handler. Notifications have their own
+/// limits so that they don't delay events that clients wait for.
+const CONNECTED_IN_FLIGHT_MAX: usize = 128;
+/// The capacity of one handler's pool of `connected` notifications that are waiting or in flight.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
-/// The concurrency permit and memory reservation of an event. Both are released on drop.
-pub(super) type EventPermit = (OwnedSemaphorePermit, EventReservation);
+/// An event's place at its handler, and its memory. Both are released on drop.
+pub(super) type EventPermit = (Charge, Charge);
 
 /// The client for one configured event handler of a hub.
 pub(super) struct Handler {
@@ -54,16 +51,12 @@ pub(super) struct Handler {
     retry_delays: Vec<Duration>,
     /// The timeout for delivering one event, which covers all its attempts.
     timeout: Duration,
-    /// Limits the in-flight events that clients wait for: `connect` and user events.
-    request_permits: Arc<Semaphore>,
-    /// Limits the `connected` notifications that are waiting or in flight.
-    connected_queue_permits: Arc<Semaphore>,
+    /// Counts the in-flight events that clients wait for: `connect` and user events.
+    requests: Arc<Pool>,
+    /// Counts the `connected` notifications that are waiting or in flight.
+    pending_connected: Arc<Pool>,
     /// Limits the `connected` notifications in flight.
     connected_permits: Semaphore,
-    /// Limits the `disconnected` notifications in flight.
-    disconnected_permits: Semaphore,
-    /// Limits the `joined` and `left` notifications in flight.
-    presence_permits: Semaphore,
     /// Limits the warnings about failed events.
     failure_throttle: LogThrottle,
 }
@@ -99,13 +92,13 @@ impl Handler {
             uri: validation_uri.clone(),
             retry_delays: retry_delays.clone(),
             context: Arc::clone(context),
+            account: Account::application(HubId::of(hub)),
         };
         let masked_url = settings.url_template.to_string();
         let failure_throttle = LogThrottle::new(
             "an event handler call failed",
             format!("hub {hub}, handler {masked_url}"),
         );
-        let notifications_max = NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX.min(context.requests_max);
         Ok(Self {
             settings: settings.clone(),
             hub: hub.clone(),
@@ -122,37 +115,40 @@ impl Handler {
                 .then(|| validation.into_validator(hub.clone(), masked_url)),
             retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
-            request_permits: Arc::new(Semaphore::new(context.requests_max)),
-            connected_queue_permits: Arc::new(Semaphore::new(CONNECTED_PENDING_MAX)),
-            connected_permits: Semaphore::new(notifications_max),
-            disconnected_permits: Semaphore::new(notifications_max),
-            presence_permits: Semaphore::new(notifications_max),
+            requests: Pool::new(context.requests_max),
+            pending_connected: Pool::new(CONNECTED_PENDING_MAX),
+            connected_permits: Semaphore::new(CONNECTED_IN_FLIGHT_MAX),
             failure_throttle,
         })
     }
 
-    /// Reserves a concurrency permit and `bytes` of memory for an event that a client waits for, or for a
-    /// `connected` notification. Reports a failure and returns `None` if either is unavailable.
+    /// Charges `account` a place and `bytes` of memory for an event that a client waits for, or for a
+    /// `connected` notification. Reports a failure and returns `None` if either is refused.
     ///
     /// The other notifications reserve nothing, so that a flood of events can't block them by using up the
     /// memory budget. Their memory is still bounded, because the hub limits how many are pending.
-    pub(super) fn try_reserve(&self, kind: EventKind<'_>, bytes: usize) -> Option<EventPermit> {
-        let (permits, busy_reason) = match kind {
+    pub(super) fn try_reserve(
+        &self,
+        kind: EventKind<'_>,
+        account: Account,
+        bytes: usize,
+    ) -> Option<EventPermit> {
+        let (places, busy_reason) = match kind {
             EventKind::System(SystemEvent::Connected) => (
-                &self.connected_queue_permits,
+                &self.pending_connected,
                 "too many connected events are pending",
             ),
             _ => (
-                &self.request_permits,
+                &self.requests,
                 "twice http_connections_max events are in flight",
             ),
         };
-        let reason = match Arc::clone(permits).try_acquire_owned() {
-            Ok(permit) => match self.context.memory.try_reserve_event(bytes) {
-                Some(reservation) => return Some((permit, reservation)),
+        let reason = match places.try_charge(account, 1) {
+            Some(place) => match self.context.memory.try_reserve_event(account, bytes) {
+                Some(memory) => return Some((place, memory)),
                 None => "the memory budget for events is exhausted",
             },
-            Err(_) => busy_reason,
+            None => busy_reason,
         };
         self.report_failure(
             kind.name(),
@@ -184,20 +180,25 @@ impl Handler {
             })
     }
 
-    /// Waits for a concurrency permit, sends a notification, and reports it if it fails. Returns false if it
-    /// failed and a later attempt may succeed. Returns true if it succeeded or failed permanently.
-    ///
-    /// `connected` gets the configured retries. The others get one attempt, because their hub retries them.
-    pub(super) async fn notify(&self, event: &Event<'_>) -> bool {
-        let (permits, retry_delays): (_, &[Duration]) = match event.kind {
-            EventKind::System(SystemEvent::Connected) => {
-                (&self.connected_permits, &self.retry_delays)
-            }
-            EventKind::System(SystemEvent::Disconnected) => (&self.disconnected_permits, &[]),
-            _ => (&self.presence_permits, &[]),
+    /// Waits for a concurrency permit, and sends a `connected` notification with the configured retries. It
+    /// does not wait behind the notifications of a principal that has clearly more of them.
+    pub(super) async fn notify_connected(&self, event: &Event<'_>) {
+        let may_overtake = self.connected_permits.available_permits() == 0
+            && self
+                .pending_connected
+                .admits_within(CONNECTED_IN_FLIGHT_MAX, event.account(), 0);
+        let _permit = if may_overtake {
+            None
+        } else {
+            // The semaphore is never closed.
+            self.connected_permits.acquire().await.ok()
         };
-        // The semaphore is never closed.
-        let _permit = permits.acquire().await;
+        self.notify(event, &self.retry_delays).await;
+    }
+
+    /// Sends a notification, with a retry after each of `retry_delays`, and reports it if it fails. Returns
+    /// false if a later attempt may succeed, and true if it succeeded or failed permanently.
+    pub(super) async fn notify(&self, event: &Event<'_>, retry_delays: &[Duration]) -> bool {
         match self.deliver(event, retry_delays).await {
             Ok(response) if response.status.is_success() => true,
             Ok(response) => {
@@ -303,7 +304,7 @@ impl Handler {
         let outcome = exchange::send(
             &self.client,
             request,
-            self.context.memory.response_reservation(),
+            self.context.memory.response_reservation(event.account()),
         )
         .await;
         let elapsed_ms = started_at.elapsed().as_millis() as u64;

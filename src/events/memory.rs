@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use oncewire_protocol::session::{Account, Charge, Pool};
 
 /// The maximum size of a response body, in bytes. A larger one fails the event.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -28,16 +28,10 @@ const EVENT_OVERHEAD_BYTES: usize = 4 * 1024;
 /// write buffer.
 const COPIES_PER_EVENT: usize = 3;
 
-/// The bytes per semaphore permit. A semaphore takes a number of permits as a `u32`, which is too small to
-/// count single bytes.
-const UNIT_BYTES: usize = 1024;
-
-/// The memory budgets for events and responses.
+/// The memory budgets for events and responses, in bytes.
 pub(super) struct EventMemory {
-    event_budget: Arc<Semaphore>,
-    /// The size of the whole budget for events, in permits of `UNIT_BYTES` each.
-    event_budget_units: u32,
-    response_budget: Arc<Semaphore>,
+    events: Arc<Pool>,
+    responses: Arc<Pool>,
 }
 
 /// The memory budget for responses is exhausted.
@@ -45,127 +39,112 @@ pub(super) struct EventMemory {
 #[error("the memory budget for responses of event handlers is exhausted: the response is dropped")]
 pub(super) struct BudgetExhausted;
 
-/// The memory reservation of an event. It is released on drop.
-pub(super) type EventReservation = OwnedSemaphorePermit;
-
 impl EventMemory {
     /// Derives both budgets from `message_memory_bytes_max`.
     pub(super) fn new(message_memory_bytes_max: u64) -> Self {
-        let units = |bytes: u64| u32::try_from(bytes / UNIT_BYTES as u64).unwrap_or(u32::MAX);
-        let event_budget_units =
-            units((message_memory_bytes_max / EVENT_BUDGET_DIVISOR).max(EVENT_BUDGET_BYTES_MIN));
-        let response_budget_units = units(
-            (message_memory_bytes_max / RESPONSE_BUDGET_DIVISOR).max(RESPONSE_BUDGET_BYTES_MIN),
-        );
-        let semaphore =
-            |units: u32| Arc::new(Semaphore::new((units as usize).min(Semaphore::MAX_PERMITS)));
+        let pool = |divisor: u64, bytes_min: u64| {
+            let bytes = (message_memory_bytes_max / divisor).max(bytes_min);
+            Pool::new(usize::try_from(bytes).unwrap_or(usize::MAX))
+        };
         Self {
-            event_budget: semaphore(event_budget_units),
-            event_budget_units,
-            response_budget: semaphore(response_budget_units),
+            events: pool(EVENT_BUDGET_DIVISOR, EVENT_BUDGET_BYTES_MIN),
+            responses: pool(RESPONSE_BUDGET_DIVISOR, RESPONSE_BUDGET_BYTES_MIN),
         }
     }
 
-    /// Reserves memory for an event of size `bytes`, including its copies and overhead, or returns `None` if
-    /// too little is free. An event whose total exceeds the whole budget reserves all of it, so it is
-    /// admitted only when no other event holds a reservation.
-    pub(super) fn try_reserve_event(&self, bytes: usize) -> Option<EventReservation> {
+    /// Charges `account` for an event of size `bytes`, including its copies and overhead, or returns `None`
+    /// if the pool refuses that. An event costs at most the whole budget, so alone it is always admitted.
+    pub(super) fn try_reserve_event(&self, account: Account, bytes: usize) -> Option<Charge> {
         let total_bytes =
             EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
-        let units = units_of(total_bytes).min(self.event_budget_units);
-        Arc::clone(&self.event_budget)
-            .try_acquire_many_owned(units)
-            .ok()
+        self.events
+            .try_charge(account, total_bytes.min(self.events.capacity()))
     }
 
-    /// Returns an empty reservation for a response.
-    pub(super) fn response_reservation(&self) -> ResponseReservation {
-        ResponseReservation {
-            budget: Arc::clone(&self.response_budget),
-            permit: None,
-        }
+    /// Returns an empty reservation for a response that `account` pays for.
+    pub(super) fn response_reservation(&self, account: Account) -> ResponseReservation {
+        ResponseReservation(self.responses.charge(account, 0))
     }
 }
 
 /// The memory reservation of a response. It is released on drop.
-pub(super) struct ResponseReservation {
-    budget: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
-}
+pub(super) struct ResponseReservation(Charge);
 
 impl ResponseReservation {
     /// Grows the reservation to twice `bytes`, the size of the response so far. Reserves nothing for a
     /// response of up to `SMALL_RESPONSE_BYTES`.
     ///
     /// # Errors
-    /// Fails if too little of the budget is free.
+    /// Fails if the pool refuses that.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
         if bytes <= SMALL_RESPONSE_BYTES {
             return Ok(());
         }
         // A buffer that grows incrementally can have twice the capacity that it needs.
-        let units = units_of(bytes.saturating_mul(2));
-        let held_units = self
-            .permit
-            .as_ref()
-            .map_or(0, OwnedSemaphorePermit::num_permits);
-        let extra_units = units.saturating_sub(u32::try_from(held_units).unwrap_or(u32::MAX));
-        let extra_permit = Arc::clone(&self.budget)
-            .try_acquire_many_owned(extra_units)
-            .map_err(|_| BudgetExhausted)?;
-        match &mut self.permit {
-            Some(permit) => permit.merge(extra_permit),
-            None => self.permit = Some(extra_permit),
+        let extra_bytes = bytes.saturating_mul(2).saturating_sub(self.0.amount());
+        if extra_bytes > 0 && !self.0.try_add(extra_bytes) {
+            return Err(BudgetExhausted);
         }
         Ok(())
     }
 }
 
-/// Returns the number of semaphore permits that cover `bytes`.
-fn units_of(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
-}
-
 /// Returns a reservation for one response from a fresh budget.
 #[cfg(test)]
 pub(super) fn test_reservation() -> ResponseReservation {
-    EventMemory::new(1 << 30).response_reservation()
+    EventMemory::new(1 << 30).response_reservation(tests::account("chat", "ann"))
 }
 
 #[cfg(test)]
 mod tests {
+    use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
+
     use super::*;
 
-    #[test]
-    fn events_stay_within_their_budget_and_release_it() {
-        let memory = EventMemory::new(64 << 20);
-        let reservations: Vec<_> =
-            std::iter::from_fn(|| memory.try_reserve_event(30_000)).collect();
-        let bytes = reservations.len() * (30_000 * COPIES_PER_EVENT + EVENT_OVERHEAD_BYTES);
-        assert!((7 << 20..=8 << 20).contains(&bytes), "{bytes}");
-        drop(reservations);
-        assert!(
-            memory.try_reserve_event(usize::MAX).is_some(),
-            "alone it may be of any size"
-        );
-        assert!(memory.try_reserve_event(30_000).is_some());
+    pub(super) fn account(hub: &str, user: &str) -> Account {
+        let hub = HubName::new(hub).unwrap();
+        Account::of(&hub, Some(&UserId::new(user)), &ConnectionId::new("c"))
     }
 
     #[test]
-    fn responses_stay_within_their_budget_and_small_ones_are_not_charged() {
+    fn events_stay_within_their_budget_and_leave_room_for_bystanders() {
         let memory = EventMemory::new(64 << 20);
-        let mut largest = memory.response_reservation();
+        let ann = account("chat", "ann");
+        let reservations: Vec<_> =
+            std::iter::from_fn(|| memory.try_reserve_event(ann, 30_000)).collect();
+        let bytes = reservations.len() * (30_000 * COPIES_PER_EVENT + EVENT_OVERHEAD_BYTES);
+        assert!((7 << 20..=8 << 20).contains(&bytes), "{bytes}");
+        for bystander in [account("chat", "bob"), account("other", "ann")] {
+            assert!(memory.try_reserve_event(bystander, 30_000).is_some());
+        }
+        drop(reservations);
+        assert!(
+            memory.try_reserve_event(ann, usize::MAX).is_some(),
+            "alone it may be of any size"
+        );
+        assert!(memory.try_reserve_event(ann, 30_000).is_some());
+    }
+
+    #[test]
+    fn responses_stay_within_their_budget_and_leave_room_for_small_ones_and_bystanders() {
+        let memory = EventMemory::new(64 << 20);
+        let ann = account("chat", "ann");
+        let mut largest = memory.response_reservation(ann);
         for bytes in (0..=RESPONSE_BYTES_MAX).step_by(1 << 20) {
             largest.grow_to(bytes).unwrap();
         }
-        let mut second = memory.response_reservation();
+        let mut second = memory.response_reservation(ann);
         second.grow_to(RESPONSE_BYTES_MAX).unwrap();
-        let mut third = memory.response_reservation();
+        let mut third = memory.response_reservation(ann);
         third.grow_to(SMALL_RESPONSE_BYTES).unwrap();
         assert!(matches!(
             third.grow_to(SMALL_RESPONSE_BYTES + 1),
             Err(BudgetExhausted)
         ));
+        for bystander in [account("chat", "bob"), account("other", "ann")] {
+            let mut reservation = memory.response_reservation(bystander);
+            reservation.grow_to(1 << 20).unwrap();
+        }
         drop(largest);
         third.grow_to(RESPONSE_BYTES_MAX).unwrap();
     }

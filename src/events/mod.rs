@@ -35,6 +35,7 @@ use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::log::{Disconnected, EventId, PresenceNotification};
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -223,7 +224,9 @@ impl EventHandlers for Webhooks {
             return ready(Ok(request.into())).boxed();
         };
         let kind = EventKind::System(SystemEvent::Connect);
-        let Some(permit) = handler.try_reserve(kind, request.size_bytes()) else {
+        let user_id = request.user_id.as_ref();
+        let account = Account::of(&request.hub, user_id, &request.connection_id);
+        let Some(permit) = handler.try_reserve(kind, account, request.size_bytes()) else {
             return ready(Err(ConnectError::Busy)).boxed();
         };
         async move {
@@ -238,7 +241,9 @@ impl EventHandlers for Webhooks {
             return;
         };
         let kind = EventKind::System(SystemEvent::Connected);
-        let Some(permit) = handler.try_reserve(kind, connected.subject.size_bytes()) else {
+        let account = engine::account_of(hub, &connected.subject);
+        let Some(permit) = handler.try_reserve(kind, account, connected.subject.size_bytes())
+        else {
             return;
         };
         let hub = hub.clone();
@@ -247,7 +252,7 @@ impl EventHandlers for Webhooks {
             let ConnectedEvent { subject, id, time } = &connected;
             let body = (request::JSON, Bytes::from_static(b"{}"));
             let event = Event::for_session(kind, &hub, subject, (*id, *time), body);
-            handler.notify(&event).await;
+            handler.notify_connected(&event).await;
         });
     }
 
@@ -266,7 +271,9 @@ impl EventHandlers for Webhooks {
             return ready(Err(EventError::NoHandler)).boxed();
         };
         let bytes = event.subject.size_bytes() + event.payload.bytes.len() + event.metadata.bytes();
-        let Some(permit) = handler.try_reserve(EventKind::User(&event.event), bytes) else {
+        let account = engine::account_of(hub, &event.subject);
+        let Some(permit) = handler.try_reserve(EventKind::User(&event.event), account, bytes)
+        else {
             return ready(Err(EventError::Busy)).boxed();
         };
         let hub = hub.clone();
@@ -315,7 +322,7 @@ impl EventHandlers for Webhooks {
             let kind = EventKind::Presence(event.kind);
             let id_and_time = (event.event_id(), event.time);
             let event = Event::for_session(kind, &hub, &event.subject, id_and_time, body);
-            handler.notify(&event).await
+            handler.notify(&event, &[]).await
         }
         .boxed()
     }
@@ -422,7 +429,7 @@ async fn send_disconnected(handler: &Handler, hub: &HubName, disconnected: &Disc
     let kind = EventKind::System(SystemEvent::Disconnected);
     let id_and_time = (disconnected.id(), disconnected.time);
     let event = Event::for_session(kind, hub, &disconnected.subject, id_and_time, body);
-    handler.notify(&event).await
+    handler.notify(&event, &[]).await
 }
 
 /// Returns the content type and the bytes of a JSON object with one field.

@@ -10,6 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use oncewire_protocol::log::{EventId, EventSubject, HandlerState, PresenceKind, Time};
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, EventName, HubName, Metadata, PayloadKind, UserId};
 use time::OffsetDateTime;
 use uuid::Uuid;
@@ -145,6 +146,11 @@ impl<'a> Event<'a> {
             metadata: None,
             body,
         }
+    }
+
+    /// Returns the account that pays for the event and its response.
+    pub(super) fn account(&self) -> Account {
+        Account::of(self.hub, self.user_id, self.connection_id)
     }
 
     /// Returns the headers that describe the event. The caller adds those for authorization, cookies and

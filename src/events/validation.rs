@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -61,6 +62,8 @@ pub(super) struct ValidationRequest {
     pub retry_delays: Vec<Duration>,
     /// Provides this gateway's origin (its public host name), and the memory budget for the response.
     pub context: Arc<SenderContext>,
+    /// The account that pays for the response.
+    pub account: Account,
 }
 
 impl ValidationRequest {
@@ -124,7 +127,7 @@ impl ValidationRequest {
             exchange::send(
                 &self.client,
                 request,
-                self.context.memory.response_reservation(),
+                self.context.memory.response_reservation(self.account),
             )
         };
         let attempts = send_with_retries(&self.retry_delays, send);

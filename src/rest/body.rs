@@ -16,6 +16,7 @@ use encoding_rs::{Encoding, UTF_8};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use mime::Mime;
 use oncewire_protocol::filter::Filter;
+use oncewire_protocol::log::MESSAGE_ID_KEY;
 use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
 use oncewire_protocol::wire::{
     GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind,
@@ -266,8 +267,8 @@ impl MemoryCharge {
 /// Extracts message metadata from the headers that start with `METADATA_PREFIX`. If a header is repeated, the
 /// last one counts. If its value is a comma-separated list, only the last item counts.
 ///
-/// `id_key` is the metadata key that holds the message id, if there is one. Its value is kept whole, commas
-/// included. Otherwise the ids `a,1` and `b,1` would both become `1`, and one message would be dropped as a
+/// `id_key` is the hub's key for message ids, if it has one. Its value and that of `MESSAGE_ID_KEY` are kept
+/// whole. Otherwise the ids `a,1` and `b,1` would both become `1`, and one message would be dropped as a
 /// duplicate of the other.
 pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Metadata, RestError> {
     let invalid = |reason: &str| {
@@ -282,7 +283,8 @@ pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Meta
         let value = value
             .and_then(|value| value.to_str().ok())
             .ok_or_else(|| invalid("a value is not ASCII"))?;
-        let is_id = id_key.is_some_and(|id_key| id_key.eq_ignore_ascii_case(key));
+        let is_id =
+            key == MESSAGE_ID_KEY || id_key.is_some_and(|id_key| id_key.eq_ignore_ascii_case(key));
         let value = if is_id {
             value
         } else {

@@ -225,7 +225,11 @@ impl RestError {
 
     /// Creates the 503 response for a body, filter or page of results that the memory budget has no room for.
     pub(super) fn out_of_memory() -> Self {
-        let message = "The gateway is short of memory.";
+        Self::overloaded("The gateway is short of memory.")
+    }
+
+    /// Creates a 503 response that asks for a retry in a second.
+    pub(super) fn overloaded(message: &'static str) -> Self {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "Error.ServiceUnavailable",

@@ -42,7 +42,9 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use oncewire_protocol::wire::UserId;
+use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_protocol::wire::{HubName, UserId};
+use parking_lot::Mutex;
 use url::Url;
 
 use crate::admin::API_SUPPORTED_VERSIONS;
@@ -52,7 +54,7 @@ use crate::auth::{
 use crate::config::{Config, RequestIdWindow, Scheme};
 use crate::engine::{self, CommandTarget, Engine, Principal};
 use crate::identity::{Authenticator, Caller};
-use crate::telemetry::RestRefusal;
+use crate::telemetry::{LogThrottle, RequestAbort, RestRefusal};
 use crate::traces::SpanIds;
 use audit::RequestAudit;
 use body::{ChargedBody, MemoryCharge};
@@ -107,9 +109,12 @@ pub struct RestApi {
 pub fn router(api: RestApi) -> Router {
     let token_refusals =
         TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
+    let connections_max = api.config.http_connections_max;
     let state = Arc::new(RouterState {
         api,
         token_refusals,
+        requests: Pool::new(connections_max - connections_max / 4),
+        overload_throttle: LogThrottle::new("rejecting REST requests at a concurrency limit", ""),
     });
     let openapi = get(async || {
         (
@@ -137,12 +142,18 @@ struct Request {
     /// The hub's window of request ids. It is read once, so that a reload can't change it between the check of
     /// `repeatability` and the command.
     id_window: RequestIdWindow,
+    /// The request's place in `RouterState::requests`.
+    charge: Mutex<Charge>,
 }
 
-/// The router's state: the API's dependencies and the reporter of refused tokens.
+/// The router's state.
 struct RouterState {
     api: RestApi,
     token_refusals: TokenRefusalReporter,
+    /// The authorized requests in progress, including pulls. The listener can't close their connections to make
+    /// room, so the capacity leaves a quarter of `http_connections_max` to other hubs.
+    requests: Arc<Pool>,
+    overload_throttle: LogThrottle,
 }
 
 /// Handles a request, and records it in the audit log, the metrics and the debug log.
@@ -230,6 +241,7 @@ impl RouterState {
         })?;
         audit.start(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
+        let charge = self.admit(&call.hub)?;
         if let Some(name) = refused_parameter {
             return Err(RestError::bad_request(
                 name,
@@ -253,6 +265,7 @@ impl RouterState {
             caller,
             repeatability,
             id_window,
+            charge: Mutex::new(charge),
         };
         let operation = operations::run(&self.api, &request, body, audit);
         let mut response = SpanIds::scope(span, operation).await.into_response();
@@ -260,6 +273,20 @@ impl RouterState {
             dedup::set_result_header(&mut response);
         }
         Ok(response)
+    }
+
+    /// Charges a request to its hub. The caller must be authorized, so that nobody spends another hub's share.
+    fn admit(&self, hub: &HubName) -> Result<Charge, RestError> {
+        let account = Account::application(HubId::of(hub));
+        if let Some(charge) = self.requests.try_charge(account, 1) {
+            return Ok(charge);
+        }
+        let counters = self.api.engine.counters();
+        counters.http_requests_aborted.inc(RequestAbort::Api);
+        if self.overload_throttle.should_log(Instant::now()) {
+            tracing::warn!(%hub, "rejecting HTTP requests: too many are in progress");
+        }
+        Err(RestError::overloaded("Too many requests are in progress."))
     }
 }
 
@@ -314,7 +341,11 @@ impl RestApi {
             .config
             .message_bytes_max
             .min(self.engine.message_bytes_max(&request.call.hub));
-        body::read(&request.head.headers, body, bytes_max, charge).await
+        // Slow uploads must not use up the pool. The listener closes their connections if it needs room.
+        request.charge.lock().set(0);
+        let body = body::read(&request.head.headers, body, bytes_max, charge).await;
+        request.charge.lock().set(1);
+        body
     }
 
     /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`

@@ -1059,10 +1059,10 @@ components:
       description: The most messages on one page. A page also ends at about 4 MiB.
       schema: { type: integer, minimum: 1, maximum: 1000, default: 100 }
     messageId:
-      name: x-webpubsub-metadata-message-id
+      name: x-webpubsub-metadata-oncewire-message-id
       in: header
       description: >-
-        The message id, if the hub has `message_id_metadata = "message-id"`; the header's name ends with that setting's value.
+        The message id. It belongs to the producer, if one is presented, and otherwise to all REST callers together.
         The same message under a known id is not published again, and another one gets 409.
       schema: { type: string, maxLength: 1024 }
     producer:
@@ -1772,16 +1772,20 @@ components:
         workers: { type: integer, description: Subscribed sockets and waiting pulls. }
         backlogBytes: { type: integer, description: The size of the messages in all states and of their reasons. }
     TransactionMessage:
-      description: A message for one group, user or connection. Without any of the three, all connections get it.
+      description: A message. It needs exactly one of `group`, `user`, `connection` and `all`.
       type: object
       additionalProperties: false
       properties:
         group: { $ref: "#/components/schemas/Group" }
         user: { $ref: "#/components/schemas/Id" }
         connection: { $ref: "#/components/schemas/Id" }
+        all: { type: boolean, enum: [true], description: Sends to all connections. }
         dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
         data: { description: "By `dataType`: any JSON, a string, or base64. For `null`, `dataType` must be given as `json`. Required unless there is `metadata`." }
-        metadata: { type: object, additionalProperties: { type: string } }
+        metadata:
+          description: A message with a known `oncewire-message-id` is left out. If its content differs, the transaction gets 409.
+          type: object
+          additionalProperties: { type: string }
         ttlSeconds: { type: integer, minimum: 0, maximum: 300, default: 0 }
     Error:
       type: object

@@ -125,7 +125,8 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
         .keys()
         .any(|name| name.as_str().starts_with(body::METADATA_PREFIX))
     {
-        let message = "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
+        let message =
+            "A transaction has no metadata or message id of its own. Give them to its messages.";
         return Err(RestError::bad_request("metadata", message));
     }
     let charset = MediaType::from_headers(&head.headers)?.json_charset()?;

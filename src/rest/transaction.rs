@@ -11,8 +11,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::body::{CappedList, parse_fields, parse_object};
+use super::body::{CappedList, parse_fields};
 use super::error::RestError;
+use crate::engine::Given;
 use crate::identity::Right;
 
 #[derive(Deserialize)]
@@ -40,16 +41,15 @@ struct SettlementProperties {
     reason: Option<String>,
 }
 
-/// The JSON properties of one message of a transaction. Unknown properties are refused: if a misspelled
-/// `group`, or the unsupported `filter`, were ignored, the message would reach connections that it is not
-/// meant for.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[expect(dead_code, reason = "`decode_json_content` reads the content")]
+/// The JSON properties of one message of a transaction. Unknown properties and null receivers are refused: if
+/// they were ignored, the message could reach connections that it is not meant for.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct MessageProperties {
-    group: Option<String>,
-    user: Option<String>,
-    connection: Option<String>,
+    group: Given<String>,
+    user: Given<String>,
+    connection: Given<String>,
+    all: Given<bool>,
     data_type: Option<IgnoredAny>,
     data: Option<IgnoredAny>,
     metadata: Option<IgnoredAny>,
@@ -156,21 +156,24 @@ fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<S
 }
 
 fn parse_message(json: &[u8]) -> Result<Sent, String> {
-    let MessageProperties { group, user, connection, .. } = parse_object(json).ok_or(
-        "expected an object with no other properties than dataType, data, metadata, ttlSeconds, and a string \
-         group, user or connection",
-    )?;
+    let properties: MessageProperties = parse_fields(json)?;
     let is_id = |text: &str| !text.trim().is_empty();
-    let audience = match (group, user, connection) {
-        (None, None, None) => Audience::All,
-        (Some(group), None, None) => {
+    let audience = match (
+        properties.group.0,
+        properties.user.0,
+        properties.connection.0,
+        properties.all.0,
+    ) {
+        (None, None, None, Some(true)) => Audience::All,
+        (Some(group), None, None, None) => {
             Audience::Group(GroupName::new(&group).map_err(|_| "invalid group name")?)
         }
-        (None, Some(user), None) if is_id(&user) => Audience::User(UserId::new(&user)),
-        (None, None, Some(id)) if is_id(&id) => Audience::Connection(ConnectionId::new(&id)),
+        (None, Some(user), None, None) if is_id(&user) => Audience::User(UserId::new(&user)),
+        (None, None, Some(id), None) if is_id(&id) => Audience::Connection(ConnectionId::new(&id)),
         _ => {
             return Err(
-                "give at most one of group, user and connection, and no blank one".to_owned(),
+                r#"give exactly one of group, user, connection and "all": true, and no blank one"#
+                    .to_owned(),
             );
         }
     };
@@ -204,7 +207,7 @@ mod tests {
     fn no_payload_keeps_the_body_alive() {
         let large = "x".repeat(100_000);
         let body = Bytes::from(format!(
-            r#"{{"messages":[{{"data":"{large}"}},{{"data":1}}]}}"#
+            r#"{{"messages":[{{"all":true,"data":"{large}"}},{{"all":true,"data":1}}]}}"#
         ));
         let (items, _) = parse(&body).unwrap();
         assert_eq!(items.len(), 2);

@@ -363,11 +363,7 @@ fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
 #[test]
 fn send_publishes_an_id_once_however_often_it_runs() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(
-        &config,
-        "message_id_metadata = 'message-id'\n[hubs.other]\nmessage_id_metadata = 'key'",
-    )
-    .unwrap();
+    std::fs::write(&config, "[hubs.other]\nmessage_id_metadata = 'key'").unwrap();
     let serve = [
         "serve",
         "--access-key",

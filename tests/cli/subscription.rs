@@ -233,6 +233,7 @@ fn errors_say_what_is_wrong() {
         ("messages mailer --state lost", 2, "--state"),
         ("replay nobody", 1, "not found"),
         ("replay mailer --key nonsense", 2, "key"),
+        ("replay mailer --key=", 2, "key"),
         ("purge mailer", 2, "--state"),
         ("purge nobody --state dead", 1, "not found"),
         (

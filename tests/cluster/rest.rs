@@ -202,7 +202,7 @@ async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_t
     let mut bob = nodes[1].session("bob", JSON).await;
     let mut expected = Vec::new();
     for id in (0..10).map(|id| id.to_string()) {
-        let body = json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"data": format!("{id}b")}]});
+        let body = json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"all": true, "data": format!("{id}b")}]});
         let transactions = nodes.each_ref().map(|node| {
             let request = node
                 .rest_request("POST", ":transaction")

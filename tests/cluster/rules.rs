@@ -120,7 +120,7 @@ async fn a_single_gateway_with_a_stale_file_keeps_its_ids_until_an_operator_conf
     wait_for_log(&node, "confirm it with `oncewire rules apply`").await;
     let changes = [
         "retry_guard_seconds: 0 -> 10",
-        "message-id -> (off)",
+        "message-id -> oncewire-message-id",
         "deletes all message ids (the hub has 1)",
     ];
     expect_output(&mut file.rules_apply(&["--dry-run"]), 0, &changes).await;
@@ -215,7 +215,7 @@ async fn leaders_with_stale_files_keep_the_ids_until_an_operator_confirms() {
     b.wait_for_gauge("hub_rules_differ", 1).await;
     wait_for_log(&a, "the change deletes message ids").await;
     let problem = [
-        "gateway b, in hub chat: message_id_metadata: message-id -> (off)",
+        "gateway b, in hub chat: message_id_metadata: message-id -> oncewire-message-id",
         "`oncewire rules apply`",
     ];
     expect_output(&mut cluster.command(&["cluster", "status"]), 1, &problem).await;

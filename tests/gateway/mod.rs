@@ -37,6 +37,7 @@ mod origins;
 mod outbound_proxy;
 mod payloads;
 mod permissions;
+mod pools;
 mod process;
 mod proxy;
 mod raw;

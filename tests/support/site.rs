@@ -61,7 +61,8 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts the gateways with `settings`, and waits until they are ready.
+    /// Starts the gateways with `settings`, and waits until they are ready. `ONCEWIRE_BIN_DIR` selects
+    /// another build.
     pub async fn start(store: Store, settings: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
@@ -85,7 +86,10 @@ impl Site {
             if store == Store::Nats {
                 arguments.push(format!("--node-name=gw-{number}"));
             }
-            let binary = BINARY.into();
+            let binary = match std::env::var_os("ONCEWIRE_BIN_DIR") {
+                Some(directory) => Path::new(&directory).join("oncewire"),
+                None => BINARY.into(),
+            };
             Gateway::start(GatewayCommand { binary, arguments })
                 .await
                 .unwrap()

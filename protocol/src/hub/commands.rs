@@ -16,6 +16,7 @@ use super::context::RecordOptions;
 use super::features::dedup::PendingRequests;
 use super::features::history::{positions, rewind};
 use super::features::reports;
+use super::features::state::NewRecord;
 use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
     Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, HubConfig,
@@ -23,11 +24,11 @@ use super::{
     ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, Record, Refusal,
-    RewindError, RewindPlan, Selection, SessionRecord,
+    Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, ProducerEpoch,
+    Record, Refusal, RewindError, RewindPlan, Selection, SessionRecord,
 };
 use crate::session::{
-    Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session,
+    Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, Session,
     group_name_bytes, membership_bytes, permission_entry_bytes,
 };
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
@@ -55,8 +56,9 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
             .dedup
             .look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
-            let outcome =
-                outcome.map(|_| duplicate_outcome(ctx, &into_body(action, None, false), Some(key)));
+            let outcome = outcome.map(|_| {
+                duplicate_outcome(ctx, &into_body(ctx, action, None), producer, Some(key))
+            });
             return respond_without_record(ctx, command, outcome);
         }
     }
@@ -66,7 +68,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
     };
     let body = match validate(ctx, &action) {
         Ok(()) => match plan_rewind(ctx, &action) {
-            Ok(plan) => into_body(action, plan, ctx.notify_disconnected),
+            Ok(plan) => into_body(ctx, action, plan),
             Err(error) => return respond(ctx, command, Err(CommandError::Rewind(error))),
         },
         Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => {
@@ -75,9 +77,17 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
     let producer = if body.is_fenceable() { producer } else { None };
-    if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
+    let request = NewRecord {
+        body: &body,
+        producer,
+        principal: Principal::APPLICATION,
+        now: ctx.now,
+        budget: ctx.budget,
+    };
+    if let Err(rejection) = ctx.state.admit(&request) {
         ctx.stats.record_rejection(rejection);
-        return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
+        let outcome = rejection_outcome(ctx, &body, producer, rejection);
+        return respond_without_record(ctx, command, outcome);
     }
     if let Some(mut admission) = ctx
         .backpressure
@@ -114,19 +124,27 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
     if let Some(error) = rewind::refusal(ctx, validated) {
         return Err(CommandError::Rewind(error));
     }
-    let Record { key, body, .. } = &*validated.record;
+    let Record {
+        key,
+        body,
+        producer,
+        ..
+    } = &*validated.record;
     // True if the record starts a new producer epoch, which fences the producer's older epochs.
     let is_fence = matches!(body, Body::Producer(producer) if starts_epoch(producer));
     let offset = validated.offset;
     match validated.verdict {
-        Verdict::Ignored(IgnoreReason::DuplicateRequest(None)) => {
-            Ok(duplicate_outcome(ctx, body, key.request.as_ref()))
-        }
+        Verdict::Ignored(IgnoreReason::DuplicateRequest(None)) => Ok(duplicate_outcome(
+            ctx,
+            body,
+            *producer,
+            key.request.as_ref(),
+        )),
         Verdict::Ignored(IgnoreReason::DuplicateRequest(Some(refusal))) => Err(refusal.into()),
         Verdict::Ignored(IgnoreReason::IdConflict) => Err(CommandError::IdConflict),
         Verdict::Ignored(IgnoreReason::OutcomeUnknown) => Err(CommandError::OutcomeUnknown),
         Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
-            rejection_outcome(ctx, body, rejection)
+            rejection_outcome(ctx, body, *producer, rejection)
         }
         Verdict::Ignored(IgnoreReason::ConditionFailed) if is_fence => {
             Err(CommandError::TooManyProducers)
@@ -181,10 +199,11 @@ fn starts_epoch(producer: &Producer) -> bool {
 fn duplicate_outcome(
     ctx: &LiveContext,
     body: &Body,
+    producer: Option<ProducerEpoch>,
     request: Option<&IdempotencyKey>,
 ) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.dedup.offset_of(key));
-    match offset.or_else(|| ctx.state.offset_of_message_id(body)) {
+    match offset.or_else(|| ctx.state.offset_of_message_id(body, producer)) {
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
             CommandOutcome::NewEpoch {
                 serial: ctx.state.starts.serial_of(offset),
@@ -199,8 +218,13 @@ fn duplicate_outcome(
 
 /// Returns the outcome of a command that is not executed because of `rejection`. That is an error, unless the
 /// command repeats a known message and so succeeds as a duplicate.
-fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> CommandResult {
-    CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
+fn rejection_outcome(
+    ctx: &LiveContext,
+    body: &Body,
+    producer: Option<ProducerEpoch>,
+    rejection: Rejection,
+) -> CommandResult {
+    CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, producer, None))
 }
 
 /// Builds the rewind plan to store in the record of an action that adds sessions to groups. The plan says
@@ -287,7 +311,7 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
 /// Reserves memory for the group memberships or the permission that an action adds. Fails if the budget has
 /// no room, or the action would add too many memberships. Returns `None` for other actions, including a
 /// revocation.
-fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
+fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Charge>, CommandError> {
     let (audience, bytes) = match action {
         Action::Add {
             selection, groups, ..
@@ -316,11 +340,12 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
 /// user's account. For one session that exists and is not ending, it is the account of the session's
 /// principal. In all other cases it is the application's.
 fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audience) -> Account {
-    budget.account(match audience {
+    let principal = match audience {
         Audience::Connection(id) => sessions.find_live(id).map(Session::principal),
         Audience::User(user_id) => Some(Principal::user(user_id)),
         Audience::Group(_) | Audience::All => None,
-    })
+    };
+    budget.account(principal.unwrap_or(Principal::APPLICATION))
 }
 
 /// Validates an action against the sessions (R4). Conditions on hub-wide state are left to the features.
@@ -467,9 +492,8 @@ fn check_memberships(
     }
 }
 
-/// Converts an action to the body of its record. `rewind` is used only for `Action::Add`, and
-/// `notify_disconnected` only for `Action::Close`.
-fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
+/// Converts an action to the body of its record. `rewind` is used only for `Action::Add`.
+fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>) -> Body {
     match action {
         Action::Append(body) => body,
         Action::Add {
@@ -479,10 +503,13 @@ fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnecte
             groups,
             rewind,
         }),
-        Action::Close { selection, reason } => Body::Command(CommandRecord::Closed {
-            selection,
-            reason,
-            notify_disconnected,
-        }),
+        Action::Close { selection, reason } => {
+            let account = account_for(ctx.sessions, ctx.budget, &selection.audience);
+            Body::Command(CommandRecord::Closed {
+                selection,
+                reason,
+                notify_disconnected: ctx.should_notify(account),
+            })
+        }
     }
 }

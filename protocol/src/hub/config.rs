@@ -1,6 +1,8 @@
 //! A hub's configuration.
 
-use crate::session::{OutboxLimits, RequestLimits};
+use std::sync::Arc;
+
+use crate::session::{OutboxLimits, Pool, RequestLimits};
 
 /// The configuration of a hub. A record's effect on shared state never depends on it: the values that the
 /// fold needs are copied into records, such as a session's `Opened` record (R5).
@@ -17,18 +19,20 @@ pub struct HubConfig {
     /// A shorter retention, in seconds, for a client that has sent a close frame without a close code. Such a
     /// client has either stopped for good, or will resume at once.
     pub retention_after_close_seconds: u32,
-    /// The number of sessions in the process, including those without a socket, at which new sessions are
-    /// refused. A resume, or a session restored from the log, is never refused.
+    /// The number of sessions in the process, including those without a socket, at which their pool is
+    /// full. A resume, or a session restored from the log, is never refused.
     pub sessions_max: usize,
-    /// Like `sessions_max`, for the sessions of one user in this hub.
+    /// The number of one user's sessions in this hub at which new ones are refused.
     pub sessions_per_user_max: Option<usize>,
     /// The number of groups per session at which a client's joins are refused. The application may add a
     /// session to twice as many.
     pub groups_per_session_max: usize,
     /// True if the hub's log is in memory, where a retained record takes more space than its encoding.
     pub is_log_in_memory: bool,
-    /// The size of all subscriptions' backlogs together at which those above an equal share refuse publishes,
-    /// in bytes.
+    /// The bytes of the subscriptions' backlogs, in all hubs that share this hub's store.
+    pub backlogs: Arc<Pool>,
+    /// The size at which `backlogs` is full, in bytes. It replaces the pool's own capacity, because the size of
+    /// a store can change.
     pub backlogs_bytes_max: u64,
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
@@ -61,6 +65,7 @@ impl Default for HubConfig {
             sessions_per_user_max: None,
             groups_per_session_max: 10_000,
             is_log_in_memory: false,
+            backlogs: Pool::new(usize::MAX),
             backlogs_bytes_max: u64::MAX,
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,

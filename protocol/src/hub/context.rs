@@ -16,6 +16,7 @@ use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
 use super::features::subscriptions::backpressure::Backpressure;
 use super::proposals::Proposal;
+use super::sessions::pacing::Pacing;
 use super::sessions::table::{SessionMut, UncoveredSessions};
 use super::sessions::user_limit::UserLimit;
 use super::{
@@ -26,7 +27,9 @@ use crate::log::{
     Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
     ProducerEpoch, Proposer, Record, RewindError, Time,
 };
-use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox, UserRates};
+use crate::session::{
+    Account, MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox, UserRates,
+};
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
 /// The view of a hub for applying one record.
@@ -315,13 +318,13 @@ pub struct LiveContext<'a> {
     pub now: Time,
     /// This gateway's boot.
     pub boot: BootId,
-    /// True if the application should get a `disconnected` event for sessions that this gateway's records
-    /// end.
-    pub notify_disconnected: bool,
+    /// True if an event handler of the application subscribes to `disconnected` events.
+    pub has_disconnected_handler: bool,
     pub config: &'a HubConfig,
     pub rate_limits: &'a RateLimits,
     pub user_rates: &'a mut UserRates,
     pub user_limit: &'a mut UserLimit,
+    pub pacing: &'a mut Pacing,
     /// The epoch of the hub's log. It is part of every position that clients and the application are given.
     pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
@@ -412,6 +415,12 @@ impl<'a> LiveContext<'a> {
         if !records.is_empty() {
             self.outputs.push_back(Output::Append { append, records });
         }
+    }
+
+    /// Returns true if the application should get `disconnected` events for sessions that end now, and whose
+    /// notifications `account` pays for.
+    pub fn should_notify(&self, account: Account) -> bool {
+        self.has_disconnected_handler && self.budget.notifications().admits(account, 1)
     }
 
     /// Refuses a socket that waits to be attached.

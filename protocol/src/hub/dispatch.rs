@@ -27,10 +27,13 @@ pub struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Does this hub's work for an eviction round, if any, and for the features. Also proposes (asks the
-    /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called
-    /// after every input.
+    /// Continues the sessions whose batches have room now. Does this hub's work for an eviction round, if any,
+    /// and for the features. Also proposes (asks the driver to append) the queued `Released` records of
+    /// sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
+        while let Some(key) = self.ctx.pacing.pop_waiting() {
+            requests::end_pause(&mut self.ctx, key);
+        }
         self.eviction.serve_round(&mut self.ctx);
         self.features.after_input(&mut self.ctx);
         if self.ctx.state.is_shared() {

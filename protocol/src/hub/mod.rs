@@ -57,7 +57,7 @@ pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
 pub use features::message_ids::state::MESSAGE_ID_BYTES;
-pub use features::presence::events::{PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX};
+pub use features::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
 pub use features::retention::page::{
@@ -82,7 +82,6 @@ pub use features::subscriptions::state::SUBSCRIPTIONS_MAX;
 pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
 pub use features::subscriptions::sweep::Sweep;
 pub use features::subscriptions::workers::WORKERS_MAX;
-pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, PullRequest, ResumeOptions,
@@ -97,6 +96,7 @@ pub use output::{
 };
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
+pub use sessions::pacing::{BATCHES_BYTES_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND};
 
 pub use crate::log::{HistoryMessage, Worker};
 
@@ -107,7 +107,7 @@ use crate::log::{
     Body, BootId, ClusterRecord, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION,
     Record, Time,
 };
-use crate::session::{CloseRequest, MemoryBudget, RateLimits, ShareCharge, UserRates};
+use crate::session::{Charge, CloseRequest, MemoryBudget, RateLimits, UserRates};
 use crate::wire::Close;
 use apply::class::{RecordClass, classify};
 use apply::progress::{BulkApply, Progress};
@@ -125,6 +125,7 @@ use ownership::{handoff, resume};
 use proposals::{Proposals, Purpose};
 use sessions::eviction::Eviction;
 use sessions::expiry::Expiry;
+use sessions::pacing::Pacing;
 use sessions::table::SessionTable;
 use sessions::user_limit::UserLimit;
 use sessions::{end, requests, sockets};
@@ -137,14 +138,15 @@ pub struct Hub {
     rate_limits: RateLimits,
     user_rates: UserRates,
     user_limit: UserLimit,
+    pacing: Pacing,
     /// The epoch of the hub's log. It is part of every `Position` that is given to clients and to the
     /// application.
     epoch: LogEpoch,
     budget: Arc<MemoryBudget>,
     /// The state that belongs to no session.
     state: HubState,
-    /// Charges `state` to the memory share for hub-wide state.
-    state_charge: ShareCharge,
+    /// Charges the application for the part of `state` that no client causes.
+    state_charge: Charge,
     sessions: SessionTable,
     /// The private state of each feature, such as ack floors.
     features: Features,
@@ -181,16 +183,20 @@ impl Hub {
     /// `NodeStarted`, has been applied.
     pub fn new(config: HubConfig, boot: BootId, process_budget: Arc<MemoryBudget>) -> Self {
         let budget = process_budget.new_part();
+        let mut state = HubState::new(boot);
+        state.charge_to(&budget);
         Self {
             sessions: SessionTable::new(boot, &config, &budget),
+            backpressure: Backpressure::new(&config, budget.application()),
             config,
             rate_limits: RateLimits::default(),
             user_rates: UserRates::default(),
             user_limit: UserLimit::default(),
+            pacing: Pacing::default(),
             epoch: LogEpoch(0),
+            state,
+            state_charge: budget.hub_state().charge(budget.application(), 0),
             budget,
-            state: HubState::new(boot),
-            state_charge: ShareCharge::hub_state(&process_budget),
             features: Features::new(&process_budget),
             scheduler: Scheduler::default(),
             role: Role::new(boot),
@@ -199,7 +205,6 @@ impl Hub {
             timers: Timers::default(),
             handoffs: PendingHandoffs::default(),
             reports: Reports::default(),
-            backpressure: Backpressure::default(),
             expiry: Expiry::default(),
             eviction: Eviction::default(),
             effects: Effects::default(),
@@ -428,7 +433,8 @@ impl Hub {
             has_applied |= self.scheduler.bulk.is_none();
         }
         if has_applied {
-            self.state_charge.set(self.state.share_bytes());
+            self.state_charge.set(self.state.application_bytes());
+            self.backpressure.update_charge(&self.state);
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
         }
@@ -503,7 +509,7 @@ impl Hub {
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
-            notify_disconnected: self.features.webhooks.should_notify(),
+            has_disconnected_handler: self.features.webhooks.is_enabled(),
             config: &self.config,
             rate_limits: &self.rate_limits,
             epoch: &self.epoch,
@@ -512,6 +518,7 @@ impl Hub {
             sessions: &mut self.sessions,
             user_rates: &mut self.user_rates,
             user_limit: &mut self.user_limit,
+            pacing: &mut self.pacing,
             role: &mut self.role,
             proposer: &mut self.proposer,
             proposals: &mut self.proposals,

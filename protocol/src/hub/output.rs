@@ -48,8 +48,6 @@ pub enum Output {
         /// The event.
         event: Box<UserEvent>,
     },
-    /// Abort an invocation's call. Its result is no longer wanted.
-    AbortCall(CallId),
     /// Notify the application that a session has started.
     Connected(Box<ConnectedEvent>),
     /// Notify the application that a session has ended, and eventually confirm with

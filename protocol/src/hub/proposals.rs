@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{CommandId, OpenId, SessionKey};
 use crate::log::{AckKey, Offset, Record};
-use crate::session::{Reservation, SessionCharge};
+use crate::session::{Charge, SessionCharge};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
 /// The unresolved proposals, by their record's counter: the number that the hub gives to each record that
@@ -44,7 +44,7 @@ pub enum Purpose {
     /// `_memory` reserves memory for the data that the command adds to sessions.
     Command {
         command: CommandId,
-        _memory: Option<Reservation>,
+        _memory: Option<Charge>,
     },
     /// A feature waits for the outcome: see `Feature::on_outcome`.
     Feature(FeaturePurpose),
@@ -74,5 +74,5 @@ pub struct SessionReservation {
     /// Counts the session towards the process's number of sessions while it is opening.
     pub _charge: SessionCharge,
     /// The memory for the session's initial state.
-    pub _memory: Reservation,
+    pub _memory: Charge,
 }

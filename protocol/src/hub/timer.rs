@@ -20,7 +20,7 @@ pub enum Timer {
     UsageScan,
     /// The pause that follows an eviction round which found no session to evict is over.
     EvictionPause,
-    /// A session that was paused because its requests were expensive to validate may continue.
+    /// A paused session may continue.
     Pause(SessionKey),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
@@ -60,7 +60,7 @@ pub enum FeatureTimer {
 /// The delay before a failed append is retried, in milliseconds.
 pub const APPEND_RETRY_MS: u64 = 100;
 
-/// The minimum length of a session's pause (`Timer::Pause`), in milliseconds. Also the minimum interval
+/// The minimum length of a session's pause after costly requests, in milliseconds. Also the minimum interval
 /// between the ends of two such pauses in a hub.
 pub const PAUSE_MS: u64 = 4;
 
@@ -68,7 +68,7 @@ pub const PAUSE_MS: u64 = 4;
 #[derive(Debug, Default)]
 pub struct Timers {
     entries: BTreeSet<(Time, Timer)>,
-    /// The deadline of the latest `Timer::Pause`.
+    /// The deadline of the latest pause that `set_pause` has scheduled.
     last_pause_end: Option<Time>,
 }
 

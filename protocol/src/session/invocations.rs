@@ -55,6 +55,8 @@ pub struct Invocations {
     response_bytes: usize,
     /// The invocations in flight on this gateway. They are not part of the fold.
     pub running: Vec<RunningInvocation>,
+    /// The number of handler calls that have not ended, and whose responses are no longer wanted.
+    pub abandoned_calls: usize,
     /// The number of handler calls that this gateway has started for the session's invocations.
     pub call_count: u64,
 }
@@ -75,6 +77,7 @@ impl Invocations {
             responses,
             response_bytes,
             running: Vec::new(),
+            abandoned_calls: 0,
             call_count: 0,
         }
     }

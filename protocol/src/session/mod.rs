@@ -40,9 +40,9 @@ pub use invocations::{
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
 pub use memory::{
-    Abort, Account, EvictionCandidate, EvictionParticipant, EvictionWork, HubId, MemoryBudget,
-    MemoryCharge, PartialCharge, Principal, Reservation, SessionCharge, ShareCharge, Usage,
-    UsageReport, history_share_bytes, tagged_connection_id,
+    Abort, Account, Charge, EvictionCandidate, EvictionParticipant, EvictionWork, Holdings, HubId,
+    MemoryBudget, MemoryCharge, PartialCharge, Pool, Principal, Ranking, SessionCharge, Usage,
+    UsageReport, history_pool_bytes, tagged_connection_id,
 };
 pub use outbox::{
     AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox,

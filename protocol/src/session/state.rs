@@ -577,8 +577,10 @@ impl Session {
                 .permissions
                 .match_cost_steps(message, hub.open_streams)
         };
-        let BatchWork { records, call } =
-            requests.next_batch(steps, |message, arrived_at, ack_ids_in_batch, queue| {
+        let BatchWork { records, call } = requests.next_batch(
+            steps,
+            hub.must_wait,
+            |message, arrived_at, ack_ids_in_batch, queue| {
                 if close.is_some() {
                     return Slot::Response(None);
                 }
@@ -767,7 +769,8 @@ impl Session {
                         .ack_id()
                         .map(|ack_id| rejection.to_ack(ack_id, original)),
                 )
-            });
+            },
+        );
         requests.reservation = pending_groups.reservation;
         if had_retry_order || self.retry_order.is_some() {
             self.charge_state();

@@ -309,30 +309,20 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
         "Value of the setting message_memory_bytes_max",
         limit,
     );
-    let help = "Memory of hub state, such as message ids, which does not count against the limit";
-    registry.register(
-        "hub_state_bytes",
-        help,
-        ConstGauge::new(budget.hub_state_bytes()),
-    );
-    let help = "Size of the hub state at which new message ids are refused";
-    registry.register(
-        "hub_state_limit_bytes",
-        help,
-        ConstGauge::new(budget.message_id_bytes_max()),
-    );
-    let help = "Memory of the history of all hubs, which does not count against the limit";
-    registry.register(
-        "history_bytes",
-        help,
-        ConstGauge::new(budget.history_bytes()),
-    );
-    let help = "Memory that is set aside for history";
-    registry.register(
-        "history_limit_bytes",
-        help,
-        ConstGauge::new(budget.history_bytes_max()),
-    );
+    let used = Family::<[(&str, &str); 1], Gauge>::default();
+    let capacity = Family::<[(&str, &str); 1], Gauge>::default();
+    for (name, pool) in [
+        ("hub_state", budget.hub_state()),
+        ("history", budget.history()),
+        ("notifications", budget.notifications()),
+    ] {
+        let label = [("pool", name)];
+        used.get_or_create(&label).set(pool.used() as i64);
+        capacity.get_or_create(&label).set(pool.capacity() as i64);
+    }
+    let help = "Memory in a shared pool, which does not count against the limit";
+    registry.register("pool_bytes", help, used);
+    registry.register("pool_limit_bytes", "Size at which a pool is full", capacity);
 }
 
 /// Registers the metrics of this gateway as a member of its cluster.

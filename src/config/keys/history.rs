@@ -1,7 +1,7 @@
 //! Settings for history and log retention, and the checks that they need.
 
 use oncewire_protocol::log::{HistoryRule, LogRetention, Rewind};
-use oncewire_protocol::session::{GroupPattern, history_share_bytes};
+use oncewire_protocol::session::{GroupPattern, history_pool_bytes};
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -95,7 +95,7 @@ impl Config {
 
     /// Returns the memory that the history of all hubs may use, in bytes.
     pub fn history_memory_bytes_max(&self) -> u64 {
-        history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX))
+        history_pool_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX))
             as u64
     }
 

@@ -310,7 +310,8 @@ config_tables! {
         request_timeout_seconds: u64 = 30, range: 1..=300;
 
         /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit,
-        /// new sessions get 503, and existing ones can still be resumed.
+        /// new sessions get 503, and existing ones can still be resumed. If one hub or user has clearly the
+        /// most sessions, only that one is refused, and the others may exceed the limit, up to twice its value.
         ///
         /// Cost: about 5 KB of memory for each idle session, and more for its groups and ack ids.
         sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
@@ -344,8 +345,9 @@ config_tables! {
         /// a quarter.
         ///
         /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), the
-        /// handlers' responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at
-        /// least 4 MiB), message ids and producers a quarter (at least 32 MiB), and history half.
+        /// handlers' responses a quarter (at least 64 MiB), undelivered notifications a quarter (4 to
+        /// 256 MiB), hub state such as message ids a quarter (at least 32 MiB), and history half. When one
+        /// hub or user fills such a pool, the others may exceed it.
         ///
         /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are
         /// ended.
@@ -404,11 +406,12 @@ config_tables! {
         #[serde(skip)]
         history_and_presence_hubs: Vec<String> = Vec::new();
 
-        /// The metadata key whose value is a message's id. The key is case-insensitive. A hub publishes a
-        /// message only once under its id, and refuses other content under that id. Off if unset or empty.
-        /// This is a hub rule: removing or changing it needs `oncewire rules apply`.
+        /// The metadata key whose value is a message's id, in any letter case. A hub publishes each id of an
+        /// owner once, and refuses other content under it. The default key works besides any other, which
+        /// wins if a message has both. An empty string turns ids off. This is a hub rule: turning ids off or
+        /// replacing a key of your own needs `oncewire rules apply`.
         #[schemars(extend("x-hub-override" = true))]
-        message_id_metadata: Option<String> = None, example: "message-id", reloadable: true;
+        message_id_metadata: String = oncewire_protocol::log::MESSAGE_ID_KEY.into(), reloadable: true;
 
         /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
         /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
@@ -521,20 +524,21 @@ config_tables! {
         /// That is also the maximum age of a request's `Repeatability-First-Sent`.
         message_id_window_seconds: u32 = 300, range: 60..=WEEK_SECONDS, reloadable: true;
 
-        /// Maximum number of remembered message ids per hub. At the limit, the oldest id is dropped, with a
-        /// warning. This is a hub rule: lowering it needs `oncewire rules apply`.
+        /// Maximum number of remembered message ids per hub. At the limit, the publisher with the most ids
+        /// loses its oldest, with a warning. This is a hub rule: lowering it needs `oncewire rules apply`.
         ///
         /// A hub remembers as many ids of REST requests, but at least 100,000 and at most 1,000,000.
         ///
-        /// Cost: about 100 bytes of memory for each id. The ids of all hubs may use 3/16 of
-        /// `message_memory_bytes_max`, and at least 24 MiB. Beyond that, messages with new ids are refused.
+        /// Cost: about 100 bytes of memory for each id. All hubs share a quarter of
+        /// `message_memory_bytes_max`, and at least 32 MiB. Beyond that, new ids of the largest holder are
+        /// refused.
         ///
-        /// Danger: a message that is sent again after this many others is published twice.
+        /// Danger: a message that is sent again after its id was dropped is published twice.
         message_id_messages_max: u32 = 100_000, range: 1000..=10_000_000, reloadable: true;
 
         /// Maximum size of a hub's history, in bytes, for all its groups together. Each message counts as its
-        /// content plus 300 bytes. At the limit, the hub's oldest message is dropped. This is a hub rule:
-        /// lowering it needs `oncewire rules apply`.
+        /// content plus 300 bytes. At the limit, the oldest message is dropped from the group in which the
+        /// largest publisher has the most. This is a hub rule: lowering it needs `oncewire rules apply`.
         ///
         /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
         /// `message_memory_bytes_max`, and comes on top of it.
@@ -575,8 +579,8 @@ config_tables! {
         /// The point at which a message of this hub is acknowledged. Overrides the general `durability`.
         durability: Option<Durability> = None;
 
-        /// The metadata key whose value is a message's id, or an empty string for none. Overrides the general
-        /// `message_id_metadata`.
+        /// The metadata key whose value is a message's id, or an empty string to turn ids off. Overrides the
+        /// general `message_id_metadata`.
         message_id_metadata: Option<String> = None, reloadable: true;
 
         /// Maximum size of this hub's retained log, in bytes. Overrides the general

@@ -28,10 +28,8 @@ impl Config {
         let hub_override = self
             .hub_section(hub)
             .and_then(|hub| hub.message_id_metadata.as_ref());
-        let metadata_key = hub_override
-            .or(self.message_id_metadata.as_ref())
-            .filter(|key| !key.is_empty());
-        let message_ids = metadata_key.map(|key| MessageIdRules {
+        let key = hub_override.unwrap_or(&self.message_id_metadata);
+        let message_ids = (!key.is_empty()).then(|| MessageIdRules {
             metadata_key: key.to_ascii_lowercase(),
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
@@ -239,17 +237,24 @@ mod tests {
         let describe = |hub| describe_rule_changes(&Rules::default(), &config.rules(hub));
         assert_eq!(
             describe("other"),
-            "retry_guard_seconds: 0 -> 5, message_id_metadata: (off) -> message-id, \
-             message_id_window_seconds: (off) -> 300, message_id_messages_max: (off) -> 100000"
+            "retry_guard_seconds: 0 -> 5, message_id_metadata: oncewire-message-id -> message-id"
         );
         assert_eq!(
             describe_rule_changes(&config.rules("other"), &config.rules("a")),
             "message_id_window_seconds: 300 -> 60"
         );
         assert_eq!(
-            [config.rules("B"), load("").rules("a")],
-            [Rules::default(), Rules::default()]
+            describe("B"),
+            "message_id_metadata: oncewire-message-id -> (off), message_id_window_seconds: 300 -> (off), \
+             message_id_messages_max: 100000 -> (off)"
         );
+    }
+
+    #[test]
+    fn the_default_configuration_has_the_default_rules_which_check_ids() {
+        let rules = load("").rules("a");
+        assert_eq!(rules, Rules::default());
+        assert_eq!(rules.message_id_key(), Some("oncewire-message-id"));
     }
 
     #[test]
@@ -314,7 +319,7 @@ mod tests {
         let same = [
             "hubs.a.anonymous = true",
             "hubs.a.retry_guard_seconds = 0",
-            "message_id_window_seconds = 60",
+            "message_id_metadata = 'Oncewire-Message-Id'",
         ];
         assert_eq!(same.map(hash), [hash(""); 3]);
         assert_eq!(
@@ -342,13 +347,22 @@ mod tests {
                 .iter()
                 .any(|warning| matches!(warning, ConfigWarning::MessageIdMemory { .. }))
         };
-        let ids =
-            |count: u32| format!("message_id_metadata = 'id'\nmessage_id_messages_max = {count}");
-        assert!(!warns(&ids(251_658)) && warns(&ids(251_659)));
+        let ids = |count: usize| format!("message_id_messages_max = {count}");
+        let fitting = (32 << 20) / oncewire_protocol::hub::MESSAGE_ID_BYTES;
+        assert!(!warns(&ids(fitting)));
+        assert!(warns(&ids(fitting + 1)));
         assert!(warns(&format!(
-            "{}\nhubs.a.message_id_messages_max = 60000",
-            ids(200_000)
+            "{}\nhubs.a.message_id_messages_max = 100001",
+            ids(fitting)
         )));
-        assert!(!warns("message_id_messages_max = 10000000"));
+        assert!(!warns(&format!(
+            "{}\nmessage_id_metadata = ''",
+            ids(fitting + 1)
+        )));
+        let mut many_hubs = String::new();
+        for number in 1..=100 {
+            many_hubs += &format!("hubs.h{number}.retry_guard_seconds = {number}\n");
+        }
+        assert!(!warns(&many_hubs));
     }
 }

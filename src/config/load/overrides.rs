@@ -220,7 +220,7 @@ pub struct RuleArgs {
     )]
     #[arg(value_parser = BoolishValueParser::new())]
     pub retry_guard: bool,
-    /// Publish a message only once for each value of this metadata key, such as message-id
+    /// A metadata key for message ids besides oncewire-message-id, or "" to turn ids off
     #[arg(long, env = "ONCEWIRE_MESSAGE_ID_METADATA", value_name = "KEY")]
     pub message_id_metadata: Option<String>,
 }

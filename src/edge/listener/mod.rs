@@ -25,7 +25,7 @@ use crate::engine::client_network;
 use crate::telemetry::LogThrottle;
 use connection::Connection;
 pub(super) use timeouts::TimeoutStream;
-pub(super) use watched_body::watch_body;
+use watched_body::watch_body;
 
 /// The number of connections that the kernel queues for [`Listener::run`].
 const LISTEN_BACKLOG: i32 = 4096;

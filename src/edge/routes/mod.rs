@@ -13,6 +13,7 @@ use axum::handler::Handler as _;
 use axum::http::{HeaderValue, Method, Uri, request};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
+use tokio::sync::Semaphore;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
@@ -22,9 +23,6 @@ use crate::config::ActiveConfig;
 use crate::telemetry::RequestAbort;
 pub(super) use limits::with_limits;
 
-/// The maximum number of concurrent API requests, not counting pulls and requests that wait for their bodies.
-/// Further requests are answered with 503.
-const API_REQUESTS_MAX: usize = 1024;
 /// The maximum number of concurrent demo requests, which need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
 /// The timeout of a demo request, including reading its body, unless `request_timeout_seconds` is shorter.
@@ -53,16 +51,13 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = config.request_timeout();
     let counters = shared.edge.engine.counters();
-    // Pulls count as API requests, but have a limit of their own. So raise the API's limit by the number of
-    // pulls in progress. Otherwise pulls that wait for messages could use it up, and workers could not make
-    // the API requests that settle their leases.
-    let engine = shared.edge.engine.clone();
-    let api_requests_max = move || API_REQUESTS_MAX + engine.pull_count();
+    // The REST API limits its requests itself, once it knows which hub pays for them.
+    let api_requests_max = Semaphore::MAX_PERMITS;
     let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
     let demo = with_limits(
         demo,
-        || DEMO_REQUESTS_MAX,
+        DEMO_REQUESTS_MAX,
         demo_timeout,
         RequestAbort::Demo,
         counters,
@@ -190,7 +185,7 @@ mod tests {
         let routes = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
         let router = with_limits(
             routes,
-            || API_REQUESTS_MAX,
+            1,
             Duration::from_secs(30),
             RequestAbort::Api,
             &counters,
@@ -218,7 +213,7 @@ mod tests {
         let router = Router::new().route("/slow", get(slow));
         let router = with_limits(
             router,
-            || DEMO_REQUESTS_MAX,
+            DEMO_REQUESTS_MAX,
             DEMO_TIMEOUT,
             RequestAbort::Demo,
             &counters,

@@ -33,8 +33,8 @@ use crate::edge::Shared;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{self, ConnectError, ConnectResponse, NewSession, Principal, client_network};
 
-/// The maximum number of concurrent `disconnected` events for sessions that a handler accepted but that never
-/// opened. Further events are dropped.
+/// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
+/// opened.
 pub const DISCONNECT_EVENTS_MAX: usize = 256;
 /// The time to keep waiting for the `connect` handler after the client has disconnected, so that a handler
 /// that still accepts the client can be sent `disconnected`. The call counts against the handler's
@@ -378,7 +378,8 @@ impl Drop for DisconnectGuard {
         let Some((shared, hub, subject)) = self.0.take() else {
             return;
         };
-        let Ok(permit) = Arc::clone(&shared.disconnect_event_permits).try_acquire_owned() else {
+        let account = engine::account_of(&hub, &subject);
+        let Some(charge) = shared.disconnect_events.try_charge(account, 1) else {
             return shared.refusals.report_dropped_disconnect_event(&hub);
         };
         if shared.shutdown_token.is_cancelled() {
@@ -403,7 +404,7 @@ impl Drop for DisconnectGuard {
             let _ = shutdown_token
                 .run_until_cancelled(timeout(DISCONNECT_EVENT_TIMEOUT, send_event))
                 .await;
-            drop(permit);
+            drop(charge);
         });
     }
 }

@@ -16,6 +16,7 @@ use oncewire_protocol::hub::{
     Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, Time};
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
@@ -41,6 +42,8 @@ pub struct HubHandle(pub(super) Arc<HandleState>);
 
 /// The state that all handles to a hub share.
 pub(super) struct HandleState {
+    /// The account of the hub's application.
+    pub account: Account,
     pub epoch: LogEpoch,
     pub clock: HubClock,
     /// True if the hub's log survives a restart of the process.

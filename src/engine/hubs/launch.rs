@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{Hub, HubConfig, Input, PENDING_NOTIFICATIONS_MAX};
+use oncewire_protocol::hub::{Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, LogEpoch, NodeCheckpoint, Offset, Time};
-use oncewire_protocol::session::HubId;
+use oncewire_protocol::session::{Account, HubId};
 use oncewire_protocol::wire::HubName;
 
 use crate::engine::cluster::Node;
@@ -116,8 +116,14 @@ impl Engine {
             limits.shared_pause_ms = 10_000;
         }
         let budget = self.0.budget.for_hub(HubId::of(name));
+        let backlogs = if log.is_persistent() {
+            &self.0.stored_backlogs
+        } else {
+            &self.0.memory_backlogs
+        };
         let config = HubConfig {
             is_log_in_memory: !log.is_persistent(),
+            backlogs: Arc::clone(backlogs),
             backlogs_bytes_max: self.store_bytes(&**log) / 2,
             ..hub_config(&self.0.config, name)
         };
@@ -137,15 +143,14 @@ impl Engine {
             }
         };
         let notify_disconnected = self.0.event_handlers.has_disconnected_handler(name)
-            && summary.pending_notifications < PENDING_NOTIFICATIONS_MAX
-            && self.memory_budget().has_capacity_for_notification();
+            && budget.notifications().admits(budget.application(), 1);
         Ok(ReplayedHub {
             name: name.clone(),
             boot,
             log: Arc::clone(log),
             clock: clock.clone(),
             task,
-            scanner: Arc::clone(&self.0.scanner),
+            scanner: self.0.scanner.for_hub(name),
             end,
             last_log_time: summary.time,
             nodes: summary.nodes,
@@ -252,6 +257,7 @@ impl ReplayedHub {
         let sent = self.task.inbox.send(set_epoch).await;
         sent.map_err(|_| HubUnavailable::Starting)?;
         Ok(HubHandle(Arc::new(HandleState {
+            account: Account::application(HubId::of(&self.name)),
             epoch,
             clock: self.clock,
             is_persistent: self.log.is_persistent(),

@@ -3,12 +3,11 @@
 //!
 //! Each call runs in its own task, so that no handler blocks the hub.
 //!
-//! A notification that must be retried moves to the back of its queue, so that it does not block others. No
-//! further notification of that queue is then started until a delay, the backoff, has passed. The backoff
-//! ends early if the handler configuration changes, or if another notification of that queue, which was
-//! already in flight, succeeds or fails permanently.
+//! Each queue has one backoff, so that a handler that is down gets only a few rounds of attempts. Retries
+//! always wait for it. A first attempt waits for it only if the latest attempt failed, and the queue is long.
+//! A principal that has clearly fewer notifications than another goes ahead of it.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +17,16 @@ use oncewire_protocol::hub::{
     CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent,
 };
 use oncewire_protocol::log::{Disconnected, PresenceNotification};
+use oncewire_protocol::session::{Account, Charge, Pool};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::engine::EventHandlers;
+use crate::engine::{EventHandlers, account_of};
 
-/// The maximum number of notifications in flight from one queue. The rest wait without a task.
-pub(crate) const NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX: usize = 256;
+/// The maximum number of notifications in flight from one queue, besides those that its pool admits to the
+/// reserve. The rest wait without a task.
+pub(crate) const NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX: usize = 128;
 /// The first backoff after a failed notification. It doubles whenever an attempt fails after the previous
 /// backoff has passed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -39,8 +39,6 @@ pub(super) struct HandlerCalls {
     handlers: Arc<dyn EventHandlers>,
     /// Signals that the handler configuration was replaced.
     config_changes: watch::Receiver<u64>,
-    /// The tasks of the events and invocations in flight.
-    user_calls: HashMap<CallId, AbortHandle>,
     disconnected: NotificationQueue<Disconnected>,
     /// Presence events have their own queue because they may go to another handler than `disconnected`
     /// events. The backoff for one handler then does not delay the other.
@@ -56,9 +54,9 @@ pub(super) enum CallResult {
     /// The handler's response to a client's event or invocation.
     UserEvent(CallId, Result<HandlerResponse, EventError>),
     /// An attempt to send a `disconnected` event has ended. The `bool` is false if the event must be retried.
-    Disconnected(Box<Disconnected>, bool),
+    Disconnected(Box<Pending<Disconnected>>, bool),
     /// Like `Disconnected`, for a presence event.
-    PresenceEvent(Box<PresenceNotification>, bool),
+    PresenceEvent(Box<Pending<PresenceNotification>>, bool),
 }
 
 impl HandlerCalls {
@@ -71,7 +69,6 @@ impl HandlerCalls {
             hub,
             handlers,
             config_changes,
-            user_calls: HashMap::new(),
             disconnected: NotificationQueue::new(),
             presence_events: NotificationQueue::new(),
             results_rx,
@@ -132,7 +129,6 @@ impl HandlerCalls {
         for result in results.drain(..) {
             match result {
                 CallResult::UserEvent(call, response) => {
-                    self.user_calls.remove(&call);
                     inputs.push(Input::CallDone { call, response });
                 }
                 CallResult::Disconnected(event, is_done) => {
@@ -157,22 +153,14 @@ impl HandlerCalls {
         inputs
     }
 
-    pub(super) fn send_user_event(&mut self, call: CallId, event: UserEvent) {
+    pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
         let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let results_tx = self.results_tx.clone();
-        let task = tokio::spawn(async move {
+        tokio::spawn(async move {
             // A panic in the handler call must not leave the session waiting forever.
             let result = response.await.unwrap_or(Err(EventError::Failed));
             let _ = results_tx.send(CallResult::UserEvent(call, result));
         });
-        self.user_calls.insert(call, task.abort_handle());
-    }
-
-    /// Drops a call's HTTP request, if it is still in flight.
-    pub(super) fn abort(&mut self, call: CallId) {
-        if let Some(task) = self.user_calls.remove(&call) {
-            task.abort();
-        }
     }
 
     pub(super) fn notify_connected(&self, connected: ConnectedEvent) {
@@ -180,27 +168,31 @@ impl HandlerCalls {
     }
 
     pub(super) fn queue_disconnected(&mut self, disconnected: Disconnected) {
-        self.disconnected.waiting.push_back(disconnected);
+        let account = account_of(&self.hub, &disconnected.subject);
+        self.disconnected.push(account, disconnected);
         self.start_notifications();
     }
 
     pub(super) fn queue_presence_event(&mut self, event: PresenceNotification) {
-        self.presence_events.waiting.push_back(event);
+        let account = account_of(&self.hub, &event.subject);
+        self.presence_events.push(account, event);
         self.start_notifications();
     }
 
     /// Starts the queued notifications that may be sent now.
     fn start_notifications(&mut self) {
-        while let Some(event) = self.disconnected.start_next() {
-            let attempt = self.handlers.disconnected(&self.hub, event.clone());
+        while let Some(pending) = self.disconnected.start_next() {
+            let attempt = self.handlers.disconnected(&self.hub, pending.event.clone());
             self.spawn_attempt(attempt, |is_done| {
-                CallResult::Disconnected(Box::new(event), is_done)
+                CallResult::Disconnected(Box::new(pending), is_done)
             });
         }
-        while let Some(event) = self.presence_events.start_next() {
-            let attempt = self.handlers.presence_event(&self.hub, event.clone());
+        while let Some(pending) = self.presence_events.start_next() {
+            let attempt = self
+                .handlers
+                .presence_event(&self.hub, pending.event.clone());
             self.spawn_attempt(attempt, |is_done| {
-                CallResult::PresenceEvent(Box::new(event), is_done)
+                CallResult::PresenceEvent(Box::new(pending), is_done)
             });
         }
     }
@@ -223,10 +215,24 @@ impl HandlerCalls {
     }
 }
 
+/// A notification that is waiting or in flight.
+pub(super) struct Pending<T> {
+    event: T,
+    charge: Charge,
+    has_failed: bool,
+}
+
 /// The notifications of one kind, which are retried until they need no further attempt.
 struct NotificationQueue<T> {
-    waiting: VecDeque<T>,
+    /// Counts the pending notifications. Those that it does not admit wait behind the others.
+    pool: Arc<Pool>,
+    /// The notifications that wait for their first attempt.
+    unsent: VecDeque<Pending<T>>,
+    /// The notifications that wait for a retry.
+    failed: VecDeque<Pending<T>>,
     in_flight: usize,
+    /// True if the latest attempt failed.
+    is_failing: bool,
     /// The length and end of the latest backoff. It is set after a failed attempt, and stays set after its
     /// end, so that the next failure can double it.
     backoff: Option<(Duration, Instant)>,
@@ -235,52 +241,87 @@ struct NotificationQueue<T> {
 impl<T> NotificationQueue<T> {
     fn new() -> Self {
         Self {
-            waiting: VecDeque::new(),
+            pool: Pool::new(NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX),
+            unsent: VecDeque::new(),
+            failed: VecDeque::new(),
             in_flight: 0,
+            is_failing: false,
             backoff: None,
         }
+    }
+
+    fn push(&mut self, account: Account, event: T) {
+        self.enqueue(Pending {
+            event,
+            charge: self.pool.charge(account, 1),
+            has_failed: false,
+        });
+    }
+
+    fn enqueue(&mut self, pending: Pending<T>) {
+        let is_admitted = self.admits(&pending);
+        let waiting = if pending.has_failed {
+            &mut self.failed
+        } else {
+            &mut self.unsent
+        };
+        if is_admitted {
+            waiting.push_front(pending);
+        } else {
+            waiting.push_back(pending);
+        }
+    }
+
+    fn admits(&self, pending: &Pending<T>) -> bool {
+        self.pool.admits(pending.charge.account(), 0)
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_flight < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX
     }
 
     /// Returns the end of the latest backoff, if any. Returns `None` if no notification could start then
     /// anyway, because none is waiting or too many are in flight.
     fn retry_at(&self) -> Option<Instant> {
-        if !self.can_start() {
+        if !self.has_room() || (self.unsent.is_empty() && self.failed.is_empty()) {
             return None;
         }
         self.backoff.map(|(_, until)| until)
     }
 
-    /// Returns true if a notification is waiting and the number in flight is below its limit. Ignores the
-    /// backoff.
-    fn can_start(&self) -> bool {
-        !self.waiting.is_empty() && self.in_flight < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX
+    /// Removes and returns the next notification that may be sent now, and counts it as in flight.
+    fn start_next(&mut self) -> Option<Pending<T>> {
+        let is_backing_off = self
+            .backoff
+            .is_some_and(|(_, until)| Instant::now() < until);
+        let is_open = self.has_room() && !(is_backing_off && self.is_failing);
+        let next = match self.unsent.front() {
+            Some(first) if is_open || self.admits(first) => self.unsent.pop_front()?,
+            _ if self.has_room() && !is_backing_off => self.failed.pop_front()?,
+            _ => return None,
+        };
+        self.in_flight += 1;
+        Some(next)
     }
 
-    /// Removes and returns the next notification to send, and counts it as in flight. Returns `None` if none
-    /// is waiting, too many are in flight, or a backoff is running.
-    fn start_next(&mut self) -> Option<T> {
-        if !self.can_start()
-            || self
-                .backoff
-                .is_some_and(|(_, until)| Instant::now() < until)
-        {
+    /// Ends an attempt. If `is_done` is true, the notification needs no retry, and is returned. Otherwise it
+    /// is queued again.
+    fn finish(&mut self, mut pending: Pending<T>, is_done: bool) -> Option<T> {
+        self.in_flight -= 1;
+        self.is_failing = !is_done;
+        if !is_done {
+            pending.has_failed = true;
+            self.enqueue(pending);
+            self.increase_backoff();
             return None;
         }
-        self.in_flight += 1;
-        self.waiting.pop_front()
-    }
-
-    /// Ends an attempt. If `is_done` is true, the notification needs no retry: it is returned, and the
-    /// backoff ends. If `is_done` is false, queues the notification again and increases the backoff.
-    fn finish(&mut self, notification: T, is_done: bool) -> Option<T> {
-        self.in_flight -= 1;
-        if is_done {
+        if pending.has_failed {
             self.backoff = None;
-            return Some(notification);
+        } else if let Some((_, until)) = self.backoff {
+            // The handler is up, but may always fail the others. They must not be retried at every success.
+            self.backoff = Some((BACKOFF_MIN, until.min(Instant::now() + BACKOFF_MIN)));
         }
-        self.waiting.push_back(notification);
-        self.increase_backoff();
-        None
+        Some(pending.event)
     }
 
     /// Starts or doubles the backoff. Failures during a backoff don't extend it, so concurrent attempts count
@@ -293,5 +334,88 @@ impl<T> NotificationQueue<T> {
             None => BACKOFF_MIN,
         };
         self.backoff = Some((delay, now + delay));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::wire::{ConnectionId, UserId};
+
+    use super::*;
+
+    const LIMIT: usize = NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
+
+    /// Queues a notification that consists of its user's name.
+    fn push(queue: &mut NotificationQueue<String>, user: &str) {
+        let hub = HubName::new("chat").unwrap();
+        let account = Account::of(&hub, Some(&UserId::new(user)), &ConnectionId::new("c"));
+        queue.push(account, user.to_owned());
+    }
+
+    /// Ends each attempt that can start now with `is_done`. Returns their notifications.
+    fn attempt_all(queue: &mut NotificationQueue<String>, is_done: bool) -> Vec<String> {
+        let started: Vec<_> = std::iter::from_fn(|| queue.start_next()).collect();
+        let mut events = Vec::new();
+        for pending in started {
+            events.push(pending.event.clone());
+            queue.finish(pending, is_done);
+        }
+        events
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn notifications_that_always_fail_hold_up_no_other_principal() {
+        for count in [1, 10 * LIMIT] {
+            let mut queue = NotificationQueue::new();
+            for _ in 0..count {
+                push(&mut queue, "mallory");
+            }
+            for _ in 0..30 {
+                tokio::time::advance(BACKOFF_MAX).await;
+                attempt_all(&mut queue, false);
+            }
+            push(&mut queue, "ann");
+            push(&mut queue, "bob");
+            let first = queue.start_next().unwrap();
+            assert_eq!(attempt_all(&mut queue, false), ["ann"]);
+            assert_eq!(queue.finish(first, true).unwrap(), "bob");
+            assert!(queue.start_next().is_none(), "retries still wait");
+            tokio::time::advance(BACKOFF_MIN).await;
+            assert_eq!(queue.start_next().unwrap().event, "ann");
+        }
+    }
+
+    #[test]
+    fn stalled_notifications_hold_up_only_their_own_principal() {
+        let mut queue = NotificationQueue::new();
+        for _ in 0..2 * LIMIT {
+            push(&mut queue, "mallory");
+        }
+        let stalled: Vec<_> = std::iter::from_fn(|| queue.start_next()).collect();
+        assert_eq!(stalled.len(), LIMIT);
+        push(&mut queue, "ann");
+        assert_eq!(attempt_all(&mut queue, true), ["ann"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handler_that_is_down_gets_one_round_for_each_backoff() {
+        let mut queue = NotificationQueue::new();
+        let mut attempts = 0;
+        for user in 0..3 * LIMIT {
+            push(&mut queue, &user.to_string());
+            attempts += attempt_all(&mut queue, false).len();
+        }
+        assert_eq!(attempts, LIMIT);
+        for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
+            tokio::time::advance(Duration::from_secs(seconds - 1)).await;
+            assert!(queue.start_next().is_none());
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert_eq!(attempt_all(&mut queue, false).len(), LIMIT);
+        }
+        tokio::time::advance(BACKOFF_MAX).await;
+        for _ in 0..3 {
+            assert_eq!(attempt_all(&mut queue, true).len(), LIMIT);
+        }
+        assert_eq!(queue.pool.used(), 0);
     }
 }

@@ -129,8 +129,6 @@ pub(super) enum StartEvent {
 pub(super) struct ReplaySummary {
     /// The latest timestamp in the log.
     pub time: Time,
-    /// The number of ended sessions whose `disconnected` event is pending.
-    pub pending_notifications: usize,
     /// The gateways that have joined the log, including those that are gone.
     pub nodes: Vec<NodeCheckpoint>,
 }
@@ -256,7 +254,7 @@ impl HubTask {
             backlog_io: BacklogIo {
                 log: Arc::clone(log),
                 inbox: inbox.downgrade(),
-                scanner: Arc::clone(&engine.0.hub_scanner),
+                scanner: engine.0.hub_scanner.for_hub(name),
                 page_writes: engine.0.counters.metrics.page_writes.clone(),
                 fatal_errors: engine.0.fatal_errors.clone(),
             },
@@ -543,7 +541,6 @@ impl HubTask {
                     let hub = self.driver.hub();
                     self.report_start(StartEvent::Replayed(ReplaySummary {
                         time: hub.time(),
-                        pending_notifications: hub.pending_notifications(),
                         nodes: hub.nodes(),
                     }));
                 }
@@ -557,7 +554,6 @@ impl HubTask {
                 } => self.append(append_id, records)?,
                 Output::Opened { open_id, outcome } => self.on_opened(open_id, outcome),
                 Output::Call { call, event } => self.calls.send_user_event(call, *event),
-                Output::AbortCall(call) => self.calls.abort(call),
                 Output::Connected(connected) => self.calls.notify_connected(*connected),
                 Output::Disconnected(disconnected) => self.on_disconnected(*disconnected),
                 Output::PresenceEvent(event) => self.calls.queue_presence_event(*event),

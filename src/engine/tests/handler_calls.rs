@@ -369,8 +369,9 @@ async fn failing_disconnected_events_do_not_block_others() {
             .close(SocketEnd::ClosedNormally)
             .await;
     }
+    let last_id = format!("s{}", sessions - 1);
     let is_refused = |disconnected: &Disconnected| {
-        disconnected.subject.identity.connection_id.as_str() != "s256"
+        disconnected.subject.identity.connection_id.as_str() != last_id
     };
     let mut attempts = 0;
     let (last, result_tx) = loop {

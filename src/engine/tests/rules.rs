@@ -21,6 +21,7 @@ const REMOVE_PRODUCER: Action = Action::Append(Body::Producer(Producer {
 
 fn without_ids() -> Config {
     Config {
+        message_id_metadata: String::new(),
         limits: Limits {
             request_id_window: Some(RequestIdWindow {
                 seconds: 0,
@@ -34,7 +35,7 @@ fn without_ids() -> Config {
 
 fn with_ids() -> Config {
     Config {
-        message_id_metadata: Some("id".to_owned()),
+        message_id_metadata: "id".to_owned(),
         ..without_ids()
     }
 }
@@ -115,9 +116,18 @@ fn difference(engine: &Engine) -> Option<String> {
 #[tokio::test]
 async fn only_actions_that_leave_state_create_a_hub() {
     let engine = start(MemoryStore::default(), with_ids(), REMOVE_IMMEDIATELY, 0).await;
+    let item = TransactionItem {
+        message: Sent {
+            metadata: Metadata::new([("id", "1")]).unwrap(),
+            ..sent_to("g")
+        },
+        no_echo: false,
+    };
     let actions = [
         FENCE,
         send_with("ID", "1"),
+        send_with("oncewire-message-id", "1"),
+        Action::transact(vec![item], Vec::new()),
         send_with("id", ""),
         send_with("other", "1"),
         REMOVE_PRODUCER,
@@ -127,9 +137,12 @@ async fn only_actions_that_leave_state_create_a_hub() {
             .each_ref()
             .map(|action| engine.creates_hub(&hub_name(), action))
     };
-    assert_eq!(creates_hub(), [true, true, false, false, false]);
+    assert_eq!(creates_hub(), [true, true, true, true, false, false, false]);
     reload(&engine, without_ids()).await;
-    assert_eq!(creates_hub(), [true, false, false, false, false]);
+    assert_eq!(
+        creates_hub(),
+        [true, false, false, false, false, false, false]
+    );
 }
 
 fn load(text: &str) -> Config {
@@ -422,7 +435,7 @@ async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub()
         (without_ids(), true),
         (
             Config {
-                message_id_metadata: Some("other".to_owned()),
+                message_id_metadata: "other".to_owned(),
                 ..with_ids()
             },
             true,
@@ -493,6 +506,26 @@ async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub()
             Err(CommandError::Outdated)
         );
     }
+}
+
+#[tokio::test]
+async fn the_default_rules_need_a_confirmation_only_once_the_hub_has_an_id() {
+    let engine = start(MemoryStore::default(), without_ids(), CLOSE_IMMEDIATELY, 0).await;
+    let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    assert_eq!(difference(&engine), None);
+    assert_eq!(engine.hub_rules()[0].1.rules.message_ids, None);
+
+    let engine = start(MemoryStore::default(), load(""), CLOSE_IMMEDIATELY, 0).await;
+    let send = || execute(&engine, send_with("oncewire-message-id", "1"));
+    assert_ne!(send().await, CommandOutcome::Duplicate);
+    reload(&engine, without_ids()).await;
+    assert!(difference(&engine).unwrap().contains("deletes message ids"));
+    assert_eq!(send().await, CommandOutcome::Duplicate);
+
+    // A further key deletes nothing.
+    reload(&engine, with_ids()).await;
+    assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"));
+    assert_eq!(send().await, CommandOutcome::Duplicate);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 
 use super::super::memory::RESPONSE_BYTES_MAX;
 use super::*;
-use crate::engine::{ConnectError, EventError, EventHandlers, HandlerResponse};
+use crate::engine::{ConnectError, ConnectedEvent, EventError, EventHandlers, HandlerResponse};
 
 #[tokio::test]
 async fn the_response_size_limit_applies_with_and_without_content_length() {
@@ -136,6 +136,55 @@ async fn events_in_flight_are_limited() {
         handlers.user_event(&hub(), user_event("c", "hi")).await,
         Ok(HandlerResponse::default())
     );
+}
+
+/// Starts an application that responds to the events of all users but `ann`.
+async fn application_that_stalls_for_ann() -> FakeApplication {
+    FakeApplication::serve(|request| match request.header("ce-userid") {
+        Some("ann") => std::future::pending().boxed(),
+        _ => std::future::ready(allow_any_origin().into_response()).boxed(),
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_connect_events_of_one_user_lock_out_no_other() {
+    let application = application_that_stalls_for_ann().await;
+    let handlers = application.handlers_with_requests_max(8);
+    let _flood: Vec<_> = (0..8)
+        .map(|_| handlers.connect(connect_request("c")))
+        .collect();
+    let refused = handlers.connect(connect_request("c")).now_or_never();
+    assert_eq!(refused, Some(Err(ConnectError::Busy)));
+    let bystander = ConnectRequest {
+        user_id: Some(UserId::new("bob")),
+        ..connect_request("d")
+    };
+    handlers.connect(bystander).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_connected_events_of_one_user_neither_displace_nor_delay_those_of_another() {
+    let application = application_that_stalls_for_ann().await;
+    let handlers = application.handlers("");
+    let connect_as = |user: &str| {
+        let mut subject = subject("c");
+        subject.identity.user_id = Some(UserId::new(user));
+        let event = ConnectedEvent {
+            subject,
+            id: EventId::FromAckId(1),
+            time: Time(0),
+        };
+        handlers.connected(&hub(), event);
+    };
+    let failures = &handlers.0.context.counters.events_failed;
+    while !failures.iter().any(|count| count == ("busy", 1)) {
+        connect_as("ann");
+    }
+    eventually(|| !application.events().is_empty()).await;
+    connect_as("bob");
+    let is_from_bob = |event: &RecordedRequest| event.header("ce-userid") == Some("bob");
+    eventually(|| application.events().iter().any(is_from_bob)).await;
 }
 
 #[tokio::test]

@@ -113,7 +113,7 @@ async fn replay(deployment: &mut Deployment) {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn a_move_drops_the_call_and_the_next_gateway_repeats_it_under_the_same_event_id() {
+async fn after_a_move_the_next_gateway_repeats_the_call_under_the_same_event_id() {
     Deployment::run(Store::Nats, async |deployment| {
         let mut client = deployment.open(&Token::bare()).await;
         client.send(invoke("a", "held", "x")).await;
@@ -121,8 +121,8 @@ async fn a_move_drops_the_call_and_the_next_gateway_repeats_it_under_the_same_ev
         let identity = client.cut();
         let mut client = deployment.resume(&identity).await;
         client.send(invoke("a", "held", "x")).await;
-        deployment.handler.wait_for(2, 1).await;
-        deployment.handler.release(1);
+        deployment.handler.wait_for(2, 2).await;
+        deployment.handler.release(2);
         let response = client.response().await;
         assert_eq!(response["data"], "x #2");
         let replayed = deployment
@@ -137,7 +137,7 @@ async fn a_move_drops_the_call_and_the_next_gateway_repeats_it_under_the_same_ev
 }
 
 #[tokio::test]
-async fn a_cancel_drops_the_http_request_and_frees_the_id() {
+async fn a_cancel_frees_the_id_and_leaves_the_http_request_running() {
     Deployment::run(Store::Memory, async |deployment| {
         let mut client = deployment.open(&Token::bare()).await;
         client.send(cancel("a")).await;
@@ -148,12 +148,14 @@ async fn a_cancel_drops_the_http_request_and_frees_the_id() {
             .expect(invoke("a", "held", "other"), "PayloadMismatch")
             .await;
         client.expect(cancel("a"), "Cancelled").await;
-        deployment.handler.wait_for(1, 0).await;
 
         assert_eq!(
             client.request(invoke("a", "echo", "again")).await["data"],
             "again #2"
         );
+        deployment.handler.wait_for(2, 1).await;
+        deployment.handler.release(1);
+        deployment.handler.wait_for(2, 0).await;
         client.send(cancel("a")).await;
         let replayed = client.request(invoke("a", "echo", "again")).await;
         assert_eq!(

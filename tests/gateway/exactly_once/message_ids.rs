@@ -97,19 +97,19 @@ async fn an_id_stands_for_the_group_the_payload_and_the_other_metadata() {
             (identified(1, "A", "another id"), "ok"),
             (identified(1, "", "no id"), "ok"),
             (identified(1, "", "no id"), "ok"),
-            (json!({"type": "transaction", "ackId": 1, "messages": [item]}), "ok"),
+            (json!({"type": "transaction", "ackId": 1, "messages": [item]}), "PayloadMismatch"),
         ];
-        for (number, (request, expected)) in cases.into_iter().enumerate() {
-            deployment.open(&Token::user(&number.to_string())).await.expect(request, expected).await;
+        for (request, expected) in cases {
+            deployment.open(&Token::user("ann")).await.expect(request, expected).await;
         }
         // A client without permission neither learns of an id nor uses one up.
-        let mut stranger = deployment.open(&Token::bare()).await;
+        let mut stranger = deployment.open(&Token::bare().named("ann")).await;
         stranger.expect(first(), "Forbidden").await;
         stranger.expect(identified(2, "b", "forbidden"), "Forbidden").await;
         deployment.open(&Token::user("ann")).await.expect(identified(1, "b", "allowed"), "ok").await;
         assert_eq!(
             deployment.texts(&member).await,
-            ["text", "another id", "no id", "no id", "item", "allowed"]
+            ["text", "another id", "no id", "no id", "allowed"]
         );
     })
     .await;

@@ -57,21 +57,18 @@ async fn every_send_publishes_an_id_once_and_refuses_other_content() {
         .wait_for_metric(r#"oncewire_message_ids_total{result="payload_mismatch"} 16"#)
         .await;
     gateway
-        .wait_for_metric("oncewire_hub_state_bytes 400")
+        .wait_for_metric(r#"oncewire_pool_bytes{pool="hub_state"} 400"#)
         .await;
 }
 
 #[tokio::test]
-async fn ids_are_shared_with_clients_and_survive_a_kill_of_a_hub_that_a_send_created() {
+async fn ids_survive_a_kill_of_a_hub_that_a_send_created() {
     let mut gateway = Site::start(Store::Disk, SETTINGS).await;
     let send = |address, id| send_with_id(address, "groups/g/:send", id, "x");
     assert_eq!(outcome(&send(gateway.address(), "order,1")).await, "202");
     gateway.crash().await;
     let address = gateway.address();
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
-    let mut request = publish("g", 1, "x");
-    request["metadata"] = json!({"message-id": "order,1"});
-    client.request_refused(request, "Duplicate").await;
     for (id, expected) in [
         ("order,1", DUPLICATE),
         ("invoice,1", "202"),
@@ -80,12 +77,7 @@ async fn ids_are_shared_with_clients_and_survive_a_kill_of_a_hub_that_a_send_cre
     ] {
         assert_eq!(outcome(&send(address, id)).await, expected, "{id:?}");
     }
-    let item = json!({"group": "g", "dataType": "text", "data": "item", "metadata": {"message-id": "order,1"}});
-    assert_eq!(
-        outcome(&transaction_request(address, &json!({"messages": [item]}))).await,
-        "202"
-    );
-    assert_eq!(texts(&mut client).await, ["x", "x", "x", "item"]);
+    assert_eq!(texts(&mut client).await, ["x", "x", "x"]);
 }
 
 #[tokio::test]

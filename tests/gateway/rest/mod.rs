@@ -8,6 +8,7 @@ mod authentication;
 mod closes;
 mod filters;
 mod history;
+mod id_owners;
 mod idempotency;
 mod list_connections;
 mod membership;

@@ -54,7 +54,7 @@ async fn a_replaced_or_removed_producer_publishes_nothing_over_rest() {
     let new = fence(address, "p").await;
     let transaction = transaction_request(
         address,
-        &json!({"messages": [{"dataType": "text", "data": "t"}]}),
+        &json!({"messages": [{"all": true, "dataType": "text", "data": "t"}]}),
     );
     let to_connection = format!("connections/{}/:send", id_of(&client));
     let sends = [":send", "groups/g/:send", "users/u/:send", &to_connection]
@@ -299,7 +299,8 @@ async fn fences_and_transactions_are_counted_and_logged() {
     let gateway = LoggedGateway::start("").await;
     let address = gateway.address();
     let producer = fence(address, "p").await;
-    transaction_request(address, &json!({"messages": [{"data": 1}, {"data": 2}]}))
+    let messages = json!([{"all": true, "data": 1}, {"all": true, "data": 2}]);
+    transaction_request(address, &json!({"messages": messages}))
         .send()
         .await;
     request_at(address, "DELETE", "producers/p").send().await;

@@ -7,7 +7,7 @@ use super::*;
 fn to_all(texts: impl IntoIterator<Item = impl Into<String>>) -> Value {
     let messages = texts
         .into_iter()
-        .map(|text| json!({"dataType": "text", "data": text.into()}));
+        .map(|text| json!({"all": true, "dataType": "text", "data": text.into()}));
     json!({"messages": Value::from_iter(messages)})
 }
 
@@ -21,7 +21,7 @@ async fn each_receiver_gets_its_messages_in_order() {
             {"user": "bob", "dataType": "text", "data": "user", "ttlSeconds": 300},
             {"connection": id_of(&ann), "dataType": "binary", "data": "AP8="},
             {"connection": "nobody", "data": 0},
-            {"group": null, "dataType": "text", "data": "all"},
+            {"all": true, "dataType": "text", "data": "all"},
         ], "settle": []});
     assert_eq!(
         outcome(&transaction_request(gateway.address(), &body)).await,
@@ -65,29 +65,26 @@ async fn concurrent_transactions_of_100_messages_do_not_interleave() {
 async fn bad_input_is_refused_and_nothing_is_published() {
     let gateway = Gateway::with(|config| config.message_bytes_max = 10_000).await;
     let mut client = gateway.reliable("u").await;
-    let good = json!({"data": 1});
+    let good = json!({"all": true, "data": 1});
     let nested = |depth| (0..depth).fold(json!(1), |inner, _| json!([inner]));
     let bad_messages = [
         json!(null),
         json!([null, null, null]),
-        json!({}),
-        json!({"data": null}),
-        json!({"data": nested(128)}),
-        json!({"data": 1, "dataType": "text"}),
-        json!({"data": "!", "dataType": "binary"}),
-        json!({"data": 1, "dataType": "xml"}),
-        json!({"data": 1, "ttlSeconds": 301}),
-        json!({"data": 1, "ttlSeconds": -1}),
-        json!({"data": 1, "metadata": {"a b": "v"}}),
-        json!({"data": 1, "metadata": {"k": 1}}),
-        json!({"data": 1, "group": " "}),
+        json!({"all": true}),
+        json!({"all": true, "data": null}),
+        json!({"all": true, "data": nested(128)}),
+        json!({"all": true, "data": 1, "dataType": "text"}),
+        json!({"all": true, "data": "!", "dataType": "binary"}),
+        json!({"all": true, "data": 1, "dataType": "xml"}),
+        json!({"all": true, "data": 1, "ttlSeconds": 301}),
+        json!({"all": true, "data": 1, "ttlSeconds": -1}),
+        json!({"all": true, "data": 1, "metadata": {"a b": "v"}}),
+        json!({"all": true, "data": 1, "metadata": {"k": 1}}),
         json!({"data": 1, "group": "g".repeat(1025)}),
         json!({"data": 1, "group": 1}),
-        json!({"data": 1, "user": ""}),
-        json!({"data": 1, "connection": " "}),
         json!({"data": 1, "group": "g", "user": "u"}),
-        json!({"data": 1, "userId": "somebody"}),
-        json!({"data": 1, "filter": "false"}),
+        json!({"all": true, "data": 1, "userId": "somebody"}),
+        json!({"all": true, "data": 1, "filter": "false"}),
     ];
     let bad_bodies = [
         json!({}),
@@ -151,6 +148,31 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         outcome(&transaction_request(gateway.address(), &deepest)).await,
         "202"
     );
+}
+
+#[tokio::test]
+async fn a_null_empty_or_missing_receiver_does_not_mean_everybody() {
+    let gateway = Gateway::start().await;
+    let mut bystander = gateway.reliable("bystander").await;
+    let mut messages = vec![
+        json!({"data": "private"}),
+        json!({"all": false, "data": "private"}),
+        json!({"all": null, "data": "private"}),
+    ];
+    for receiver in ["user", "group", "connection"] {
+        for name in [Value::Null, json!(""), json!(" ")] {
+            messages.push(json!({receiver: name, "data": "private"}));
+            messages.push(json!({receiver: name, "all": true, "data": "private"}));
+        }
+        messages.push(json!({receiver: "ann", "all": true, "data": "private"}));
+    }
+    for message in messages {
+        let request = transaction_request(gateway.address(), &json!({"messages": [message]}));
+        assert_eq!(outcome(&request).await, "400 Error.BadRequest", "{message}");
+    }
+    let broadcast = transaction_request(gateway.address(), &to_all(["public"]));
+    assert_eq!(outcome(&broadcast).await, "202");
+    assert_eq!(texts(&mut bystander).await, ["public"]);
 }
 
 #[tokio::test]

@@ -84,15 +84,19 @@ async fn a_position_from_before_the_restore_of_a_backup_is_compacted() {
 async fn the_byte_limit_of_the_hub_makes_a_rewind_incomplete() {
     let settings = "hubs_max = 2\nhistory_bytes_max = 1048576\nhistory = [{ groups = '**' }]";
     Deployment::run_with(Store::Memory, settings, async |deployment| {
-        let positions = publish_numbers(deployment, "g", 0..3).await;
+        let others = publish_numbers(deployment, "other", 0..3).await;
         let mut publisher = deployment.open(&Token::user("publisher")).await;
         for ack_id in 0..3 {
             publisher
-                .expect(publish("large", ack_id, &"x".repeat(400_000)), "ok")
+                .expect(publish("g", ack_id, &"x".repeat(600_000)), "ok")
                 .await;
         }
         publish_numbers(deployment, "g", 3..5).await;
-        expect_refused(deployment, "g", &positions[1], "Compacted").await;
+        publisher
+            .expect(publish("large", 3, &"x".repeat(500_000)), "ok")
+            .await;
+        expect_refused(deployment, "g", &others[1], "Compacted").await;
+        expect_rewound(deployment, "other", "5", 0..3, true).await;
         expect_rewound(deployment, "g", "5", 3..5, false).await;
         expect_rewound(deployment, "g", "2", 3..5, true).await;
     })

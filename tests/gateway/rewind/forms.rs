@@ -341,7 +341,7 @@ async fn rewinds_and_the_memory_of_history_are_counted() {
     }
     let bytes = metrics
         .lines()
-        .find_map(|line| line.strip_prefix("oncewire_history_bytes "))
+        .find_map(|line| line.strip_prefix(r#"oncewire_pool_bytes{pool="history"} "#))
         .unwrap();
     assert!(bytes.parse::<u64>().unwrap() >= 3 * 304, "{bytes}");
 }

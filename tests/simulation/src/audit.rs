@@ -26,7 +26,11 @@ impl World {
                 Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
                 Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
             }
-            for path in std::mem::take(&mut self.hubs[hub].oracle.subscriptions.paths) {
+            let oracle = &mut self.hubs[hub].oracle;
+            let mut paths = std::mem::take(&mut oracle.subscriptions.paths);
+            paths.append(&mut oracle.message_ids.paths);
+            paths.append(&mut oracle.history.paths);
+            for path in paths {
                 self.cover(path);
             }
             if let Body::Subscription(SubscriptionRecord::Paged(_)) = record.body {

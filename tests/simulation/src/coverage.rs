@@ -185,6 +185,10 @@ paths! {
     MessageIdDuplicate = "message id: duplicate",
     MessageIdConflict = "message id: other content",
     MessageIdRace = "record ignored: its message id landed first",
+    MessageIdOfOtherOwner = "message id: new, although another owner has it",
+    MessageIdSpared = "oldest message id spared: a larger holder pays",
+    MessageLeftOut = "message with a known id left out of a transaction",
+    TransactionIdRace = "transaction ignored: an id landed first with other content",
     // Invocations.
     InvocationAnswered = "invocation answered",
     InvocationReplayed = "invocation's response replayed",
@@ -192,7 +196,6 @@ paths! {
     InvocationMismatch = "invocation id reused for another payload",
     InvocationFailed = "invocation failed",
     InvocationCancelled = "duplicate of an invocation cancelled",
-    InvocationAborted = "invocation's call aborted",
     InvocationCalledAgain = "handler called again with an invocation",
     // Transactions and producers.
     JobCommitted = "worker's transaction committed",
@@ -208,6 +211,7 @@ paths! {
     RewindAheadOfLog = "join ignored: its position is ahead of the log",
     RewindAtOpen = "rewind of a new session",
     RewindByApplication = "rewind by the application",
+    HistorySpared = "oldest message of the history spared: a larger holder or group pays",
     HistoryDeleted = "history of a group deleted",
     HistoryRestored = "history restored from a checkpoint",
     LogStartRaised = "log start raised",

@@ -67,6 +67,7 @@ impl World {
         match upgrade {
             Upgrade::Open {
                 subprotocol,
+                user_id,
                 roles,
                 groups,
                 publishes_to: _,
@@ -84,7 +85,7 @@ impl World {
                 let session = NewSession {
                     identity: SessionIdentity {
                         connection_id,
-                        user_id: None,
+                        user_id,
                         subprotocol,
                         custom_subprotocol: None,
                     },

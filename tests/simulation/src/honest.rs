@@ -508,6 +508,7 @@ impl HonestClient {
                     },
                     None => Upgrade::Open {
                         subprotocol: self.settings.subprotocol,
+                        user_id: None,
                         roles: self.roles.clone(),
                         groups: self.groups.clone(),
                         publishes_to: None,

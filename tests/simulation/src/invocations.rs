@@ -19,8 +19,7 @@ pub const INVOCATION_ID_PREFIX: &str = "call-";
 pub type CalledInvocations = BTreeSet<(ConnectionId, u64)>;
 
 impl World {
-    /// Starts the handler call for an invocation, and checks that its response is not in the log already. An
-    /// aborted call responds too, since a real abort may come too late.
+    /// Starts the handler call for an invocation, and checks that its response is not in the log already.
     pub(crate) fn invoke_handler(&mut self, at: HubLocation, call: CallId, event: &UserEvent) {
         let id = &event.subject.identity.connection_id;
         let payload = &event.payload.bytes;

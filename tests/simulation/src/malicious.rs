@@ -287,6 +287,7 @@ impl MaliciousClient {
                 ];
                 Upgrade::Open {
                     subprotocol: Subprotocol::JsonReliable,
+                    user_id: None,
                     roles: roles.iter().map(|role| (*role).to_owned()).collect(),
                     groups: vec![self.group.clone()],
                     publishes_to: None,

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol};
+use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol, UserId};
 
 use crate::coverage::Path;
 use crate::edge::GatewayEnd;
@@ -18,6 +18,8 @@ pub enum Upgrade {
     Open {
         /// The requested subprotocol.
         subprotocol: Subprotocol,
+        /// The user in the access token.
+        user_id: Option<UserId>,
         /// The roles in the access token.
         roles: Vec<String>,
         /// The groups in the access token.

@@ -340,7 +340,6 @@ impl World {
     fn run_driver_outputs(&mut self, at: HubLocation) {
         while let Some(output) = self.nodes[at].task_mut().driver.poll_output() {
             match output {
-                Output::AbortCall(_) => self.cover(Path::InvocationAborted),
                 Output::Replayed => self.start_hub_time(at, self.nodes[at].task().hub().time()),
                 Output::Live => self.schedule_for(at, (0, 0), HubEvent::CheckRules),
                 Output::Append { append, records } => {

@@ -139,6 +139,7 @@ impl RawClient {
         self.target = world.random.permille(600).then_some(target);
         let upgrade = Upgrade::Open {
             subprotocol: Subprotocol::Raw,
+            user_id: None,
             roles: vec![format!("webpubsub.sendToGroup.{}", self.group)],
             groups: vec![self.group.clone()],
             publishes_to: self.target.clone(),

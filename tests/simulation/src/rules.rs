@@ -12,8 +12,10 @@ use crate::node::{HUBS, HubLocation};
 use crate::random::Random;
 use crate::world::{HubEvent, World};
 
-/// The metadata key of message ids.
+/// The metadata key of message ids that most rules name.
 pub const MESSAGE_ID_KEY: &str = "message-id";
+/// The metadata key that has a message id under all rules that check ids.
+pub const DEFAULT_MESSAGE_ID_KEY: &str = "oncewire-message-id";
 
 /// The suffix of companion groups.
 pub const PRESENCE_SUFFIX: &str = "!presence";
@@ -47,15 +49,17 @@ impl RulesPlan {
     }
 
     fn draw_rules(&self, random: &mut Random) -> Rules {
+        let other_key = random.pick(&["other-id", DEFAULT_MESSAGE_ID_KEY]);
         let message_ids = MessageIdRules {
-            metadata_key: if random.permille(900) {
+            metadata_key: if random.permille(800) {
                 MESSAGE_ID_KEY
             } else {
-                "other-id"
+                other_key
             }
             .to_owned(),
             window_seconds: self.window_seconds,
-            messages_max: random.pick(&[4, 1_000, 1_000]),
+            // With more, holders whose counts differ by one could rank as equal.
+            messages_max: random.pick(&[4, 20, 100, 100]),
         };
         let rules = Rules {
             retry_guard_seconds: if random.permille(850) {

@@ -34,11 +34,11 @@ pub fn begin_record(
     state: &mut HubState,
     table: &mut SessionTable,
     offset: Offset,
-    record: Arc<Record>,
+    mut record: Arc<Record>,
     mut recipients: Vec<SessionKey>,
 ) -> ValidatedRecord {
     let gone_boot = state.boot_ended_by(&record);
-    let mut verdict = state.fold(offset, &record);
+    let mut verdict = state.fold(offset, &mut record);
     let mut sessions = table.uncovered_at(offset);
     recipients.retain(|key| sessions.contains(*key));
     let session = record.body.connection_id().and_then(|id| sessions.find(id));

@@ -254,6 +254,7 @@ impl MessageResolver {
             hub.state = state.ok_or(CheckpointError::Invalid(
                 "list of requests or history pages",
             ))?;
+            hub.state.charge_to(&hub.budget);
         }
         hub.proposer.advance_time(hub.state.time());
         hub.sessions.set_coverage(parts.coverage());

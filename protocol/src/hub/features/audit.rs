@@ -44,7 +44,11 @@ impl State for PublishCounts {
         let counts = &mut state.audit;
         let body = &entry.record.body;
         if let Some((messages, _)) = body.published() {
-            counts.published = counts.published.saturating_add(messages as u64);
+            let left_out = entry.left_out.len();
+            counts.published = counts
+                .published
+                .saturating_add((messages - left_out) as u64);
+            counts.suppressed = counts.suppressed.saturating_add(left_out as u64);
         } else if let Body::Ack(AckRecord::RetrySuppressed { .. }) = body {
             counts.suppressed = counts.suppressed.saturating_add(1);
         } else if let Body::Ack(AckRecord::Report(report)) = body {

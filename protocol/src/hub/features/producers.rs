@@ -91,7 +91,7 @@ impl State for Producers {
         }
     }
 
-    fn share_bytes(&self) -> usize {
+    fn application_bytes(&self) -> usize {
         self.len() * PRODUCER_BYTES
     }
 }

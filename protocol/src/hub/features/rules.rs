@@ -9,8 +9,8 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{Action, HubState, IgnoreReason};
 use crate::log::{
-    Body, Configured, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PresenceRule, Rules,
-    RulesCheckpoint, Sent,
+    Body, Configured, HistoryRule, HubCheckpoint, MESSAGE_ID_KEY, MessageIdRules, Offset,
+    PresenceRule, Rules, RulesCheckpoint, Sent,
 };
 use crate::session::GroupPattern;
 
@@ -317,7 +317,7 @@ impl Rules {
         let (Some(old), Some(new)) = (&self.message_ids, &new.message_ids) else {
             return self.message_ids.is_some();
         };
-        new.metadata_key != old.metadata_key
+        (new.metadata_key != old.metadata_key && old.metadata_key != MESSAGE_ID_KEY)
             || new.window_seconds < old.window_seconds
             || new.messages_max < old.messages_max
     }

@@ -3,6 +3,7 @@
 //! This state depends only on the log, so it is the same on every gateway. It contains no sessions.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::dedup::StoredPages;
 use super::{HubState, each_state};
@@ -10,9 +11,10 @@ use crate::hub::apply::state::LogState;
 use crate::hub::apply::verdict::{IgnoreReason, Verdict};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, Record, Rules, Time,
+    Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, PartSet, ProducerEpoch,
+    Record, Rules, Time,
 };
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::{MemoryBudget, Principal, Rejection};
 
 /// The hub-wide part of a feature.
 ///
@@ -32,14 +34,12 @@ pub trait State: Default {
     /// Restores the state. Returns `None` if a page that it needs is missing or invalid.
     fn restore(stored: &StoredState) -> Option<Self>;
 
+    /// Starts charging the memory that clients cause to their accounts. Called once, after `new` or `restore`.
+    fn charge_to(&mut self, _budget: &MemoryBudget) {}
+
     /// Checks a request's record before it is appended (R4). Unlike the other hooks, this one may depend
     /// on the clock and on this gateway's memory.
-    fn admit(
-        _state: &HubState,
-        _body: &Body,
-        _now: Time,
-        _budget: &MemoryBudget,
-    ) -> Result<(), Rejection> {
+    fn admit(_state: &HubState, _request: &NewRecord) -> Result<(), Rejection> {
         Ok(())
     }
 
@@ -57,8 +57,8 @@ pub trait State: Default {
     /// Adapts the state to the hub's new rules.
     fn on_rules_changed(_state: &mut HubState, _old: &Rules) {}
 
-    /// Returns the bytes to charge to the memory share for hub-wide state.
-    fn share_bytes(&self) -> usize {
+    /// Returns the bytes to charge to the application, in the pool for hub-wide state.
+    fn application_bytes(&self) -> usize {
         0
     }
 
@@ -68,12 +68,43 @@ pub trait State: Default {
     }
 }
 
+/// A request whose record is about to be appended.
+pub struct NewRecord<'a> {
+    pub body: &'a Body,
+    /// The producer epoch that the request presents.
+    pub producer: Option<ProducerEpoch>,
+    /// The principal of the client's session, or the application.
+    pub principal: Principal,
+    pub now: Time,
+    pub budget: &'a MemoryBudget,
+}
+
+impl NewRecord<'_> {
+    /// Fails if the pool for hub-wide state refuses the request's principal.
+    pub fn require_memory(&self) -> Result<(), Rejection> {
+        self.require_memory_for(self.principal)
+    }
+
+    /// Fails if the pool for hub-wide state refuses `principal`.
+    pub fn require_memory_for(&self, principal: Principal) -> Result<(), Rejection> {
+        let account = self.budget.account(principal);
+        if !self.budget.hub_state().admits(account, 1) {
+            return Err(Rejection::NoMemory);
+        }
+        Ok(())
+    }
+}
+
 /// A record at its place in the log.
 pub struct Entry<'a> {
     pub offset: Offset,
     pub record: &'a Record,
     /// The boot that is gone if the record takes effect. Only in a shared log.
     pub gone_boot: Option<BootId>,
+    /// The messages that have been left out of `record`, a transaction, because their ids are known.
+    pub left_out: PartSet,
+    /// The bytes that those messages still take in the log.
+    pub left_out_bytes: usize,
 }
 
 impl Entry<'_> {
@@ -130,23 +161,46 @@ impl HubState {
     }
 
     /// Checks a request's record before it is appended (R4).
-    pub fn admit(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
-        each_state!(type S => S::admit(self, body, now, budget)?);
+    pub fn admit(&self, request: &NewRecord) -> Result<(), Rejection> {
+        each_state!(type S => S::admit(self, request)?);
         Ok(())
     }
 
-    /// Decides whether the next record of the log takes effect, and applies it to this state.
-    pub fn fold(&mut self, offset: Offset, record: &Record) -> Verdict {
+    /// Starts charging the memory that clients cause to their accounts. Call it only once.
+    pub fn charge_to(&mut self, budget: &MemoryBudget) {
+        each_state!(part in &mut self => part.charge_to(budget));
+    }
+
+    /// Decides whether the next record of the log takes effect, and applies it to this state. If a transaction
+    /// takes effect without some of its messages, `record` is replaced by one that lacks them.
+    pub fn fold(&mut self, offset: Offset, record: &mut Arc<Record>) -> Verdict {
+        let gone_boot = self.boot_ended_by(record);
         let entry = Entry {
             offset,
             record,
-            gone_boot: self.boot_ended_by(record),
+            gone_boot,
+            left_out: PartSet::default(),
+            left_out_bytes: 0,
         };
-        let advanced = self.log.advance(offset, record, entry.gone_boot);
+        let advanced = self.log.advance(offset, record, gone_boot);
         if let Err(reason) = advanced.and_then(|()| self.check(&entry)) {
             each_state!(type S => S::on_ignored(self, &entry, reason));
             return Verdict::Ignored(reason);
         }
+        let left_out = self.known_messages(record);
+        let mut left_out_bytes = 0;
+        if !left_out.is_empty() {
+            let stored_bytes = record.encoded_bytes();
+            *record = Arc::new(record.without(left_out));
+            left_out_bytes = stored_bytes.saturating_sub(record.encoded_bytes());
+        }
+        let entry = Entry {
+            offset,
+            record,
+            gone_boot,
+            left_out,
+            left_out_bytes,
+        };
         each_state!(type S => S::apply(self, &entry));
         Verdict::TakesEffect
     }
@@ -161,10 +215,10 @@ impl HubState {
         each_state!(type S => S::on_rules_changed(self, old));
     }
 
-    /// Returns the bytes to charge to the memory share for hub-wide state.
-    pub fn share_bytes(&self) -> usize {
+    /// Returns the bytes to charge to the application, in the pool for hub-wide state.
+    pub fn application_bytes(&self) -> usize {
         let mut bytes = 0;
-        each_state!(part in &self => bytes += part.share_bytes());
+        each_state!(part in &self => bytes += part.application_bytes());
         bytes
     }
 
@@ -213,21 +267,13 @@ impl HubState {
     }
 }
 
-/// Fails if the memory share for hub-wide state is full.
-pub fn require_memory(budget: &MemoryBudget) -> Result<(), Rejection> {
-    if budget.hub_state_bytes() >= budget.hub_state_bytes_max() {
-        return Err(Rejection::NoMemory);
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::log::WebhookRecord;
     use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
 
-    fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
+    fn record(time: u64, counter: u64, request: Option<u128>) -> Arc<Record> {
         let boot = AppendKey {
             boot: BootId(1),
             counter,
@@ -243,7 +289,7 @@ mod tests {
         let body = Body::Webhook(WebhookRecord::Notified {
             connection_ids: Vec::new(),
         });
-        Record {
+        Arc::new(Record {
             key: Key {
                 append: boot,
                 ack: None,
@@ -253,26 +299,26 @@ mod tests {
             sequence_ack: None,
             body,
             producer: None,
-        }
+        })
     }
 
     #[test]
     fn time_never_decreases_whatever_the_record_timestamps() {
         let mut state = HubState::default();
         assert_eq!(
-            state.fold(Offset(0), &record(500, 1, Some(1))),
+            state.fold(Offset(0), &mut record(500, 1, Some(1))),
             Verdict::TakesEffect
         );
         assert_eq!(
-            state.fold(Offset(1), &record(20, 2, Some(2))),
+            state.fold(Offset(1), &mut record(20, 2, Some(2))),
             Verdict::TakesEffect
         );
         assert_eq!(state.time(), Time(500));
         // Remembered as of 500, not of 20.
-        state.fold(Offset(2), &record(1_400, 3, None));
+        state.fold(Offset(2), &mut record(1_400, 3, None));
         let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
         assert_eq!(
-            state.fold(Offset(3), &record(1_400, 4, Some(2))),
+            state.fold(Offset(3), &mut record(1_400, 4, Some(2))),
             duplicate_request
         );
     }
@@ -281,17 +327,17 @@ mod tests {
     fn a_duplicate_append_is_distinguished_from_a_duplicate_request() {
         let mut state = HubState::default();
         assert_eq!(
-            state.fold(Offset(0), &record(1, 1, Some(1))),
+            state.fold(Offset(0), &mut record(1, 1, Some(1))),
             Verdict::TakesEffect
         );
         let duplicate_append = Verdict::Ignored(IgnoreReason::DuplicateAppend);
         assert_eq!(
-            state.fold(Offset(1), &record(1, 1, Some(1))),
+            state.fold(Offset(1), &mut record(1, 1, Some(1))),
             duplicate_append
         );
         let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
         assert_eq!(
-            state.fold(Offset(2), &record(1, 2, Some(1))),
+            state.fold(Offset(2), &mut record(1, 2, Some(1))),
             duplicate_request
         );
         assert_eq!(

@@ -25,15 +25,10 @@ use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
     WebhookRecord, chunk_of,
 };
-use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
+use crate::session::{
+    CallOutcome, CloseRequest, Holdings, MemoryBudget, Phase, Principal, Session,
+};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
-
-/// The limit on pending `disconnected` notifications per hub. At this limit, or when they fill their share of
-/// the memory budget, further sessions end without a notification.
-///
-/// The limit is checked when a session's end is proposed, but the notification counts only once that record
-/// is applied. So ending many sessions at once, as a shutdown does, can exceed the limit.
-pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
 /// Handles the result of a user event's call:
 ///
@@ -145,14 +140,16 @@ pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>
 
 /// The pending `disconnected` notifications of ended sessions. They are grouped by their session's chunk, and
 /// stored in that chunk's checkpoint.
+///
+/// A session ends without a notification if the pool for notifications refuses its principal. That is checked
+/// when the end is proposed, so ending many sessions at once, as a shutdown does, can exceed the pool.
 #[derive(Debug)]
 pub struct Notifications {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, PendingNotification>>,
     /// The number of notifications in all chunks.
     len: usize,
-    /// The memory that is charged to `budget` for the notifications, in bytes.
-    bytes: usize,
-    budget: Arc<MemoryBudget>,
+    /// The bytes of each principal's notifications.
+    holdings: Holdings,
     /// True if an event handler of the application subscribes to `disconnected` events.
     is_enabled: bool,
 }
@@ -180,13 +177,18 @@ fn memory_bytes(notification: &PendingNotification) -> usize {
     NOTIFICATION_BYTES + subject.size_bytes() + 2 * reason.len()
 }
 
+fn principal_of(notification: &PendingNotification) -> Principal {
+    Session::principal_of(&notification.disconnected.subject.identity)
+}
+
 impl Feature for Notifications {
     fn new(budget: &Arc<MemoryBudget>) -> Self {
+        let mut holdings = Holdings::default();
+        holdings.attach(budget.notifications(), budget.hub());
         Self {
             by_chunk: BTreeMap::new(),
             len: 0,
-            bytes: 0,
-            budget: Arc::clone(budget),
+            holdings,
             is_enabled: false,
         }
     }
@@ -239,14 +241,8 @@ impl Notifications {
         self.len
     }
 
-    /// Returns true if there is capacity for another notification.
-    pub fn has_capacity(&self) -> bool {
-        self.len < PENDING_NOTIFICATIONS_MAX && self.budget.has_capacity_for_notification()
-    }
-
-    /// Returns true if a session that ends now should get a notification.
-    pub fn should_notify(&self) -> bool {
-        self.is_enabled && self.has_capacity()
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Removes the completed notifications that a `Notified` record lists.
@@ -294,14 +290,14 @@ impl Notifications {
             disconnected,
             notifier,
         };
+        self.remove(&id);
+        self.len += 1;
         let bytes = memory_bytes(&notification);
-        let replaced = self
-            .by_chunk
+        self.holdings.add(principal_of(&notification), bytes);
+        self.by_chunk
             .entry(chunk_of(&id))
             .or_default()
             .insert(id, notification);
-        self.len += usize::from(replaced.is_none());
-        self.set_bytes(self.bytes + bytes - replaced.as_ref().map_or(0, memory_bytes));
     }
 
     fn remove(&mut self, id: &ConnectionId) {
@@ -313,20 +309,11 @@ impl Notifications {
         if chunk_entries.is_empty() {
             self.by_chunk.remove(&chunk);
         }
-        self.len -= usize::from(removed.is_some());
-        self.set_bytes(self.bytes - removed.as_ref().map_or(0, memory_bytes));
-    }
-
-    fn set_bytes(&mut self, bytes: usize) {
-        self.budget
-            .adjust_notification_bytes(bytes as isize - self.bytes as isize);
-        self.bytes = bytes;
-    }
-}
-
-impl Drop for Notifications {
-    fn drop(&mut self) {
-        self.set_bytes(0);
+        if let Some(removed) = removed {
+            self.len -= 1;
+            let bytes = memory_bytes(&removed);
+            self.holdings.remove(principal_of(&removed), bytes);
+        }
     }
 }
 

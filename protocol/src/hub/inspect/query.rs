@@ -309,7 +309,8 @@ impl Hub {
 
     /// Returns true if there is capacity for another `disconnected` notification.
     pub fn has_notification_capacity(&self) -> bool {
-        self.features.webhooks.has_capacity()
+        let application = self.budget.application();
+        self.budget.notifications().admits(application, 1)
     }
 
     /// Returns the gateways that share the log, including those that are gone.

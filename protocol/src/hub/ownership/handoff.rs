@@ -26,7 +26,7 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
         let gone = NodeGone {
             boot,
             is_graceful: boot == ctx.boot,
-            notify_disconnected: ctx.notify_disconnected,
+            notify_disconnected: ctx.should_notify(ctx.budget.application()),
         };
         ctx.propose(
             Body::Cluster(ClusterRecord::NodeGone(gone)),

@@ -88,6 +88,7 @@ pub fn propose_end(
     attach_offset: Option<Offset>,
     purpose: Purpose,
 ) {
+    let should_notify = ctx.should_notify(ctx.budget.account(ctx.sessions[key].principal()));
     let Session {
         identity,
         ownership,
@@ -106,7 +107,7 @@ pub fn propose_end(
             EventId::last_number(events.boot_count)
         }
     };
-    let disconnected_number = ctx.notify_disconnected.then(event_number);
+    let disconnected_number = should_notify.then(event_number);
     let connection_id = identity.connection_id.clone();
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.

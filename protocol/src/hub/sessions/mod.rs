@@ -4,6 +4,7 @@
 pub mod end;
 pub mod eviction;
 pub mod expiry;
+pub mod pacing;
 pub mod rate_limit;
 pub mod requests;
 pub mod sockets;

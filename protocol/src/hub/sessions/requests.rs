@@ -1,13 +1,15 @@
 //! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
 //! finishing session accepts no new requests, and ends once its pending ones are resolved. An ending
 //! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
-//! expensive to validate, so that other sessions get their turn.
+//! expensive to validate, so that other sessions get their turn. `pacing` has the other causes of a pause.
 
+use super::pacing::membership_cost;
 use super::{end, rate_limit};
+use crate::hub::features::state::NewRecord;
 use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
-    SessionKey, UserEvent, ValidatedRecord, Verdict,
+    SessionKey, Timer, UserEvent, ValidatedRecord, Verdict,
 };
 use crate::log::{Body, FailureCertainty};
 use crate::session::{
@@ -81,7 +83,7 @@ pub fn receive(
 ///   gateway, and no invocation is running, it queues the session's release.
 /// * No request is queued. The requests that a rate limit has delayed are then served, which may start a
 ///   batch after all. If there are none of those either, a finishing session is ended.
-/// * The session is paused.
+/// * The session is paused, or has to pause because the batches in flight are too large.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
@@ -127,16 +129,38 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if session.requests.is_paused() {
         return;
     }
+    let principal = session.principal();
+    let account = ctx.budget.account(principal);
+    if !ctx.pacing.admit_batch(key, account) {
+        return session.requests.pause();
+    }
     let groups_max = ctx.config.groups_per_session_max;
     let join_limits = JoinLimits {
         groups_max,
         budget: ctx.budget,
-        principal: session.principal(),
+        principal,
     };
+    let producer = session.producer;
     let mut check = |body: &Body| {
+        let request = NewRecord {
+            body,
+            producer,
+            principal,
+            now: ctx.now,
+            budget: ctx.budget,
+        };
         ctx.state
-            .admit(body, ctx.now, ctx.budget)
+            .admit(&request)
             .inspect_err(|why| ctx.stats.record_rejection(*why))
+    };
+    let user_id = session.identity.user_id.as_ref();
+    let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
+    let mut paused_until = None;
+    let mut must_wait = |request: &Request| {
+        if let Some(cost) = membership_cost(&ctx.state.rules, user_bytes, request) {
+            paused_until = ctx.pacing.charge_changes(ctx.now, principal, cost);
+        }
+        paused_until.is_some()
     };
     let plan_rewind = |join: Join<'_>| {
         rewinds.plan(
@@ -161,9 +185,10 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         check_backlog: check_backlog
             .as_mut()
             .map(|check| check as &mut BacklogCheck),
+        must_wait: &mut must_wait,
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
-            history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)
+            history::positions::of_original(rewinds.state, *rewinds.epoch, body, producer, why)
         },
         guard_period_ms: ctx.state.rules.guard_period_ms(),
         open_streams: ctx.state.streams.of(&session.identity.connection_id),
@@ -173,12 +198,17 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         call,
         close,
     } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
-    if session.requests.is_paused() {
+    if let Some(deadline) = paused_until {
+        ctx.stats.throttled += 1;
+        ctx.timers.set(deadline, Timer::Pause(key));
+    } else if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
     }
     let batch = session.requests.batch_number();
     if let Some(last) = records.last() {
         ctx.backpressure.on_append(last.key.append.counter);
+        let bytes = session.requests.batch_bytes();
+        session.requests.batch_charge = ctx.pacing.charge_batch(account, bytes);
     }
     ctx.append(
         AppendId::Batch {
@@ -223,7 +253,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Continues a session that was paused because its requests were expensive to validate.
+/// Continues a paused session.
 pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
@@ -253,6 +283,7 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
                 ctx.state,
                 *ctx.epoch,
                 &validated.record.body,
+                validated.record.producer,
                 rejection,
             );
             AppendOutcome::Rejected(rejection, original)

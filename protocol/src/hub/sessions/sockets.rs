@@ -106,13 +106,15 @@ pub fn on_open_resolved(ctx: &mut LiveContext, body: &Body) {
     }
 }
 
-/// Reserves capacity for a new session. Returns `None` if the process's session limit is reached, or the
+/// Reserves capacity for a new session. Returns `None` if the pool of sessions refuses its principal, or the
 /// memory budget does not admit the session.
 fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
-    if ctx.budget.process_sessions() >= ctx.config.sessions_max {
+    let principal = Session::principal_of(&opened.identity);
+    let account = ctx.budget.account(principal);
+    let sessions = ctx.budget.sessions();
+    if !sessions.admits_within(ctx.config.sessions_max, account, 1) {
         return None;
     }
-    let principal = Session::principal_of(&opened.identity);
     let _memory = ctx
         .budget
         .reserve_session(principal, Session::initial_state_bytes(opened))?;

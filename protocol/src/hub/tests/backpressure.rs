@@ -6,8 +6,10 @@ use crate::hub::{Action, BacklogFull, BacklogLimit, CommandError, HubConfig};
 use crate::log::{
     FailureCertainty, MessageState, Permission, PurgeTarget, ReserveClass, SubscriptionSettings,
 };
-use crate::session::STRICT_RETRY_WAIT_MS;
-use crate::wire::{Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream};
+use crate::session::{Account, HubId, STRICT_RETRY_WAIT_MS};
+use crate::wire::{
+    HubName, Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream,
+};
 
 const BYTES_MAX: u64 = 100_000;
 /// The size with which an empty message to a group with a name of two bytes counts.
@@ -371,6 +373,31 @@ fn when_all_backlogs_fill_their_share_of_the_store_only_the_larger_ones_refuse()
     assert!(world.execute(send_action(to_group("sm"), &text)).is_err());
     world.execute(Action::delete_subscription(jobs())).unwrap();
     world.send_from_app(to_group("sm"), &text);
+}
+
+#[test]
+fn the_hubs_of_a_store_share_its_limit_and_only_the_largest_is_refused() {
+    let config = HubConfig {
+        backlogs_bytes_max: 1_000,
+        ..settings()
+    };
+    let pool = config.backlogs.clone();
+    let other = Account::application(HubId::of(&HubName::new("other").unwrap()));
+    let mut other_backlogs = pool.charge(other, 400);
+    let (mut world, _) = world_with(config, SubscriptionSettings::default());
+    let text = "x".repeat(100 - MESSAGE_BYTES);
+    for _ in 0..6 {
+        world.send_from_app(to_group("in"), &text);
+    }
+    let refused = world.execute(send_action(to_group("in"), &text));
+    assert_eq!(refused, Err(refusal(&world, BacklogLimit::Store)));
+
+    let purge = Action::purge(jobs(), PurgeTarget::State(MessageState::Waiting));
+    world.execute(purge).unwrap();
+    assert_eq!(pool.used(), 400);
+    other_backlogs.set(1_000);
+    world.send_from_app(to_group("in"), &text);
+    assert_eq!(pool.used(), 1_100);
 }
 
 #[test]

@@ -12,11 +12,11 @@ use super::harness::{audit_of, group, settings};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
     AckRecord, AppendKey, Audience, Body, CHUNKS, ClusterRecord, CommandRecord, Configured,
-    HandlerState, HistoryRecord, Key, MessageRecord, Permission, Published, RequestDigest, Rules,
-    Selection, Sent, SessionRecord, WebhookRecord,
+    HandlerState, HistoryRecord, Key, MessageRecord, Permission, RequestDigest, Rules, Selection,
+    Sent, SessionRecord, WebhookRecord,
 };
-use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
+use crate::session::{InvocationStatus, Principal};
 use crate::wire::{GroupName, Payload};
 
 /// For each session: its queued messages as `<sequence id> <payload>`, its groups, whether it may publish to
@@ -226,8 +226,8 @@ struct ModelHub {
     time: Time,
     rules: Rules,
     configured_offset: Option<Offset>,
-    /// The id, payload and time of each remembered message.
-    ids: Vec<(String, String, Time)>,
+    /// The remembered messages, oldest first.
+    ids: Vec<ModelId>,
     epochs: BTreeMap<u64, u64>,
     /// The difference between a serial number and its offset.
     shift: u64,
@@ -236,51 +236,112 @@ struct ModelHub {
     owed: u64,
 }
 
+/// A message with an id. In random logs, all of them are sent to the same group.
+#[derive(Clone)]
+struct ModelId {
+    /// The producer's name, or else the holder.
+    owner: Result<u64, Principal>,
+    id: String,
+    holder: Principal,
+    payload: String,
+    time: Time,
+}
+
 impl ModelHub {
-    /// Returns true if the record takes effect, judging by its message id and producer epoch.
-    fn admit(&mut self, record: &Record) -> bool {
-        let id = match (&record.body, self.rules.message_id_key()) {
-            (
-                Body::Message(
-                    MessageRecord::Published(Published {
-                        metadata, payload, ..
-                    })
-                    | MessageRecord::Sent(Sent {
-                        metadata, payload, ..
-                    }),
-                ),
-                Some("id"),
-            ) => metadata
-                .iter()
-                .next()
-                .map(|(_, id)| (id.to_owned(), text(payload), self.time)),
-            _ => None,
+    /// Returns the messages of a record that have an id, each with its index in the record.
+    fn messages_with_ids(&self, record: &Record) -> Vec<(usize, ModelId)> {
+        let (holder, messages) = match &record.body {
+            Body::Message(MessageRecord::Published(published)) => {
+                let user = published.user_id.as_ref();
+                let holder = user.map_or(Principal::ANONYMOUS, Principal::user);
+                (holder, vec![(&published.metadata, &published.payload)])
+            }
+            Body::Message(MessageRecord::Sent(sent)) => (
+                Principal::APPLICATION,
+                vec![(&sent.metadata, &sent.payload)],
+            ),
+            Body::Message(MessageRecord::Transaction(transaction)) => {
+                let holder = match transaction.publisher {
+                    Some(_) => Principal::ANONYMOUS,
+                    None => Principal::APPLICATION,
+                };
+                let sent = transaction.items.iter().map(|item| &item.message);
+                let messages = sent.map(|sent| (&sent.metadata, &sent.payload));
+                (holder, messages.collect())
+            }
+            _ => return Vec::new(),
         };
+        let mut found = Vec::new();
+        for (part, (metadata, payload)) in messages.into_iter().enumerate() {
+            if self.rules.message_id_key() == Some("id")
+                && let Some((_, id)) = metadata.iter().next()
+            {
+                let message = ModelId {
+                    owner: record.producer.map(|it| it.name_hash).ok_or(holder),
+                    id: id.to_owned(),
+                    holder,
+                    payload: text(payload),
+                    time: self.time,
+                };
+                found.push((part, message));
+            }
+        }
+        found
+    }
+
+    /// Judges a record by its message ids and producer epoch. If it takes effect, returns the indexes of the
+    /// messages that are left out.
+    fn admit(&mut self, record: &Record) -> Option<Vec<usize>> {
         self.ids
-            .retain(|(.., time)| time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
-        if let Some((id, payload, _)) = &id
-            && let Some((_, known_payload, _)) =
-                self.ids.iter().find(|(known_id, ..)| known_id == id)
-        {
-            self.suppressed += u64::from(known_payload == payload);
-            return false;
+            .retain(|known| known.time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
+        let mut new = Vec::new();
+        let mut left_out = Vec::new();
+        for (part, message) in self.messages_with_ids(record) {
+            let mut known = self.ids.iter().chain(&new);
+            match known.find(|known| known.owner == message.owner && known.id == message.id) {
+                None => new.push(message),
+                Some(known) if known.payload == message.payload => left_out.push(part),
+                Some(_) => return None,
+            }
+        }
+        let is_transaction = matches!(record.body, Body::Message(MessageRecord::Transaction(_)));
+        if !is_transaction && !left_out.is_empty() {
+            self.suppressed += 1;
+            return None;
         }
         if record
             .producer
             .is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.serial))
         {
-            return false;
+            return None;
         }
-        if let Some((id, rules)) = id.zip(self.rules.message_ids.as_ref()) {
-            self.ids.push(id);
-            self.ids
-                .drain(..self.ids.len().saturating_sub(rules.messages_max as usize));
+        for message in new {
+            self.remember(message);
         }
-        self.published += record
-            .body
-            .published()
-            .map_or(0, |(messages, _)| messages as u64);
-        true
+        let messages = record.body.published().map_or(0, |(messages, _)| messages);
+        self.published += (messages - left_out.len()) as u64;
+        self.suppressed += left_out.len() as u64;
+        Some(left_out)
+    }
+
+    fn remember(&mut self, message: ModelId) {
+        self.ids.push(message);
+        let ids = &mut self.ids;
+        let held = |ids: &[ModelId], holder| ids.iter().filter(|id| id.holder == holder).count();
+        let largest = |ids: &[ModelId]| {
+            let holders = ids.iter().map(|id| (held(ids, id.holder), id.holder));
+            holders.max().unwrap()
+        };
+        while ids.len() > self.rules.message_ids.as_ref().unwrap().messages_max as usize {
+            if held(ids, ids[0].holder) == largest(ids).0 {
+                ids.remove(0);
+                continue;
+            }
+            for _ in 0..ids.len().div_ceil(8) {
+                let (_, holder) = largest(ids);
+                ids.remove(ids.iter().position(|id| id.holder == holder).unwrap());
+            }
+        }
     }
 }
 
@@ -356,9 +417,9 @@ fn model_fold(log: &Log) -> Outcome {
             hub.suppressed += u64::from(!refused.contains(&request.digest));
             continue;
         }
-        if !hub.admit(record) {
+        let Some(left_out) = hub.admit(record) else {
             continue;
-        }
+        };
         requests.extend(request.map(|request| request.digest));
         refused.extend(
             request
@@ -493,8 +554,9 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Configured(Configured { previous, .. }) if *previous != hub.configured_offset => {
             }
             Body::Configured(Configured { rules, .. }) => {
-                hub.ids
-                    .retain(|_| rules.message_id_key() == hub.rules.message_id_key());
+                if rules.message_ids.is_none() {
+                    hub.ids.clear();
+                }
                 (hub.rules, hub.configured_offset) = (rules.clone(), Some(offset_of(index)));
             }
             Body::Producer(producer) if producer.is_removed => {
@@ -556,7 +618,10 @@ fn model_fold(log: &Log) -> Outcome {
                 }
             }
             Body::Message(MessageRecord::Transaction(transaction)) => {
-                for item in &transaction.items {
+                for (part, item) in transaction.items.iter().enumerate() {
+                    if left_out.contains(&part) {
+                        continue;
+                    }
                     let Sent {
                         selection, payload, ..
                     } = &item.message;

@@ -17,11 +17,12 @@ use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     AckRecord, Audience, Body, CheckpointChange, ClusterRecord, CommandRecord, DeliveryCounts,
     Disconnected, EndReason, FailureCertainty, HandlerReply, HistoryRecord, IdempotencyKey,
-    LogEpoch, MessageIdRules, MessageRecord, Permission, PresenceNotification, ProducerEpoch,
-    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, WebhookRecord,
+    LogEpoch, MESSAGE_ID_KEY, MessageIdRules, MessageRecord, Permission, PresenceNotification,
+    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
+    WebhookRecord,
 };
 use crate::session::testing::drain;
-use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
+use crate::session::{Charge, OutboxLimits, Ping, Principal, Request, TransmitStatus};
 use crate::wire::{
     ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
     Subprotocol, TransactionMessage, Upstream, UserId,
@@ -80,7 +81,6 @@ pub(super) struct World {
     pub store: Rc<RefCell<Store>>,
     /// Event handler calls that await a response, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
-    pub aborted_calls: Vec<CallId>,
     pub connected: Vec<ConnectedEvent>,
     pub disconnected: Vec<Disconnected>,
     /// Presence events that the test has not completed, oldest first.
@@ -142,7 +142,6 @@ impl World {
             io: VecDeque::new(),
             store: Rc::default(),
             calls: VecDeque::new(),
-            aborted_calls: Vec::new(),
             checkpoint: BTreeMap::new(),
             checkpointer: None,
             connected: Vec::new(),
@@ -277,12 +276,17 @@ impl World {
                 Output::PresenceEvent(event) => self.presence_events.push(*event),
                 Output::Ended(ended) => self.ended.push(*ended),
                 Output::StartRecordStale => self.stale_start_records += 1,
-                Output::AbortCall(call) => self.aborted_calls.push(call),
                 Output::DeclaredGone => self.is_declared_gone = true,
                 Output::Replayed | Output::Live => unreachable!("only a driver reports these"),
             }
         }
         self.hub.wake_writers();
+    }
+
+    /// Charges `principal` until the pool for hub-wide state holds `used_bytes`.
+    pub fn fill_hub_state(&self, principal: Principal, used_bytes: usize) -> Charge {
+        let pool = self.budget.hub_state();
+        pool.charge(self.budget.account(principal), used_bytes - pool.used())
     }
 
     // The log.
@@ -427,6 +431,13 @@ impl World {
             groups: groups.iter().map(|g| group(g)).collect(),
             ..new_session(id)
         });
+        assert_eq!(self.read_frames(&client), ["connected"]);
+        client
+    }
+
+    /// [`World::open`] for a user.
+    pub fn open_as(&mut self, id: &str, user: &str) -> Client {
+        let client = self.open_with(new_session_with_user(id, Subprotocol::JsonReliable, user));
         assert_eq!(self.read_frames(&client), ["connected"]);
         client
     }
@@ -790,6 +801,23 @@ pub(super) fn transaction(
     Upstream::Transaction {
         messages: messages.collect(),
         sequence_id,
+        settlements: Vec::new(),
+        ack_id: Some(ack_id),
+    }
+}
+
+/// Returns a transaction that publishes each text to the group `g`, with the id that precedes it.
+pub(super) fn transaction_with_ids(ack_id: u64, messages: &[(&str, &str)]) -> Upstream {
+    let messages = messages.iter().map(|(id, text)| TransactionMessage {
+        group: group("g"),
+        payload: text_payload(text),
+        metadata: Metadata::new([(MESSAGE_ID_KEY, *id)]).unwrap(),
+        no_echo: false,
+        ttl_seconds: 0,
+    });
+    Upstream::Transaction {
+        messages: messages.collect(),
+        sequence_id: None,
         settlements: Vec::new(),
         ack_id: Some(ack_id),
     }

@@ -200,16 +200,15 @@ fn a_cancel_applies_only_to_the_invocations_before_it() {
 }
 
 #[test]
-fn a_cancel_during_the_call_aborts_it_and_stores_nothing() {
+fn a_cancel_during_the_call_abandons_it_and_stores_nothing() {
     let (mut world, alice) = world();
     world.send(&alice, [invoke("i", "a"), invoke("i", "a")]);
     world.send(&alice, [invoke("i", "a"), cancel("i")]);
-    assert_eq!(world.aborted_calls, [world.calls[0].0]);
     assert_eq!(world.read_frames(&alice), ["response i Cancelled"; 2]);
     assert_eq!(pending_requests(&alice), 0);
     world.send(&alice, [invoke("i", "a")]);
     assert_eq!(world.calls[0].1.id, world.calls[1].1.id);
-    world.reply_to_call("late answer to the aborted call");
+    world.reply_to_call("late answer to the abandoned call");
     world.reply_to_call("r");
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["response i r"]);
@@ -223,10 +222,34 @@ fn a_cancel_after_the_answer_of_the_handler_changes_nothing() {
     assert_eq!(world.round_trip(&alice, cancel("i")), ["response i r"]);
     world.send(&alice, [cancel("i"), invoke("i", "a")]);
     assert_eq!(world.read_frames(&alice), ["replay i r"]);
-    assert_eq!(
-        (world.aborted_calls.len(), pending_requests(&alice)),
-        (0, 0)
-    );
+    assert_eq!(pending_requests(&alice), 0);
+}
+
+#[test]
+fn a_cancelled_call_counts_against_the_limit_until_it_ends() {
+    let (mut world, alice) = world();
+    for round in 0..5 {
+        let ids = (0..RUNNING_INVOCATIONS_MAX).map(|n| format!("{round}-{n}"));
+        world.send(&alice, ids.clone().map(|id| invoke(&id, "a")));
+        world.send(&alice, ids.map(|id| cancel(&id)));
+    }
+    world.read_frames(&alice);
+    world.send(&alice, [invoke("i", "a"), invoke("j", "a")]);
+    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
+
+    // Each call that ends, however it does, makes room for one other.
+    world.reply_to_call("late");
+    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
+    world.complete_call(Err(EventError::Failed));
+    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
+    for _ in 0..RUNNING_INVOCATIONS_MAX {
+        world.reply_to_call("r");
+    }
+    world.commit_all();
+    assert_eq!(world.read_frames(&alice), ["response i r", "response j r"]);
+    let ids = (0..=RUNNING_INVOCATIONS_MAX).map(|n| n.to_string());
+    world.send(&alice, ids.map(|id| invoke(&id, "a")));
+    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
 }
 
 #[test]
@@ -257,7 +280,7 @@ fn a_known_id_does_not_wait_behind_invocations_that_wait_for_a_call() {
 }
 
 #[test]
-fn a_cancel_removes_a_waiting_invocation_and_frees_a_place_for_the_next() {
+fn a_cancel_removes_a_waiting_invocation_and_the_next_takes_its_turn() {
     let (mut world, alice) = world();
     world.send(
         &alice,
@@ -265,7 +288,8 @@ fn a_cancel_removes_a_waiting_invocation_and_frees_a_place_for_the_next() {
     );
     world.send(&alice, [invoke("cancelled", "b"), invoke("next", "c")]);
     world.send(&alice, [cancel("cancelled"), cancel("0")]);
-    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX + 1);
+    world.reply_to_call("late");
+    assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
     assert_eq!(world.calls.back().unwrap().1.payload, text_payload("c"));
     assert_eq!(pending_requests(&alice), RUNNING_INVOCATIONS_MAX);
 }
@@ -290,10 +314,7 @@ fn an_invocation_counts_as_a_message_and_a_cancel_is_free_and_never_waits() {
             .map(|n| cancel(&n.to_string()))
             .chain([cancel("i"), cancel("j")]),
     );
-    assert_eq!(
-        (world.aborted_calls.len(), pending_requests(&alice)),
-        (1, 2)
-    );
+    assert_eq!(pending_requests(&alice), 2);
     world.wait_ms(2_000);
     assert_eq!(world.calls.back().unwrap().1.payload, text_payload("c"));
     world.wait_ms(1_000);
@@ -456,7 +477,7 @@ fn a_move_during_the_call_drops_it_and_the_new_owner_calls_with_the_same_event_i
     );
     let alice = cluster.move_to(B, &old);
     assert_eq!(
-        (cluster[A].aborted_calls.len(), pending_requests(&old)),
+        (cluster[A].calls.len(), pending_requests(&old)),
         (RUNNING_INVOCATIONS_MAX, 0)
     );
     cluster[B].send(&alice, [invoke("0", "a")]);

@@ -339,7 +339,7 @@ fn outbox_entries_ack_ids_and_group_names_count_against_the_budget() {
     world.close_normally(&alice);
     world.close_normally(&bob);
     assert_eq!(
-        (world.budget.state_bytes(), world.budget.process_sessions()),
+        (world.budget.state_bytes(), world.budget.sessions().used()),
         (0, 0)
     );
 }
@@ -716,8 +716,8 @@ fn nothing_grows_over_ten_thousand_sessions() {
         ),
         (0, 0, 0)
     );
-    let largest =
-        state_sizes.iter().max().unwrap() - format!("{:?}", crate::hub::HubState::default()).len();
+    let empty = World::before_first_start(settings(), usize::MAX).hub.state;
+    let largest = state_sizes.iter().max().unwrap() - format!("{empty:?}").len();
     assert!(largest < 300, "{largest} characters about applied appends");
     assert_eq!(
         hub.sessions.groups().keys().collect::<Vec<_>>(),

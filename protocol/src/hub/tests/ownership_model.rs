@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::hub::{Hub, HubState, Verdict};
 use crate::log::{
@@ -119,7 +120,7 @@ impl Model {
             let seen = Offset(node.into());
             let started = Hub::node_started_record(boot(node), name, seen, Time(0), false);
             assert_eq!(
-                state.fold(Offset(node.into()), &started),
+                state.fold(Offset(node.into()), &mut Arc::new(started)),
                 Verdict::TakesEffect
             );
         }
@@ -128,9 +129,9 @@ impl Model {
         let mut seen = BTreeSet::new();
         for (index_in_log, &(kind, node, key)) in log.iter().enumerate() {
             let offset = self.offset(index_in_log);
-            let record = record(kind, node, key);
+            let mut record = Arc::new(record(kind, node, key));
             let ended = state.boot_ended_by(&record);
-            let takes_effect = match state.fold(offset, &record) {
+            let takes_effect = match state.fold(offset, &mut record) {
                 Verdict::TakesEffect => true,
                 Verdict::Ignored(_) => {
                     self.disabled == DisabledSafeguard::Fence

@@ -6,6 +6,7 @@ use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Action, CommandError, HubConfig, NewSession};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
+use crate::session::Principal;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
 use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
 
@@ -381,7 +382,7 @@ fn new_rules_give_existing_watchers_a_list_and_removed_rules_leave_nothing_behin
     world.configure(Rules::default());
     world.close_normally(&a);
     assert_eq!(
-        (read(&world, &watcher), world.budget.hub_state_bytes()),
+        (read(&world, &watcher), world.budget.hub_state().used()),
         (Vec::new(), 0)
     );
 }
@@ -393,8 +394,10 @@ fn joins_are_refused_while_the_memory_for_presence_messages_is_full() {
     world.send(&alice, [join(1, "g")]);
     world.store();
     world.apply();
-    let free_bytes = world.budget.hub_state_bytes_max() - world.budget.hub_state_bytes();
-    world.budget.adjust_hub_state_bytes(free_bytes as isize);
+    // Alice and the application are the largest holders.
+    let capacity = world.budget.hub_state().capacity();
+    let _alice = world.fill_hub_state(Principal::ANONYMOUS, capacity / 2);
+    let _application = world.fill_hub_state(Principal::APPLICATION, capacity);
     let add = world.command(Action::Add {
         selection: everyone(),
         groups: vec![group("g2")],

@@ -3,13 +3,12 @@
 use super::cluster::*;
 use super::harness::*;
 use super::presence::{configured, presence_rules};
-use crate::hub::{
-    Action, HubConfig, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX,
-    PRESENCE_EVENTS_IN_FLIGHT_MAX,
-};
+use crate::hub::{Action, Input, NewSession, PRESENCE_EVENTS_IN_FLIGHT_MAX};
 use crate::log::{Audience, PresenceEventRule, PresenceNotification, Rules, Selection};
+use crate::session::Principal;
+use crate::wire::Subprotocol;
 
-fn event_rules(groups: &str, joined: bool, left: bool) -> Rules {
+pub(super) fn event_rules(groups: &str, joined: bool, left: bool) -> Rules {
     let rule = PresenceEventRule {
         groups: groups.to_owned(),
         joined,
@@ -186,37 +185,30 @@ fn the_events_in_flight_are_limited() {
 }
 
 #[test]
-fn above_the_limit_the_oldest_waiting_events_are_dropped_and_counted() {
-    let config = HubConfig {
-        groups_per_session_max: usize::MAX,
-        ..settings()
-    };
-    let mut world = configured(
-        World::with_config(config, usize::MAX),
-        event_rules("**", true, false),
-    );
-    let groups = (0..PENDING_PRESENCE_EVENTS_MAX)
-        .map(|number| group(&format!("{number:05}")))
-        .collect();
+fn only_the_largest_holder_loses_events_and_those_are_its_oldest_that_wait() {
+    let mut world = configured(World::new(), event_rules("**", true, false));
     world.open_with(NewSession {
-        groups,
-        ..new_session("alice")
+        groups: vec![group("a"), group("b")],
+        ..new_session_with_user("bob", Subprotocol::JsonReliable, "bob")
     });
+    let alice = world.open_in("alice", &["0", "1", "2", "3"]);
+    let pool = world.budget.notifications();
+    let account = world.budget.account(Principal::ANONYMOUS);
+    let _filler = pool.charge(account, pool.capacity() - pool.used() - 1);
     assert_eq!(world.hub.take_stats().presence_events_dropped, 0);
-    world.open_in("bob", &["a", "b"]);
-    assert_eq!(world.hub.take_stats().presence_events_dropped, 2);
-    assert_eq!(
-        world.hub.pending_presence_events(),
-        PENDING_PRESENCE_EVENTS_MAX
-    );
-    assert_eq!(
-        complete_events(&mut world),
-        ["alice joined 00000", "bob joined a"]
-    );
-    assert_eq!(
-        complete_events(&mut world),
-        ["alice joined 00003", "bob joined b"]
-    );
+    world.round_trip(&alice, join(1, "4"));
+    assert_eq!(world.hub.take_stats().presence_events_dropped, 1);
+    let mut events = complete_all(&mut world);
+    events.sort();
+    let expected = [
+        "alice joined 0",
+        "alice joined 2",
+        "alice joined 3",
+        "alice joined 4",
+        "bob joined a",
+        "bob joined b",
+    ];
+    assert_eq!(events, expected);
 }
 
 #[test]
@@ -232,6 +224,7 @@ fn the_oldest_events_are_dropped_while_their_memory_is_full() {
         world.commit_all();
     }
     let dropped = world.hub.take_stats().presence_events_dropped as usize;
-    assert!(dropped > 0 && world.budget.has_capacity_for_notification());
+    let pool = world.budget.notifications();
+    assert!(dropped > 0 && pool.used() < pool.capacity());
     assert_eq!(complete_all(&mut world).len() + dropped, 4_000);
 }

@@ -101,7 +101,10 @@ fn duplicates_are_recognised_before_the_fence() {
     let send = || send_action(to_group("g"), "b");
     world.round_trip(&alice, publish_with_id(1, "m", "a"));
     world.execute_with(send(), request_key(1), old).unwrap();
-    let carol = world.open("carol");
+    let carol = world.open_with(NewSession {
+        producer: old,
+        ..new_session("carol")
+    });
     world.send(&carol, [publish_with_id(1, "in flight", "c")]);
     world.command(fence(FEED));
     world.send(

@@ -68,10 +68,10 @@ pub(super) enum ExactlyOnceStep {
         content: u8,
         epoch: Option<Index>,
     },
-    /// Each item has an audience and a flag for `no_echo`.
+    /// Each item has an audience, a flag for `no_echo`, and perhaps a message id.
     Transaction {
         publisher: Option<&'static str>,
-        items: Vec<(usize, bool)>,
+        items: Vec<(usize, bool, Option<u8>)>,
         sequence_id: Option<u64>,
         epoch: Option<Index>,
     },
@@ -161,7 +161,11 @@ fn exactly_once_step() -> impl Strategy<Value = ExactlyOnceStep> {
             }
         });
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
-    let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);
+    let item = prop_oneof![
+        (0..5 + SESSIONS.len(), any::<bool>(), Just(None)),
+        (Just(1), any::<bool>(), (0u8..8).prop_map(Some)),
+    ];
+    let items = prop::collection::vec(item, 0..5);
     prop_oneof![
         2 => (rules, prop::bool::weighted(0.9)).prop_map(|(rules, is_current)| ExactlyOnceStep::Configure(rules, is_current)),
         1 => (0u64..2, prop::bool::weighted(0.2)).prop_map(|(name, is_removed)| ExactlyOnceStep::Producer(name, is_removed)),
@@ -543,6 +547,7 @@ impl LogWriter {
             payload: text_payload(text),
             metadata,
         };
+        let id_metadata = |id: u8| Metadata::new([("id", id.to_string())]).unwrap();
         match step {
             ExactlyOnceStep::Configure(rules, is_current) => {
                 let previous = if *is_current {
@@ -571,17 +576,13 @@ impl LogWriter {
                 content,
                 ..
             } => {
-                let sent = sent(
-                    1,
-                    &format!("c{content}"),
-                    Metadata::new([("id", id.to_string())]).unwrap(),
-                );
+                let sent = sent(1, &format!("c{content}"), id_metadata(*id));
                 let Ok(publisher) = publisher else {
                     return Body::Message(MessageRecord::Sent(sent));
                 };
                 Body::Message(MessageRecord::Published(Published {
                     publisher: Some(ConnectionId::new(publisher)),
-                    user_id: None,
+                    user_id: (*publisher == SESSIONS[0]).then(|| UserId::new(USER)),
                     groups: vec![group(GROUPS[0])],
                     no_echo: false,
                     ttl_seconds: 0,
@@ -598,17 +599,18 @@ impl LogWriter {
                 let items = items
                     .iter()
                     .enumerate()
-                    .map(|(part, &(audience, no_echo))| {
+                    .map(|(part, &(audience, no_echo, id))| {
                         // Clients publish only to groups.
-                        let audience = if publisher.is_some() {
+                        let audience = if publisher.is_some() && id.is_none() {
                             1 + audience % GROUPS.len()
                         } else {
                             audience
                         };
-                        TransactionItem {
-                            message: sent(audience, &format!("m{n}.{part}"), Metadata::default()),
-                            no_echo,
-                        }
+                        let message = match id {
+                            Some(id) => sent(audience, "c0", id_metadata(id)),
+                            None => sent(audience, &format!("m{n}.{part}"), Metadata::default()),
+                        };
+                        TransactionItem { message, no_echo }
                     });
                 let publisher = publisher.map(ConnectionId::new);
                 let sequence_id = *sequence_id;

@@ -7,14 +7,16 @@ use proptest::prelude::*;
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
+use crate::hub::features::state::Entry;
 use crate::hub::{
     Action, CommandError, Cursor, HistoryPage, HubConfig, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX,
     PageError, PageReader, PageStart,
 };
 use crate::log::{
     Body, FailureCertainty, HistoryRecord, HistoryRule, LogEpoch, LogRetention, MessageRecord,
-    Offset, Position, Record, Rules, Selection, Sent, Time,
+    Offset, PartSet, Position, Record, Rules, Selection, Sent, Time,
 };
+use crate::session::Principal;
 use crate::wire::ConnectionId;
 
 const EPOCH: LogEpoch = LogEpoch(7 << 64);
@@ -268,7 +270,7 @@ fn the_log_start_follows_the_age_limit_and_an_idle_hub_stops_writing() {
         (2, 0)
     );
     assert_eq!(
-        (world.hub.poll_timeout(), world.budget.hub_state_bytes()),
+        (world.hub.poll_timeout(), world.budget.hub_state().used()),
         (None, 0)
     );
     world.restart();
@@ -372,7 +374,7 @@ fn rules_start_and_end_the_retained_log() {
     assert_eq!(list(&world, ALL), ["retained", "buffered"]);
     world.configure(rules(0, 0, 10));
     assert_eq!(
-        (world.hub.log_start(), world.budget.hub_state_bytes()),
+        (world.hub.log_start(), world.budget.hub_state().used()),
         (None, 0)
     );
     world.configure(rules(600, MIB, 10));
@@ -448,16 +450,14 @@ fn a_deletion_hides_the_older_log_of_its_group_until_the_log_start_has_passed() 
             ));
         }
         wait_seconds(&mut world, 10);
-        assert_eq!(world.budget.hub_state_bytes(), 0);
+        assert_eq!(world.budget.hub_state().used(), 0);
     }
 }
 
 #[test]
 fn a_deletion_is_refused_while_hub_state_has_no_memory() {
     let mut world = world(rules(10, MIB, 0));
-    world
-        .budget
-        .adjust_hub_state_bytes(world.budget.hub_state_bytes_max() as isize);
+    let _filler = world.fill_hub_state(Principal::APPLICATION, world.budget.hub_state().capacity());
     assert_eq!(
         world.execute(Action::Append(Body::History(
             HistoryRecord::HistoryDeleted(group("g"))
@@ -526,6 +526,28 @@ fn a_listing_of_the_last_messages_ends_where_the_log_ended_at_its_start() {
 }
 
 #[test]
+fn pages_omit_what_a_transaction_left_out_although_the_log_retains_its_bytes() {
+    let mut world = world(rules(600, 100 * MIB, 0));
+    let alice = world.open("alice");
+    let large = format!("a {}", "x".repeat(100_000));
+    let transactions = [
+        [("m", &large[..]), ("n", "b")],
+        [("m", &large), ("o", "c")],
+        [("p", "d"), ("o", "c")],
+        [("q", "e"), ("r", "f")],
+    ];
+    for (messages, ack_id) in transactions.iter().zip(1..) {
+        world.round_trip(&alice, transaction_with_ids(ack_id, messages));
+    }
+    for _ in 0..2 {
+        assert_eq!(list(&world, ALL), ["a", "b", "c", "d", "e", "f"]);
+        assert_eq!(list(&world, PageStart::Last(4)), ["c", "d", "e", "f"]);
+        assert!(world.hub.retained_bytes() > 200_000);
+        world.restart_from_checkpoint();
+    }
+}
+
+#[test]
 fn a_full_skip_list_raises_the_log_start() {
     let mut world = world(rules(600, MIB, 0));
     send(&mut world, "g", "ignored");
@@ -537,13 +559,14 @@ fn a_full_skip_list_raises_the_log_start() {
     let mut log = RetainedLog::starting_after(Offset(0));
     for number in 1..=SKIPPED_RANGES_MAX as u64 {
         assert_eq!(log.start_within(u64::MAX, false), log.start());
-        log.add(
-            Offset(2 * number),
+        let entry = Entry {
+            offset: Offset(2 * number),
             record,
-            false,
-            START,
-            u64::from(rule.seconds) * 1_000,
-        );
+            gone_boot: None,
+            left_out: PartSet::default(),
+            left_out_bytes: 0,
+        };
+        log.add(&entry, false, START, u64::from(rule.seconds) * 1_000);
     }
     log.raise_start(log.start_within(u64::MAX, false));
     let kept = log.skipped_between(Offset(0), Offset(u64::MAX)).len();

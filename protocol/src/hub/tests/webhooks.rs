@@ -8,9 +8,7 @@ use crate::log::{
     Audience, Disconnected, EndReason, FailureCertainty, HandlerReply, HandlerState, Selection,
 };
 use crate::session::{OutboxLimits, RequestLimits};
-use crate::wire::{
-    ConnectionId, EventName, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId,
-};
+use crate::wire::{EventName, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
 pub(super) fn event(ack_id: impl Into<Option<u64>>, text: &str) -> Upstream {
     Upstream::Event {
@@ -473,43 +471,6 @@ fn without_a_disconnected_handler_no_notification_is_kept() {
 }
 
 #[test]
-fn beyond_the_notification_limit_disconnected_is_not_sent() {
-    let mut world = World::with_disconnected_handler();
-    let [alice, bob] = ["alice", "bob"].map(|id| world.open(id));
-    world.close(&alice, SocketEnd::ClosedNormally);
-    world.commit_all();
-    let notification = world.take_disconnected();
-    for n in 2..PENDING_NOTIFICATIONS_MAX {
-        let mut other = notification.clone();
-        other.subject.identity.connection_id = ConnectionId::new(&n.to_string());
-        let mut checkpoint = crate::log::ChunkCheckpoint {
-            pending_notifications: vec![other],
-            ..Default::default()
-        };
-        world.hub.features.restore_chunk(0, &mut checkpoint);
-    }
-    world.close(&bob, SocketEnd::ClosedNormally);
-    world.commit_all();
-    assert_eq!(
-        (
-            world
-                .take_disconnected()
-                .subject
-                .identity
-                .connection_id
-                .as_str(),
-            world.hub.pending_notifications()
-        ),
-        ("bob", PENDING_NOTIFICATIONS_MAX)
-    );
-    let carol = world.open("carol");
-    world.close(&carol, SocketEnd::ClosedNormally);
-    world.commit_all();
-    assert!(world.disconnected.is_empty());
-    assert_eq!(world.hub.pending_notifications(), PENDING_NOTIFICATIONS_MAX);
-}
-
-#[test]
 fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
     const BUDGET_BYTES: usize = 20_000_000;
     let mut world = World::with_config(settings(), BUDGET_BYTES);
@@ -517,7 +478,7 @@ fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
     world.handle(Input::SetNotifyDisconnected(true));
     let user = "u".repeat(30_000);
     let mut ended = 0;
-    while world.budget.has_capacity_for_notification() {
+    while world.budget.notifications().used() < BUDGET_BYTES / 4 {
         let client = world.open_with(new_session_with_user(
             &format!("c{ended}"),
             Subprotocol::JsonReliable,
@@ -551,7 +512,8 @@ fn pending_notifications_are_limited_to_a_quarter_of_the_memory_budget() {
         .collect();
     world.handle(Input::Notified(ids));
     world.commit_all();
-    assert!(world.hub.pending_notifications() == 0 && world.budget.has_capacity_for_notification());
+    assert_eq!(world.hub.pending_notifications(), 0);
+    assert_eq!(world.budget.notifications().used(), 0);
 }
 
 #[test]

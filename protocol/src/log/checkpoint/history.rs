@@ -48,6 +48,9 @@ pub struct HistoryMessage {
     /// last pruned message, so a checkpoint need not store that mark separately.
     #[n(5)]
     pub previous: Mark,
+    /// The hash of the principal that published the message.
+    #[n(6)]
+    pub holder: u64,
 }
 
 impl HistoryMessage {
@@ -83,7 +86,7 @@ pub struct HistoryCheckpoint {
     /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
     #[n(1)]
     pub last_message: Mark,
-    /// The offset of the last message that was pruned to keep the hub's whole history within its byte limit,
+    /// The highest offset of a message that was pruned to keep the hub's whole history within its byte limit,
     /// or 0 if none was.
     #[n(2)]
     pub evicted_through: Offset,

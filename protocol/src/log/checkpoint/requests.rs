@@ -25,6 +25,8 @@ pub struct RememberedRequest {
     pub refusal: Option<Refusal>,
     /// The offset of the request's record.
     pub offset: Offset,
+    /// For a message id, the hash of the principal that published the message. Otherwise 0.
+    pub holder: u64,
 }
 
 /// The number of requests in a full checkpoint page. Part of the checkpoint format. This crate's tests use
@@ -122,8 +124,8 @@ struct Page {
     repeatable: Vec<(Option<u64>, Option<Refusal>)>,
 }
 
-impl cbor::deltas::Row<6> for RememberedRequest {
-    fn to_row(&self) -> [u64; 6] {
+impl cbor::deltas::Row<7> for RememberedRequest {
+    fn to_row(&self) -> [u64; 7] {
         let RequestDigest { id, fingerprint } = self.digest;
         [
             (id >> 64) as u64,
@@ -132,11 +134,12 @@ impl cbor::deltas::Row<6> for RememberedRequest {
             fingerprint as u64,
             self.time.0,
             self.offset.0,
+            self.holder,
         ]
     }
 
-    fn from_row(row: [u64; 6]) -> Option<Self> {
-        let [id_high, id_low, high, low, time, offset] = row;
+    fn from_row(row: [u64; 7]) -> Option<Self> {
+        let [id_high, id_low, high, low, time, offset, holder] = row;
         let digest = RequestDigest {
             id: u128::from(id_high) << 64 | u128::from(id_low),
             fingerprint: u128::from(high) << 64 | u128::from(low),
@@ -147,6 +150,7 @@ impl cbor::deltas::Row<6> for RememberedRequest {
             first_sent_at: None,
             refusal: None,
             offset: Offset(offset),
+            holder,
         })
     }
 }
@@ -213,14 +217,16 @@ mod tests {
             any::<u64>(),
             any::<u64>(),
             refusal,
+            any::<u64>(),
         );
         parts.prop_map(
-            move |(id, fingerprint, time, first_sent_at, refusal)| RememberedRequest {
+            move |(id, fingerprint, time, first_sent_at, refusal, holder)| RememberedRequest {
                 digest: RequestDigest { id, fingerprint },
                 time: Time(time),
                 first_sent_at: is_repeatable.then_some(first_sent_at),
                 refusal: if is_repeatable { refusal } else { None },
                 offset: Default::default(),
+                holder,
             },
         )
     }
@@ -255,6 +261,7 @@ mod tests {
             first_sent_at: None,
             refusal: None,
             offset: Offset(1),
+            holder: 0,
         };
         let repeatable = RememberedRequest {
             first_sent_at: Some(1),

@@ -1,8 +1,11 @@
 //! The index of the part of the log that stays readable, as the hub part of a checkpoint stores it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
+
+use crate::log::{Offset, PartSet, Record};
 
 /// Describes the part of the log that stays readable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -41,7 +44,7 @@ pub struct LogSpan {
     pub bytes: u64,
 }
 
-/// The offsets `start..end`.
+/// The records `start..end`, which the fold has ignored as a whole or in part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OffsetRange {
     /// The first offset.
@@ -50,4 +53,24 @@ pub struct OffsetRange {
     /// The last offset, plus one.
     #[n(1)]
     pub end: u64,
+    /// If set, the records are transactions that took effect without these messages.
+    #[n(2)]
+    pub parts: Option<PartSet>,
+}
+
+impl OffsetRange {
+    /// Returns the record at `offset` as it took effect, or `None` if it was ignored. `range` is the range that
+    /// contains the offset, if one does.
+    pub fn effect_of<'a>(
+        range: Option<&Self>,
+        offset: Offset,
+        record: &'a Record,
+    ) -> Option<Cow<'a, Record>> {
+        match range {
+            Some(range) if (range.start..range.end).contains(&offset.0) => {
+                Some(Cow::Owned(record.without(range.parts?)))
+            }
+            Some(_) | None => Some(Cow::Borrowed(record)),
+        }
+    }
 }

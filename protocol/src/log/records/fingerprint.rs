@@ -27,7 +27,7 @@
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
-use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
+use super::{Audience, Body, MESSAGE_ID_KEY, ProducerEpoch, Publisher, RequestDigest, Selection};
 use crate::log::MessageRecord;
 use crate::wire::{
     GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream,
@@ -170,70 +170,117 @@ impl Fingerprint {
     }
 }
 
-impl RequestDigest {
-    /// Returns the hash of the message id that the record's metadata has under the key `id_key`. This is the
-    /// `id` of the digest that [`of_message`](Self::of_message) returns, and is `None` in the same cases.
-    pub fn message_id(body: &Body, id_key: &str) -> Option<u128> {
-        let Body::Message(
-            MessageRecord::Published(Published { metadata, .. })
-            | MessageRecord::Sent(Sent { metadata, .. }),
-        ) = body
-        else {
-            return None;
+/// A message that has an id in its metadata. The fold depends on its hashes, so they never change within a
+/// record version.
+#[derive(Debug, Clone, Copy)]
+pub struct IdentifiedMessage<'a> {
+    /// The message's index in its record.
+    pub part: u32,
+    /// The hash of the id and its owner. The owner is the producer that the publisher presents, if any.
+    /// Otherwise it is the client's user, the application, or for clients without a user the group.
+    pub id: u128,
+    receivers: Receivers<'a>,
+    payload: &'a Payload,
+    metadata: &'a Metadata,
+    /// The metadata key that has the id.
+    key: &'a str,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Receivers<'a> {
+    Groups(&'a [GroupName]),
+    Selection(&'a Selection),
+}
+
+impl<'a> IdentifiedMessage<'a> {
+    /// Returns the messages of a record that have a non-empty id, under the metadata key `key` or else under
+    /// [`MESSAGE_ID_KEY`]. `producer` is the record's producer epoch. The parts of streams have no ids.
+    #[inline]
+    pub fn all_in(body: &'a Body, producer: Option<ProducerEpoch>, key: &'a str) -> Vec<Self> {
+        let mut messages = Vec::new();
+        let Body::Message(record) = body else {
+            return messages;
         };
-        metadata
-            .get_ignoring_case(id_key)
-            .filter(|id| !id.is_empty())
-            .map(|id| xxh3_128(id.as_bytes()))
+        let mut add = |part, receivers, payload, metadata: &'a Metadata| {
+            if metadata.is_empty() {
+                return;
+            }
+            let id_under = |key| Some((key, metadata.get_ignoring_case(key)?));
+            if let Some((key, id)) = id_under(key).or_else(|| id_under(MESSAGE_ID_KEY))
+                && !id.is_empty()
+            {
+                messages.push(Self {
+                    part,
+                    id: hash_id(id, producer, record.publisher(), receivers),
+                    receivers,
+                    payload,
+                    metadata,
+                    key,
+                });
+            }
+        };
+        match record {
+            MessageRecord::Published(published) => {
+                let receivers = Receivers::Groups(&published.groups);
+                add(0, receivers, &published.payload, &published.metadata);
+            }
+            MessageRecord::Sent(sent) => {
+                let receivers = Receivers::Selection(&sent.selection);
+                add(0, receivers, &sent.payload, &sent.metadata);
+            }
+            MessageRecord::Transaction(transaction) => {
+                for (item, part) in transaction.items.iter().zip(0..) {
+                    let sent = &item.message;
+                    let receivers = Receivers::Selection(&sent.selection);
+                    add(part, receivers, &sent.payload, &sent.metadata);
+                }
+            }
+            MessageRecord::Streamed(_) => {}
+        }
+        messages
     }
 
-    /// Returns the digest of the message that a `Published` or `Sent` record carries. `id_key` is the
-    /// metadata key whose value is the message id. Returns `None` for other records, and if the message id is
-    /// missing or empty.
-    ///
-    /// The digest has two hashes:
-    ///
-    /// * `id` covers the message id.
-    /// * `fingerprint` covers the groups or the selection that the message is addressed to, the payload and
-    ///   its kind, and the metadata other than the message id. It leaves out the sender, `no_echo` and the
-    ///   time-to-live, so that the same message has the same fingerprint whether a client or the application
-    ///   publishes it.
-    ///
-    /// The fold depends on both hashes, so they never change within a record version.
-    pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
-        let id = Self::message_id(body, id_key)?;
+    /// Returns the id's hash, and a fingerprint of the receivers, the payload and its kind, and the other
+    /// metadata. It leaves out the sender, `no_echo` and the time-to-live, so that a producer's message has the
+    /// same fingerprint on every route, alone or in a transaction.
+    pub fn digest(&self) -> RequestDigest {
         let mut head = Head(Vec::with_capacity(128));
-        let (payload, metadata) = if let Body::Message(MessageRecord::Published(published)) = body {
-            for group in &published.groups {
-                head.tag(1).text(group.as_str());
-            }
-            (&published.payload, &published.metadata)
-        } else if let Body::Message(MessageRecord::Sent(sent)) = body {
-            head.selection(&sent.selection);
-            (&sent.payload, &sent.metadata)
-        } else {
-            return None;
-        };
-        if metadata.len() > 1 {
-            // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose
-            // their case.
-            let others = metadata
-                .iter()
-                .filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
-            let mut others: Vec<_> = others
-                .map(|(key, value)| (key.to_ascii_lowercase(), value))
-                .collect();
-            others.sort_unstable();
-            for (key, value) in others {
-                head.tag(7).text(&key).text(value);
+        head.receivers(self.receivers);
+        // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose their
+        // case.
+        let mut others = Vec::new();
+        for (key, value) in self.metadata.iter() {
+            if !key.eq_ignore_ascii_case(self.key) {
+                others.push((key.to_ascii_lowercase(), value));
             }
         }
-        let seed = xxh3_64(&head.payload_kind(payload).0);
-        Some(Self {
-            id,
-            fingerprint: xxh3_128_with_seed(&payload.bytes, seed),
-        })
+        others.sort_unstable();
+        for (key, value) in others {
+            head.tag(7).text(&key).text(value);
+        }
+        let seed = xxh3_64(&head.payload_kind(self.payload).0);
+        RequestDigest {
+            id: self.id,
+            fingerprint: xxh3_128_with_seed(&self.payload.bytes, seed),
+        }
     }
+}
+
+/// Computes [`IdentifiedMessage::id`].
+fn hash_id(
+    id: &str,
+    producer: Option<ProducerEpoch>,
+    publisher: Publisher,
+    receivers: Receivers,
+) -> u128 {
+    let mut head = Head(Vec::with_capacity(128));
+    match (producer, publisher) {
+        (Some(producer), _) => head.tag(1).number(producer.name_hash),
+        (None, Publisher::User(user_id)) => head.tag(2).text(user_id.as_str()),
+        (None, Publisher::Application) => head.tag(3),
+        (None, Publisher::Anonymous) => head.tag(4).receivers(receivers),
+    };
+    xxh3_128(&head.tag(0).text(id).0)
 }
 
 /// The hash input apart from the payload. Fields are length-prefixed, so that bytes can't shift from one
@@ -301,6 +348,18 @@ impl Head {
             .text(reason.as_deref().unwrap_or_default())
     }
 
+    fn receivers(&mut self, receivers: Receivers) -> &mut Self {
+        match receivers {
+            Receivers::Groups(groups) => {
+                for group in groups {
+                    self.tag(1).text(group.as_str());
+                }
+            }
+            Receivers::Selection(selection) => self.selection(selection),
+        }
+        self
+    }
+
     fn selection(&mut self, selection: &Selection) {
         match &selection.audience {
             Audience::Group(group) => self.tag(1).text(group.as_str()),
@@ -341,7 +400,7 @@ impl Head {
 mod tests {
     use super::*;
     use crate::filter::Filter;
-    use crate::log::{MessageIdRules, ProducerName, Rules};
+    use crate::log::{MessageIdRules, ProducerName, Rules, Sent};
     use crate::wire::{ConnectionId, EventName, GroupName, Outcome, TransactionMessage, UserId};
     use bytes::Bytes;
 
@@ -588,11 +647,9 @@ mod tests {
                 payload: payload(),
                 metadata: metadata(),
             }));
-            let id = 0xcbe1_3987_13e3_6947_1dc7_3f47_c014_0d66;
-            assert_eq!(
-                RequestDigest::of_message(&sent, "id"),
-                Some(RequestDigest { id, fingerprint })
-            );
+            let id = 0xb224_9411_c301_c95f_3ab5_fd1e_cd33_2c38;
+            let messages = IdentifiedMessage::all_in(&sent, None, "id");
+            assert_eq!(messages[0].digest(), RequestDigest { id, fingerprint });
         }
         assert_eq!(
             ProducerName::new("feed").unwrap().to_hash(),

@@ -5,6 +5,7 @@ use minicbor::{Decode, Encode};
 use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
 use super::{BodyInfo, Published, Sent, Streamed, Transaction};
+use crate::wire::UserId;
 
 /// A record that publishes messages.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -28,7 +29,34 @@ pub enum MessageRecord {
     Streamed(#[n(0)] Streamed),
 }
 
+/// The party that publishes a record's messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Publisher<'a> {
+    /// The application, with the REST API.
+    Application,
+    /// A client without a user.
+    Anonymous,
+    /// A client of this user.
+    User(&'a UserId),
+}
+
 impl MessageRecord {
+    /// Returns the party that publishes the record's messages.
+    pub fn publisher(&self) -> Publisher<'_> {
+        let user_id = match self {
+            Self::Sent(_)
+            | Self::Transaction(Transaction {
+                publisher: None, ..
+            }) => return Publisher::Application,
+            Self::Published(Published { user_id, .. })
+            | Self::Transaction(Transaction { user_id, .. }) => user_id,
+            Self::Streamed(streamed) => &streamed.stream.user_id,
+        };
+        user_id
+            .as_ref()
+            .map_or(Publisher::Anonymous, Publisher::User)
+    }
+
     /// Returns the number of messages, and the size of their payloads and metadata in bytes.
     #[inline]
     pub(super) fn published(&self) -> (usize, usize) {

@@ -49,12 +49,12 @@ pub use cluster::{
     NodeStatus, Release,
 };
 pub use command::CommandRecord;
-pub use fingerprint::Fingerprint;
+pub use fingerprint::{Fingerprint, IdentifiedMessage};
 pub use history::HistoryRecord;
 pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;
 pub use key::{AckKey, AppendKey, Key};
-pub use message::MessageRecord;
+pub use message::{MessageRecord, Publisher};
 pub use presence::{
     NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification,
 };
@@ -64,7 +64,8 @@ pub use queued_message::{MessageKey, QueuedMessage};
 pub use report::{Confirmation, Report};
 pub use rewind::{RewindPlan, RewindStart};
 pub use rules::{
-    Configured, HistoryRule, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
+    Configured, HistoryRule, LogRetention, MESSAGE_ID_KEY, MessageIdRules, PresenceEventRule,
+    PresenceRule, Rules,
 };
 pub use selection::{Audience, Selection};
 pub use send::{Published, Sent};
@@ -75,7 +76,7 @@ pub use subscription::{
     SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
     SubscriptionStart, WorkerChange,
 };
-pub use transaction::{Transaction, TransactionItem};
+pub use transaction::{PartSet, Transaction, TransactionItem};
 pub use webhook::{
     Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked, WebhookRecord,
 };
@@ -142,6 +143,15 @@ impl Record {
             return Err(RecordError::UnknownVersion(version));
         }
         cbor::decode_all(encoded).map_err(|error| RecordError::Damaged(error.to_string()))
+    }
+
+    /// Returns the record as it takes effect if it is a transaction of which the fold leaves out `parts`.
+    pub fn without(&self, parts: PartSet) -> Self {
+        let mut record = self.clone();
+        if let Body::Message(MessageRecord::Transaction(transaction)) = &mut record.body {
+            transaction.leave_out(parts);
+        }
+        record
     }
 
     /// Returns the approximate encoded size in bytes, without encoding the record.

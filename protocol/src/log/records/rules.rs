@@ -7,8 +7,8 @@ use super::{BodyInfo, ReserveClass};
 use crate::cbor;
 use crate::log::Offset;
 
-/// The settings that all gateways must apply to a hub in the same way. By default, everything is off.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+/// The settings that all gateways must apply to a hub in the same way. By default, only message ids are on.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Rules {
     /// The time after a resume in which retries under a new ack id are recognised, in seconds. 0 means off.
     #[n(0)]
@@ -33,10 +33,28 @@ pub struct Rules {
     pub presence_events: Vec<PresenceEventRule>,
 }
 
+impl Default for Rules {
+    fn default() -> Self {
+        Self {
+            retry_guard_seconds: 0,
+            message_ids: Some(MessageIdRules::default()),
+            history: Vec::new(),
+            history_bytes_max: 0,
+            log_retention: None,
+            presence: Vec::new(),
+            presence_events: Vec::new(),
+        }
+    }
+}
+
+/// The metadata key whose value is a message's id in every hub that checks ids. No application that was written
+/// for Azure Web PubSub sends it.
+pub const MESSAGE_ID_KEY: &str = "oncewire-message-id";
+
 /// The settings for deduplicating messages by id.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct MessageIdRules {
-    /// The metadata key whose value is the id, in lower case.
+    /// The metadata key whose value is the id, in lower case. A message without it may use [`MESSAGE_ID_KEY`].
     #[n(0)]
     pub metadata_key: String,
     /// The time for which an id is remembered, in seconds.
@@ -45,6 +63,16 @@ pub struct MessageIdRules {
     /// The maximum number of remembered ids.
     #[n(2)]
     pub messages_max: u32,
+}
+
+impl Default for MessageIdRules {
+    fn default() -> Self {
+        Self {
+            metadata_key: MESSAGE_ID_KEY.to_owned(),
+            window_seconds: 300,
+            messages_max: 100_000,
+        }
+    }
 }
 
 /// The amount of history that some groups keep.

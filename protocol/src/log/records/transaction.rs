@@ -5,8 +5,9 @@
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Sent, Settlement};
-use crate::wire::{ConnectionId, SequenceId, UserId};
+use super::{Audience, Selection, Sent, Settlement};
+use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
+use crate::wire::{ConnectionId, Metadata, Payload, SequenceId, UserId};
 
 /// Messages, settlements and a sequence ack that take effect together or not at all. Each receiver gets its
 /// messages in order, with no other message between them.
@@ -42,7 +43,53 @@ pub struct TransactionItem {
     pub no_echo: bool,
 }
 
+/// A set of a transaction's messages, by their indexes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct PartSet([u64; TRANSACTION_MESSAGES_MAX.div_ceil(64)]);
+
+impl PartSet {
+    /// Adds an index. One that no transaction can have is ignored.
+    pub fn insert(&mut self, part: u32) {
+        if let Some(bits) = self.0.get_mut(part as usize / 64) {
+            *bits |= 1 << (part % 64);
+        }
+    }
+
+    /// Returns true if the set has this index.
+    pub fn contains(&self, part: u32) -> bool {
+        let bits = self.0.get(part as usize / 64);
+        bits.is_some_and(|bits| bits & (1 << (part % 64)) != 0)
+    }
+
+    /// Returns the number of indexes.
+    pub fn len(&self) -> usize {
+        self.0.iter().map(|bits| bits.count_ones() as usize).sum()
+    }
+
+    /// Returns true if the set has no index.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 impl Transaction {
+    /// Replaces some messages with empty ones for nobody. The others keep their indexes, by which sessions and
+    /// subscriptions find them in the log.
+    pub(super) fn leave_out(&mut self, parts: PartSet) {
+        for (item, part) in self.items.iter_mut().zip(0..) {
+            if parts.contains(part) {
+                item.message = Sent {
+                    selection: Selection::unfiltered(Audience::Connection(ConnectionId::new(""))),
+                    ttl_seconds: 0,
+                    payload: Payload::empty_text(),
+                    metadata: Metadata::default(),
+                };
+            }
+        }
+    }
+
     pub(super) fn size(&self) -> Size {
         let size = Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))

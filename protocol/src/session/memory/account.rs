@@ -5,6 +5,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::log::{Body, Publisher};
 use crate::wire::{ConnectionId, HubName, UserId};
 
 /// The length of the connection ids that a gateway generates, in hexadecimal digits.
@@ -22,11 +23,19 @@ pub struct Account {
 }
 
 impl Account {
+    /// Returns the account of a session.
+    pub fn of(hub: &HubName, user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
+        Self {
+            hub: HubId::of(hub),
+            principal: Principal::of(user_id, connection_id),
+        }
+    }
+
     /// Returns the account of a hub's application, which calls the REST API.
     pub fn application(hub: HubId) -> Self {
         Self {
             hub,
-            principal: Principal(hub.0),
+            principal: Principal::APPLICATION,
         }
     }
 }
@@ -48,17 +57,32 @@ impl HubId {
 /// therefore a function of the log: it is the same after a restart, after a resume from elsewhere, and on
 /// every gateway of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Principal(pub(super) u64);
+pub struct Principal(pub(crate) u64);
 
 impl Principal {
-    /// The principal of all sessions that have neither a user nor an address tag.
-    const UNKNOWN: Self = Self(u64::MAX);
+    /// The principal of all sessions that have neither a user nor an address tag. For ranking within the
+    /// fold, it stands for all clients without a user.
+    pub const ANONYMOUS: Self = Self(u64::MAX);
+    /// The application, which calls the REST API. Also pays for state that no client causes.
+    pub const APPLICATION: Self = Self(u64::MAX - 1);
 
     /// Returns the principal of a session.
     pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
         match user_id {
             Some(user_id) => Self::user(user_id),
-            None => address_tag(connection_id).map_or(Self::UNKNOWN, |tag| Self(tag.into())),
+            None => address_tag(connection_id).map_or(Self::ANONYMOUS, |tag| Self(tag.into())),
+        }
+    }
+
+    /// Returns the principal that holds what a record publishes. All clients without a user are one.
+    pub fn publisher_of(body: &Body) -> Self {
+        let Body::Message(record) = body else {
+            return Self::APPLICATION;
+        };
+        match record.publisher() {
+            Publisher::Application => Self::APPLICATION,
+            Publisher::Anonymous => Self::ANONYMOUS,
+            Publisher::User(user_id) => Self::user(user_id),
         }
     }
 
@@ -108,7 +132,7 @@ mod tests {
         );
         assert_eq!(
             Principal::of(None, &ConnectionId::new("short")),
-            Principal::UNKNOWN
+            Principal::ANONYMOUS
         );
     }
 }

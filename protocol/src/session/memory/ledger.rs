@@ -1,9 +1,9 @@
 //! Memory usage by hub and by principal, and the selection of the account that has to give memory back.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
 use super::account::{Account, HubId, Principal};
+use super::ranking::Ranking;
 
 /// A principal is dominant if its bytes in all hubs, times this factor, exceed the bytes of the hub that
 /// uses the most memory. A dominant principal must give memory back first; see `Ledger::largest`.
@@ -41,32 +41,31 @@ impl AddAssign for Usage {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// Bytes per hub.
-    hubs: Ranking<()>,
+    hubs: Ranking<(), HubId>,
     /// Bytes per principal, over all hubs.
-    principals: Ranking<()>,
+    principals: Ranking<(), Principal>,
     /// For each hub, the weight of each of its principals.
-    principals_in_hub: Ranking<HubId>,
+    principals_in_hub: Ranking<HubId, Principal>,
     /// For each principal, its bytes in each hub.
-    hubs_of_principal: Ranking<Principal>,
+    hubs_of_principal: Ranking<Principal, HubId>,
 }
 
 impl Ledger {
     /// Records that a part of an account's usage has changed from `from` to `to`.
     pub fn update(&mut self, account: Account, from: Usage, to: Usage) {
         let Account { hub, principal } = account;
-        self.hubs.update((), hub.0, from.bytes, to.bytes);
-        self.principals
-            .update((), principal.0, from.bytes, to.bytes);
+        self.hubs.update((), hub, from.bytes, to.bytes);
+        self.principals.update((), principal, from.bytes, to.bytes);
         self.principals_in_hub
-            .update(hub, principal.0, from.weight, to.weight);
+            .update(hub, principal, from.weight, to.weight);
         self.hubs_of_principal
-            .update(principal, hub.0, from.bytes, to.bytes);
+            .update(principal, hub, from.bytes, to.bytes);
     }
 
     /// Adds bytes that count towards a hub, but towards none of its principals. Eviction uses this for the
     /// many small principals that it does not rank one by one.
     pub fn add_unlisted(&mut self, hub: HubId, bytes: usize) {
-        self.hubs.update((), hub.0, 0, bytes);
+        self.hubs.update((), hub, 0, bytes);
     }
 
     /// Returns the account that must give memory back next, or `None` if there is no such account, as in an
@@ -77,56 +76,14 @@ impl Ledger {
     /// result is the account with the highest `Usage::weight` in the largest hub, so that many small
     /// principals in one hub cannot get the sessions of another hub evicted.
     pub fn largest(&self) -> Option<Account> {
-        let (hub_bytes, hub) = self.hubs.largest(())?;
-        let (principal_bytes, principal) = self.principals.largest(())?;
-        let mut hub = HubId(hub);
-        let mut principal = Principal(principal);
+        let (mut hub, hub_bytes) = self.hubs.largest(())?;
+        let (mut principal, principal_bytes) = self.principals.largest(())?;
         if principal_bytes.saturating_mul(DOMINANCE_FACTOR) > hub_bytes {
-            hub = HubId(self.hubs_of_principal.largest(principal)?.1);
+            (hub, _) = self.hubs_of_principal.largest(principal)?;
         } else {
-            principal = Principal(self.principals_in_hub.largest(hub)?.1);
+            (principal, _) = self.principals_in_hub.largest(hub)?;
         }
         Some(Account { hub, principal })
-    }
-}
-
-/// Independent rankings, one for each scope, which is a value of `G`. Each ranking holds a sum of bytes per
-/// key, and orders the keys by their sums. A key is the number inside a `HubId` or a `Principal`. Sums of
-/// zero are not stored.
-#[derive(Debug)]
-struct Ranking<G> {
-    sums: BTreeMap<(G, u64), usize>,
-    order: BTreeSet<(G, usize, u64)>,
-}
-
-impl<G> Default for Ranking<G> {
-    fn default() -> Self {
-        Self {
-            sums: BTreeMap::new(),
-            order: BTreeSet::new(),
-        }
-    }
-}
-
-impl<G: Copy + Ord> Ranking<G> {
-    /// Subtracts `from` from the sum of `key` in the ranking `scope`, and adds `to`.
-    fn update(&mut self, scope: G, key: u64, from: usize, to: usize) {
-        let before = self.sums.remove(&(scope, key)).unwrap_or_default();
-        self.order.remove(&(scope, before, key));
-        let after = (before + to).saturating_sub(from);
-        if after > 0 {
-            self.sums.insert((scope, key), after);
-            self.order.insert((scope, after, key));
-        }
-    }
-
-    /// Returns the largest sum within `scope`, and its key.
-    fn largest(&self, scope: G) -> Option<(usize, u64)> {
-        let (_, sum, key) = self
-            .order
-            .range((scope, 0, 0)..=(scope, usize::MAX, u64::MAX))
-            .next_back()?;
-        Some((*sum, *key))
     }
 }
 

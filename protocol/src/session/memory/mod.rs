@@ -11,9 +11,9 @@
 //! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
 //! sessions are refused, its partial messages are aborted (dropped before they are complete), and its
 //! sessions are evicted. The notifications that the application has yet to receive, history, and other
-//! hub-wide state have separate limits, on top of the budget.
+//! hub-wide state each have a [`Pool`] on top of the budget.
 //!
-//! Applying a record can't fail for lack of memory (R4), so a hub takes a [`Reservation`] before it
+//! Applying a record can't fail for lack of memory (R4), so a hub reserves memory before it
 //! proposes a record that adds session state. Without reservations, many requests would count on the same
 //! free memory while the log is slow.
 
@@ -21,16 +21,17 @@ mod account;
 mod eviction;
 mod ledger;
 mod partial_messages;
-mod share;
+mod pool;
+mod ranking;
 
 pub use account::{Account, HubId, Principal, tagged_connection_id};
 pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
 pub use ledger::Usage;
 pub use partial_messages::Abort;
-pub use share::ShareCharge;
+pub use pool::{Charge, Holdings, Pool};
+pub use ranking::Ranking;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -46,10 +47,11 @@ use partial_messages::{PartialKey, PartialMessages};
 const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 
 /// The memory for notifications that the application has yet to receive, such as `disconnected` and presence
-/// events, is the budget divided by this number. Above that share, further notifications are dropped.
+/// events, is the budget divided by this number, within the next two limits.
 const NOTIFICATIONS_DIVISOR: usize = 4;
-/// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
+/// Pending notifications are stored in checkpoints, so this also bounds the size of those.
+const NOTIFICATION_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The memory for hub-wide state, such as message ids, producers and subscriptions, is the budget divided by
 /// this number. It comes on top of the budget, so that such state never causes the eviction of a session.
@@ -68,7 +70,7 @@ const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 /// Returns the memory for the history of all hubs, in bytes, given the size of the budget. It comes on top of
 /// the budget. This size is not enforced when messages are added: only the hubs' history rules limit history,
 /// so those rules must be configured to fit within it.
-pub fn history_share_bytes(budget_bytes: usize) -> usize {
+pub fn history_pool_bytes(budget_bytes: usize) -> usize {
     budget_bytes / 2
 }
 
@@ -80,8 +82,6 @@ pub struct MemoryBudget {
     used_bytes: AtomicUsize,
     /// The bytes of session state: groups, permissions and executed ack ids.
     state_bytes: AtomicUsize,
-    /// The bytes of the notifications that the application has yet to receive.
-    notification_bytes: AtomicUsize,
     /// The number of sessions, including those being opened.
     sessions: AtomicUsize,
     /// The size of the process-wide budget, in bytes. A part has the same value: it has no limit of its own.
@@ -96,18 +96,19 @@ pub struct MemoryBudget {
 }
 
 /// The state that exists once per process, and is shared by the root budget and all its parts.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ProcessState {
-    /// Session state that in-flight records will add, in bytes.
-    reserved_bytes: AtomicUsize,
-    /// The hub-wide state of all hubs, such as message ids and producers, in bytes. History is not
-    /// included.
-    hub_state_bytes: AtomicUsize,
-    /// The history buffers of all hubs, in bytes.
-    history_bytes: AtomicUsize,
+    /// The sessions, including those being opened. The limit is [`HubConfig::sessions_max`].
+    ///
+    /// [`HubConfig::sessions_max`]: crate::hub::HubConfig::sessions_max
+    sessions: Arc<Pool>,
+    /// The bytes of session state, including what in-flight records will add. The limit is the budget.
+    session_state: Arc<Pool>,
+    hub_state: Arc<Pool>,
+    history: Arc<Pool>,
+    notifications: Arc<Pool>,
     /// The bytes that are charged for each session on top of its state.
     session_overhead_bytes: usize,
-    state_accounts: Mutex<StateAccounts>,
     /// The bytes of all partially received messages.
     partial_bytes: AtomicUsize,
     partial_messages: Mutex<PartialMessages>,
@@ -116,55 +117,38 @@ struct ProcessState {
     coordinator: Arc<Coordinator>,
 }
 
-/// The bytes of session state in each account, reservations included. The entry for a hub's application is
-/// special: it holds the total of all accounts in that hub.
-#[derive(Debug, Default)]
-struct StateAccounts(BTreeMap<Account, usize>);
-
-impl StateAccounts {
-    fn get(&self, account: Account) -> usize {
-        self.0.get(&account).copied().unwrap_or_default()
-    }
-
-    /// Subtracts `from` bytes from the account and from its hub's total, and adds `to` bytes to both.
-    fn update(&mut self, account: Account, from: usize, to: usize) {
-        let application = Account::application(account.hub);
-        self.update_one(account, from, to);
-        if account != application {
-            self.update_one(application, from, to);
-        }
-    }
-
-    fn update_one(&mut self, account: Account, from: usize, to: usize) {
-        let bytes = self.0.entry(account).or_default();
-        *bytes = (*bytes + to).saturating_sub(from);
-        if *bytes == 0 {
-            self.0.remove(&account);
-        }
-    }
-}
-
 impl MemoryBudget {
     /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        Self::with_root(bytes_max, HubId::default(), None)
+        Self::with_session_overhead(bytes_max, 0)
     }
 
     /// Creates a budget that also charges `overhead_bytes` for each session, so that empty sessions cannot
     /// pile up without limit.
     pub fn with_session_overhead(bytes_max: usize, overhead_bytes: usize) -> Self {
-        let mut budget = Self::new(bytes_max);
-        budget.process = Arc::new(ProcessState {
+        let notification_bytes = (bytes_max / NOTIFICATIONS_DIVISOR)
+            .clamp(NOTIFICATION_BYTES_MIN, NOTIFICATION_BYTES_MAX);
+        let process = Arc::new(ProcessState {
+            sessions: Pool::new(usize::MAX),
+            session_state: Pool::new(bytes_max),
+            hub_state: Pool::new((bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN)),
+            history: Pool::new(history_pool_bytes(bytes_max)),
+            notifications: Pool::new(notification_bytes),
             session_overhead_bytes: overhead_bytes,
-            ..ProcessState::default()
+            partial_bytes: AtomicUsize::new(0),
+            partial_messages: Mutex::default(),
+            last_partial_number: AtomicU64::new(0),
+            coordinator: Arc::default(),
         });
-        budget
+        Self::empty(bytes_max, HubId::default(), process, None)
     }
 
     /// Creates a part of the process-wide budget whose charges are attributed to `hub`.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
         let root = self.root.as_ref().unwrap_or(self);
-        Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
+        let process = Arc::clone(&self.process);
+        let part = Self::empty(self.bytes_max, hub, process, Some(Arc::clone(root)));
+        Arc::new(part)
     }
 
     /// Creates an empty part for the same hub. Charges to the part also count towards the root.
@@ -172,12 +156,23 @@ impl MemoryBudget {
         self.for_hub(self.hub)
     }
 
-    /// Returns a principal's account in this part's hub, or the application's if there is no principal.
-    pub fn account(&self, principal: Option<Principal>) -> Account {
-        principal.map_or(Account::application(self.hub), |principal| Account {
+    /// Returns the hub to which this part's charges are attributed.
+    pub fn hub(&self) -> HubId {
+        self.hub
+    }
+
+    /// Returns a principal's account in this part's hub.
+    #[inline]
+    pub fn account(&self, principal: Principal) -> Account {
+        Account {
             hub: self.hub,
             principal,
-        })
+        }
+    }
+
+    /// Returns the account of this part's application.
+    pub fn application(&self) -> Account {
+        Account::application(self.hub)
     }
 
     /// Returns the bytes used by messages, outbox entries, replies and pending requests.
@@ -195,58 +190,26 @@ impl MemoryBudget {
         self.process.partial_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of sessions in the process, including those without a socket and those being
-    /// opened.
-    pub fn process_sessions(&self) -> usize {
-        self.root().local_sessions()
+    /// Returns the process's pool of sessions, including those without a socket and those being opened.
+    pub fn sessions(&self) -> &Arc<Pool> {
+        &self.process.sessions
     }
 
-    /// Returns true if there is memory to queue one more notification for the application.
-    pub fn has_capacity_for_notification(&self) -> bool {
-        let root = self.root();
-        let bytes_max = (root.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
-        root.notification_bytes.load(Ordering::Relaxed) < bytes_max
+    /// Returns the pool for hub-wide state, such as message ids, open streams and unsent presence messages, in
+    /// bytes. Records of other gateways, or of an earlier boot, can exceed it, because applying a record
+    /// enforces no limit (R5).
+    pub fn hub_state(&self) -> &Arc<Pool> {
+        &self.process.hub_state
     }
 
-    /// Returns the bytes of hub-wide state in the process, such as message ids and unsent presence messages.
-    pub fn hub_state_bytes(&self) -> usize {
-        self.process.hub_state_bytes.load(Ordering::Relaxed)
+    /// Returns the pool for history buffers, in bytes. See [`history_pool_bytes`].
+    pub fn history(&self) -> &Arc<Pool> {
+        &self.process.history
     }
 
-    /// Returns the size of hub-wide state at which new message ids are refused, in bytes. It is three
-    /// quarters of the memory for hub-wide state, so that ids leave space for producers.
-    pub fn message_id_bytes_max(&self) -> usize {
-        self.hub_state_bytes_max() / 4 * 3
-    }
-
-    /// Returns the memory allowed for hub-wide state, in bytes. Records of other gateways, or of an earlier
-    /// boot, can make the state exceed it, because applying a record enforces no limit (R5).
-    pub fn hub_state_bytes_max(&self) -> usize {
-        (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN)
-    }
-
-    /// Adjusts the bytes of hub-wide state.
-    pub fn adjust_hub_state_bytes(&self, delta: isize) {
-        self.process
-            .hub_state_bytes
-            .fetch_add(delta as usize, Ordering::Relaxed);
-    }
-
-    /// Returns the bytes of all history buffers in the process.
-    pub fn history_bytes(&self) -> usize {
-        self.process.history_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns the memory intended for history, in bytes. See [`history_share_bytes`].
-    pub fn history_bytes_max(&self) -> usize {
-        history_share_bytes(self.bytes_max)
-    }
-
-    /// Adjusts the bytes of history buffers.
-    pub fn adjust_history_bytes(&self, delta: isize) {
-        self.process
-            .history_bytes
-            .fetch_add(delta as usize, Ordering::Relaxed);
+    /// Returns the pool for the notifications that the application has yet to receive, in bytes.
+    pub fn notifications(&self) -> &Arc<Pool> {
+        &self.process.notifications
     }
 
     /// Returns true if an invocation's response of this many bytes may be stored. A retry of the invocation
@@ -255,91 +218,47 @@ impl MemoryBudget {
     /// * Up to `SMALL_RESPONSE_BYTES`, always returns true. A shortage of memory is temporary, because
     ///   eviction ends it, whereas a response that is not stored is lost for good.
     /// * Above that size, returns true only if a quarter of the budget would remain free for messages,
-    ///   because a stored response stays in memory for a long time.
+    ///   because a stored response stays in memory for a long time. That does not apply to a hub that uses
+    ///   less than a quarter, which is not the cause of the shortage.
     pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
         let root = self.root();
+        let quarter = root.limit_bytes() / 4;
         bytes <= SMALL_RESPONSE_BYTES
-            || root.used_bytes() + root.state_bytes() + bytes <= root.limit_bytes() / 4 * 3
-    }
-
-    /// Adjusts the bytes of the notifications that the application has yet to receive.
-    pub fn adjust_notification_bytes(&self, delta: isize) {
-        self.notification_bytes
-            .fetch_add(delta as usize, Ordering::Relaxed);
-        if let Some(root) = &self.root {
-            root.adjust_notification_bytes(delta);
-        }
+            || root.used_bytes() + root.state_bytes() + bytes <= 3 * quarter
+            || self.used_bytes() + self.state_bytes() + bytes <= quarter
     }
 
     /// Returns true if the existing session state, all reservations and this many more bytes together fit
     /// into the budget. The memory of messages is not considered.
     pub fn has_capacity_for_state(&self, bytes: usize) -> bool {
-        let root = self.root();
-        let committed = root.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
-        committed.saturating_add(bytes) <= root.limit_bytes()
+        self.process.session_state.used().saturating_add(bytes) <= self.root().limit_bytes()
     }
 
-    /// Returns true if [`MemoryBudget::reserve`] would succeed now.
+    /// Returns true if an account may add this many bytes of session state. Session state is a [`Pool`] of the
+    /// budget's size. Also, all memory in use must stay within the hard limit, 1.5 times the budget.
     pub fn can_reserve(&self, account: Account, bytes: usize) -> bool {
-        self.can_reserve_locked(&self.process.state_accounts.lock(), account, bytes)
+        let state = &self.process.session_state;
+        let thresholds = self.thresholds();
+        let committed = self.root().used_bytes() + state.used() + thresholds.partial_bytes;
+        committed.saturating_add(bytes) <= thresholds.hard_limit()
+            && state.admits_within(thresholds.budget_bytes, account, bytes)
     }
 
-    /// Reserves bytes of session state for an account. Returns `None` if that would take the memory in use
-    /// above the hard limit (1.5 times the budget). May also return `None` once session state alone fills the
-    /// budget. The largest accounts are then refused first, as `can_reserve_locked` describes.
-    pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
-        let mut accounts = self.process.state_accounts.lock();
-        if !self.can_reserve_locked(&accounts, account, bytes) {
+    /// Reserves the bytes of session state that an in-flight record will add, if `can_reserve` allows it. Drop
+    /// the result once the record has been applied or has failed.
+    pub fn reserve(&self, account: Account, bytes: usize) -> Option<Charge> {
+        if !self.can_reserve(account, bytes) {
             return None;
         }
-        accounts.update(account, 0, bytes);
-        self.process
-            .reserved_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
-        Some(Reservation {
-            process: Arc::clone(&self.process),
-            account,
-            bytes,
-        })
+        Some(self.process.session_state.charge(account, bytes))
     }
 
     /// Like `reserve`, for the `bytes` of a new session's state. Reserves at least the minimum that
     /// `SESSION_RESERVATION_BYTES_MIN` describes, so that an account that would be refused a join is refused
     /// a session too.
-    pub fn reserve_session(&self, principal: Principal, bytes: usize) -> Option<Reservation> {
+    pub fn reserve_session(&self, principal: Principal, bytes: usize) -> Option<Charge> {
         let bytes_min = SESSION_RESERVATION_BYTES_MIN.min(self.bytes_max / 256);
-        self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
-    }
-
-    /// Implements `can_reserve`, with the accounts already locked. The first case that applies decides:
-    ///
-    /// * The memory in use, all reservations and `bytes` together exceed the hard limit, 1.5 times the
-    ///   budget: returns false.
-    /// * Session state, all reservations and `bytes` together fit into the budget: returns true.
-    /// * Otherwise, returns true only if enough space would remain below the hard limit: twice the account's
-    ///   session state including `bytes`, plus an eighth of all session state in the account's hub. A larger
-    ///   account needs more space, so it is refused first, and cannot take what smaller ones need.
-    fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
-        let root = self.root();
-        let thresholds = self.thresholds();
-        let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
-        let committed =
-            root.used_bytes() + root.state_bytes() + thresholds.partial_bytes + reserved;
-        let Some(free) = thresholds
-            .hard_limit()
-            .checked_sub(committed.saturating_add(bytes))
-        else {
-            return false;
-        };
-        if self.has_capacity_for_state(bytes) {
-            return true;
-        }
-        let account_bytes = accounts.get(account) + bytes;
-        let hub_bytes = accounts.get(Account::application(account.hub));
-        account_bytes
-            .saturating_mul(2)
-            .saturating_add(hub_bytes / 8)
-            <= free
+        self.reserve(self.account(principal), bytes.max(bytes_min))
     }
 
     /// Returns the number of sessions that are charged to this part of the budget, whichever gateway holds
@@ -438,19 +357,20 @@ impl MemoryBudget {
         self.bytes_max / PARTIAL_MESSAGES_DIVISOR
     }
 
-    fn with_root(bytes_max: usize, hub: HubId, root: Option<Arc<Self>>) -> Self {
+    fn empty(
+        bytes_max: usize,
+        hub: HubId,
+        process: Arc<ProcessState>,
+        root: Option<Arc<Self>>,
+    ) -> Self {
         Self {
             used_bytes: AtomicUsize::new(0),
             state_bytes: AtomicUsize::new(0),
-            notification_bytes: AtomicUsize::new(0),
             sessions: AtomicUsize::new(0),
             bytes_max,
             extra_bytes: AtomicUsize::new(0),
             hub,
-            process: root
-                .as_ref()
-                .map(|root| Arc::clone(&root.process))
-                .unwrap_or_default(),
+            process,
             root,
         }
     }
@@ -477,50 +397,18 @@ impl MemoryBudget {
         }
     }
 
-    fn adjust_sessions(&self, delta: isize) {
-        self.sessions.fetch_add(delta as usize, Ordering::Relaxed);
-        if let Some(root) = &self.root {
-            root.adjust_sessions(delta);
-        }
+    fn update_sessions(&self, principal: Principal, from: usize, to: usize) {
+        self.sessions
+            .fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
+        self.process
+            .sessions
+            .update(self.account(principal), from, to);
     }
 }
 
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
         self.reset_limit();
-    }
-}
-
-/// Memory reserved for the session state that an in-flight record will add. Drop it once the record has been
-/// applied or has failed.
-#[derive(Debug)]
-pub struct Reservation {
-    process: Arc<ProcessState>,
-    account: Account,
-    bytes: usize,
-}
-
-impl Reservation {
-    /// Merges another reservation of the same account, if any, into this one.
-    pub(super) fn merge(mut self, other: Option<Self>) -> Self {
-        if let Some(mut other) = other {
-            self.bytes += std::mem::take(&mut other.bytes);
-        }
-        self
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        if self.bytes > 0 {
-            self.process
-                .state_accounts
-                .lock()
-                .update(self.account, self.bytes, 0);
-            self.process
-                .reserved_bytes
-                .fetch_sub(self.bytes, Ordering::Relaxed);
-        }
     }
 }
 
@@ -584,7 +472,7 @@ pub struct SessionCharge {
 impl SessionCharge {
     /// Counts a new session, with no state yet.
     pub fn new(budget: &Arc<MemoryBudget>, principal: Principal) -> Self {
-        budget.adjust_sessions(1);
+        budget.update_sessions(principal, 0, 1);
         Self {
             budget: Arc::clone(budget),
             principal,
@@ -614,12 +502,9 @@ impl SessionCharge {
     fn set_exact(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
-            let account = self.budget.account(Some(self.principal));
-            self.budget
-                .process
-                .state_accounts
-                .lock()
-                .update(account, before, bytes);
+            let account = self.budget.account(self.principal);
+            let pool = &self.budget.process.session_state;
+            pool.update(account, before, bytes);
             self.budget.update_state_bytes(before, bytes);
         }
     }
@@ -628,7 +513,7 @@ impl SessionCharge {
 impl Drop for SessionCharge {
     fn drop(&mut self) {
         self.set_exact(0);
-        self.budget.adjust_sessions(-1);
+        self.budget.update_sessions(self.principal, 1, 0);
     }
 }
 
@@ -832,8 +717,8 @@ mod tests {
             );
         }
         drop(session);
-        assert_eq!((root.state_bytes(), root.process_sessions()), (0, 0));
-        assert!(root.process.state_accounts.lock().0.is_empty());
+        assert_eq!((root.state_bytes(), root.sessions().used()), (0, 0));
+        assert_eq!(root.process.session_state.used(), 0);
     }
 
     #[test]
@@ -848,7 +733,7 @@ mod tests {
                 && root.can_reserve(Account::application(HubId(1)), 50_000)
         );
         drop(held);
-        assert!(root.process.state_accounts.lock().0.is_empty());
+        assert_eq!(root.process.session_state.used(), 0);
     }
 
     #[test]

@@ -33,7 +33,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::limits::shrink_if_empty;
-use super::{AttachId, Reservation};
+use super::{AttachId, Charge};
 use crate::log::{
     AckKey, AckRecord, AppendKey, Body, FailureCertainty, MessageRecord, Position, Record,
     ReserveClass, RewindError, Time,
@@ -48,7 +48,7 @@ pub const APPEND_BYTES_MAX: usize = 256 << 10;
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
-/// are served (R15). During a pause, the session starts no batch until a timer of its hub fires.
+/// are served (R15). During a pause, the session starts no batch until its hub ends the pause.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Without that, many sessions
 /// that send them without waiting for acks would put seconds of work ahead of every other request in the
@@ -165,7 +165,9 @@ pub struct RequestQueue {
     /// The arrival of the first request of the current or last batch.
     batch_arrival: Arrival,
     /// Memory reserved for the batch's joins. It is released when the whole batch is resolved.
-    pub(super) reservation: Option<Reservation>,
+    pub(super) reservation: Option<Charge>,
+    /// The charge for the batch's bytes, if it is large. It is released with `reservation`.
+    pub batch_charge: Option<Box<Charge>>,
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
     is_in_doubt: bool,
@@ -175,6 +177,8 @@ pub struct RequestQueue {
     may_be_full: bool,
     /// The steps spent on costly requests since the last pause.
     steps: u32,
+    /// True if the session has paused for the first queued request, which has thereby been paid for.
+    has_waited: bool,
     /// True once the session has completed its first pause.
     has_paused: bool,
 }
@@ -231,6 +235,7 @@ impl RequestQueue {
     /// Moves queued requests into the next batch, and returns the work that it requires. The batch ends:
     ///
     /// * when the session has spent so much time on costly requests that it must pause (see `is_paused`);
+    /// * before a request for which `must_wait` returns true. The session then pauses too;
     /// * before and after a user event, which forms a batch of its own;
     /// * before a request from another socket than the batch's first request, because after a resume the
     ///   client may repeat a request that is in this batch;
@@ -242,12 +247,13 @@ impl RequestQueue {
     ///   publish, for example;
     /// * before a request that would take it over `APPEND_BYTES_MAX`, while the log may be full.
     ///
-    /// `steps` returns the cost of validating a request. `classify` returns a request's slot. Its arguments
-    /// are the request, its arrival time, the ack ids of the records that are already in the batch, and the
-    /// queue, which still has the request at its front.
+    /// `steps` returns the cost of validating a request.
+    /// `classify` returns a request's slot. Its arguments are the request, its arrival time, the ack ids of the
+    /// records that are already in the batch, and the queue, which still has the request at its front.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
+        mut must_wait: impl FnMut(&Request) -> bool,
         mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot,
     ) -> BatchWork {
         let mut records = Vec::new();
@@ -262,12 +268,17 @@ impl RequestQueue {
         };
         let mut batch_bytes = 0;
         while !self.is_paused()
-            && let Some((arrival, Request { message, bytes })) = self.queue.front()
+            && let Some((arrival, request @ Request { message, bytes })) = self.queue.front()
             && arrival.socket == self.batch_arrival.socket
             && only_from_worker.is_none_or(|only| only == message.is_from_worker())
         {
             batch_bytes += bytes;
             if self.may_be_full && batch_bytes > APPEND_BYTES_MAX && !self.batch.is_empty() {
+                break;
+            }
+            if !std::mem::take(&mut self.has_waited) && must_wait(request) {
+                self.has_waited = true;
+                self.pause();
                 break;
             }
             let steps = steps(message);
@@ -322,10 +333,20 @@ impl RequestQueue {
         BatchWork { records, call }
     }
 
-    /// Returns true if the session has spent so many steps on costly requests that its next batch must wait
-    /// for [`RequestQueue::end_pause`].
+    /// Returns true if the next batch must wait for [`RequestQueue::end_pause`]: the session has spent too many
+    /// steps on costly requests, or its hub has paused it.
     pub fn is_paused(&self) -> bool {
         self.steps >= STEPS_BEFORE_PAUSE
+    }
+
+    /// Makes the next batch wait for [`RequestQueue::end_pause`].
+    pub fn pause(&mut self) {
+        self.steps = STEPS_BEFORE_PAUSE;
+    }
+
+    /// Returns the size of the batch's requests on the wire, in bytes.
+    pub fn batch_bytes(&self) -> usize {
+        self.batch.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Ends the pause, after other sessions have been served.
@@ -481,6 +502,7 @@ impl RequestQueue {
         shrink_if_empty(&mut self.batch);
         if self.batch.is_empty() {
             self.reservation = None;
+            self.batch_charge = None;
         }
         Some(ResolvedRequest {
             response,

@@ -7,7 +7,7 @@ use crate::wire::{ConnectionId, GroupName};
 fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1), Some(2)]);
-    let first = requests.next_batch(|_| 0, append_all()).records;
+    let first = requests.next_batch(|_| 0, |_| false, append_all()).records;
     assert_eq!((first.len(), requests.batch_number()), (2, 1));
     push(&mut requests, [Some(3)]);
     for record in &first {
@@ -18,7 +18,10 @@ fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     assert!(!requests.has_batch() && !requests.is_empty());
     assert_eq!(
         (
-            requests.next_batch(|_| 0, append_all()).records.len(),
+            requests
+                .next_batch(|_| 0, |_| false, append_all())
+                .records
+                .len(),
             requests.batch_number()
         ),
         (1, 2)
@@ -32,6 +35,7 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     let mut append = append_all();
     let BatchWork { records, .. } = requests.next_batch(
         |_| 0,
+        |_| false,
         |message, _, batch_ack_ids, _| match message.ack_id() {
             Some(1 | 3) => Slot::Response(Some(Downstream::Pong)),
             _ => append(message, Time(0), batch_ack_ids, &QueuedRequests::new()),
@@ -52,7 +56,7 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
 fn an_outcome_is_set_only_once_and_only_for_its_own_record() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests.next_batch(|_| 0, append_all()).records;
+    let records = requests.next_batch(|_| 0, |_| false, append_all()).records;
     let other = AppendKey {
         counter: 99,
         ..records[0].key.append
@@ -72,6 +76,7 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
     let mut append = append_all();
     requests.next_batch(
         |_| 0,
+        |_| false,
         |message, _, batch_ack_ids, _| {
             received.push(batch_ack_ids.iter().copied().collect::<Vec<_>>());
             if message.ack_id() == Some(2) {
@@ -104,6 +109,7 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
         let mut append = append_all();
         let BatchWork { records, .. } = requests.next_batch(
             |_| 0,
+            |_| false,
             |message, _, batch_ack_ids, _| {
                 if batch_ack_ids.contains(&1) {
                     Slot::Duplicate(AckKey {
@@ -139,7 +145,7 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
             },
         );
     }
-    for record in requests.next_batch(|_| 0, append_all()).records {
+    for record in requests.next_batch(|_| 0, |_| false, append_all()).records {
         requests.set_outcome(&record.key.append, AppendOutcome::Applied);
     }
     let resolved: Vec<ResolvedRequest> =
@@ -155,7 +161,7 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
 fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_not() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests.next_batch(|_| 0, append_all()).records;
+    let records = requests.next_batch(|_| 0, |_| false, append_all()).records;
     assert!(requests.record_failure(FailureCertainty::Definite));
     assert!(!requests.record_failure(FailureCertainty::Indefinite));
     assert!(!requests.record_failure(FailureCertainty::Definite));
@@ -164,7 +170,7 @@ fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_no
     assert_eq!(requests.unresolved_records().count(), 0);
     resolve_all(&mut requests);
     push(&mut requests, [Some(2)]);
-    requests.next_batch(|_| 0, append_all());
+    requests.next_batch(|_| 0, |_| false, append_all());
     assert!(requests.record_failure(FailureCertainty::Definite));
 }
 
@@ -174,7 +180,7 @@ fn queue_memory_is_released_after_a_burst() {
     push(&mut requests, (0..1_000).map(Some));
     let mut responses = 0;
     while requests.has_queued() {
-        for record in requests.next_batch(|_| 0, append_all()).records {
+        for record in requests.next_batch(|_| 0, |_| false, append_all()).records {
             requests.set_outcome(&record.key.append, AppendOutcome::Applied);
         }
         responses += resolve_all(&mut requests).len();

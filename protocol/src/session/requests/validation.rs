@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::workers::WorkerValidator;
-use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
+use super::{AckIdStatus, AckWindow, Request, Slot, reused_ack_id_error};
 use crate::log::{
     AckKey, Audience, Body, MessageRecord, OpenStreamsById, Permission, Position, Published,
     Rewind, RewindError, RewindPlan, Selection, Sent, SessionIdentity, SessionRecord,
     SubscriptionError, Transaction, TransactionItem,
 };
 use crate::session::{
-    Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
+    Charge, Memberships, MemoryBudget, Permissions, Principal, SharedOutbox, membership_bytes,
 };
 use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, TRANSACTION_MESSAGES_MAX};
 use crate::wire::{
@@ -118,6 +118,8 @@ pub struct HubChecks<'a> {
     /// Checks a record against the backlog limits of subscriptions. Call it last, because it counts the
     /// messages of a record that passes towards those limits. `None` if the hub has no subscriptions.
     pub check_backlog: Option<&'a mut BacklogCheck<'a>>,
+    /// Charges a request to its principal. Returns true if the session must pause before it.
+    pub must_wait: &'a mut dyn FnMut(&Request) -> bool,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
     /// The session's open streams.
@@ -167,7 +169,7 @@ pub struct PendingGroups<'a> {
     /// The total length of the group names, with the changes, in bytes.
     name_bytes: usize,
     /// Memory reserved for the joins so far.
-    pub reservation: Option<Reservation>,
+    pub reservation: Option<Charge>,
 }
 
 impl<'a> PendingGroups<'a> {
@@ -201,10 +203,14 @@ impl<'a> PendingGroups<'a> {
         if bytes > GROUP_NAMES_BYTES_MAX {
             return Err(group_names_too_long_error());
         }
-        let reservation = budget
-            .reserve(budget.account(Some(principal)), membership_bytes(group))
+        let account = budget.account(principal);
+        let added = budget
+            .reserve(account, membership_bytes(group))
             .ok_or_else(low_memory_error)?;
-        self.reservation = Some(reservation.merge(self.reservation.take()));
+        match &mut self.reservation {
+            Some(reservation) => reservation.set(reservation.amount() + added.amount()),
+            None => self.reservation = Some(added),
+        }
         self.changes.insert(group.clone(), true);
         self.len += 1;
         self.name_bytes = bytes;

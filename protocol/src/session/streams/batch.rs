@@ -88,16 +88,11 @@ impl<'a> StreamBatch<'a> {
             let ended = streams.ended.iter().find(|ended| ended.stream.id == *id);
             let error = match (action, ended) {
                 (StreamAction::End(_), Some(ended)) => ended.stream.error.clone(),
-                (StreamAction::Start(_), Some(ended)) if ended.is_repeated_by(start) => {
-                    let error = AckError {
-                        name: ErrorName::Duplicate,
-                        message: REPEATED.to_owned(),
-                    };
-                    return respond_closed(
-                        id,
-                        ended.stream.error.as_ref(),
-                        ack(ack_id, Some(error)),
-                    );
+                // An ack id tells a retry from a new stream, and `answer_reused_ack_id` has the retries.
+                (StreamAction::Start(_), Some(ended))
+                    if ack_id.is_none() && ended.is_repeated_by(start) =>
+                {
+                    ended.stream.error.clone()
                 }
                 (StreamAction::Start(options), _) => {
                     match self.start(streams, id, options, check) {
@@ -164,7 +159,10 @@ impl<'a> StreamBatch<'a> {
                 error: error.as_deref().map(shorten),
                 start_offset: None,
             }),
-            StreamAction::Start(options) if **options == stream.options => {
+            // A start with a new ack id expects an empty stream. Its parts must not pass for duplicates.
+            StreamAction::Start(options)
+                if **options == stream.options && (ack_id.is_none() || next_number == 1) =>
+            {
                 progress.owes_ack = true;
                 if ack_id.is_none() {
                     return StreamStep::Respond(Slot::Response(None));
@@ -376,9 +374,8 @@ fn ack(ack_id: Option<AckId>, error: Option<AckError>) -> Option<Downstream> {
     })
 }
 
-const REPEATED: &str = "The stream was already published, and has ended.";
 const UNSUPPORTED: &str = "A stream is started by a sendToGroup request without data.";
-const CONFLICT: &str = "The stream was started again with other options.";
+const CONFLICT: &str = "Another stream was started with the same id.";
 
 fn bad_request(message: impl Into<String>) -> StreamError {
     StreamError::new(ErrorName::BadRequest, message)

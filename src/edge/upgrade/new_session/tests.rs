@@ -576,21 +576,27 @@ async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_ope
 }
 
 #[tokio::test]
-async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
-    let (edge, mut events) = edge(Config {
-        limits: Limits {
-            groups_per_session_max: 1,
-            ..Limits::default()
-        },
-        ..Config::default()
-    });
+async fn disconnected_events_for_unopened_sessions_are_limited_for_the_largest_holder() {
+    let (edge, mut events) = edge(Config::default());
     let shared = shared(edge);
+    let abandon_as = async |user: &str| {
+        let response = ConnectResponse {
+            user_id: Some(UserId::new(user)),
+            ..accepted()
+        };
+        let session = pending_session(&shared).await;
+        drop(session.apply_handler_response(response, ""));
+    };
     for _ in 0..DISCONNECT_EVENTS_MAX {
-        accept_then_fail_to_open(&shared, &mut events).await;
+        abandon_as("mallory").await;
         events.disconnects.recv().await.unwrap();
     }
-    accept_then_fail_to_open(&shared, &mut events).await;
-    assert_eq!(shared.disconnect_event_permits.available_permits(), 0);
+    abandon_as("mallory").await;
+    assert_eq!(shared.disconnect_events.used(), DISCONNECT_EVENTS_MAX);
+    abandon_as("ann").await;
+    let event = timeout(Duration::from_secs(60), events.disconnects.recv()).await;
+    let event = event.expect("the bystander's event is sent").unwrap();
+    assert_eq!(event.subject.identity.user_id, Some(UserId::new("ann")));
     let counters = shared.edge.engine.counters();
     assert!(
         counters
@@ -603,10 +609,7 @@ async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
     shared.tasks.close();
     shared.tasks.wait().await;
     assert!(events.disconnects.try_recv().is_err(), "one too many");
-    assert_eq!(
-        shared.disconnect_event_permits.available_permits(),
-        DISCONNECT_EVENTS_MAX
-    );
+    assert_eq!(shared.disconnect_events.used(), 0);
 }
 
 #[tokio::test]

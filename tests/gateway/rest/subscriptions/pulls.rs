@@ -1,6 +1,6 @@
 //! The long poll: what starts and ends it, and its limits.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 
 use super::*;
 
@@ -121,6 +121,58 @@ async fn pulls_may_take_half_of_the_connections_and_leave_the_rest_for_settlemen
     waiting.pop();
     api.wait_for("jobs", json!({"workers": 2})).await;
     assert!(api.pull("jobs", 1).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_hub_that_holds_all_pulls_does_not_keep_another_hub_from_pulling() {
+    let (gateway, api) = start_with_jobs(|config| config.http_connections_max = 8).await;
+    let other = |method, path: &str| {
+        signed_at(
+            gateway.address(),
+            method,
+            &format!("/api/hubs/other/{path}"),
+        )
+    };
+    let create = other("PUT", "subscriptions/jobs")
+        .header("content-type", "application/json")
+        .body(json!({"groups": ["in"]}).to_string());
+    assert_eq!(send_until_available(&create).await.status, 201);
+    let job = other("POST", "groups/in/:send")
+        .header("content-type", "text/plain")
+        .body("a");
+    assert_eq!(job.send().await.status, 202);
+
+    let request = long_pull(&api);
+    let _waiting = join_all((0..4).map(|_| request.send_partial(0))).await;
+    api.wait_for("jobs", json!({"workers": 4})).await;
+    assert_eq!(request.send().await.status, 429);
+    let pulled = other("POST", "subscriptions/jobs/:pull").send().await;
+    assert_eq!(data_of(&messages_of(&pulled)), ["a"]);
+}
+
+#[tokio::test]
+async fn a_stalled_hub_is_refused_before_its_requests_take_all_connections() {
+    let store = PausableStore::default();
+    let gateway = Gateway::with_store(std::sync::Arc::new(store.clone()), |config| {
+        config.http_connections_max = 12;
+    })
+    .await;
+    let address = gateway.address();
+    let _ann = gateway.reliable("ann").await;
+    store.pause();
+    let request = request_at(address, "PUT", "users/ann/groups/g");
+    let (refused, _, stalled) = select_all((0..10).map(|_| Box::pin(request.send()))).await;
+    assert_eq!((refused.status, refused.header("retry-after")), (503, "1"));
+
+    let other = signed_at(address, "GET", "/api/hubs/other/subscriptions");
+    assert_eq!(other.send().await.status, 200);
+    let unsigned = HttpRequest::new(address, "GET", &format!("/api/hubs/{HUB}/subscriptions"));
+    assert_eq!(unsigned.send().await.status, 401);
+    store.resume();
+    for response in join_all(stalled).await {
+        assert_eq!(response.status, 200);
+    }
+    assert_eq!(request.send().await.status, 200);
 }
 
 #[tokio::test]

@@ -1,11 +1,12 @@
 //! The oracle's history buffers: one list of all messages that were ever sent to a whole group.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::log::{HistoryRule, Offset, RewindPlan, RewindStart, Rules, Time};
 use oncewire_protocol::wire::GroupName;
 
-use super::{Delivery, matches};
+use super::{Delivery, Holder, matches};
+use crate::coverage::Path;
 
 /// The bytes that a message counts towards `history_bytes_max`, apart from its content.
 const MESSAGE_BYTES: u64 = 300;
@@ -17,11 +18,14 @@ pub struct History {
     pub entries: Vec<Entry>,
     /// The indexes of the entries that are in a buffer, in ascending order.
     kept: VecDeque<usize>,
+    /// The coverage paths that have been taken, and have not been counted yet.
+    pub paths: Vec<Path>,
 }
 
 /// A message to a whole group.
 pub struct Entry {
     pub group: GroupName,
+    pub holder: Holder,
     pub delivery: Delivery,
     /// The timestamp of its record.
     pub published_at: Time,
@@ -82,13 +86,13 @@ impl History {
     }
 
     pub fn delete(&mut self, group: &GroupName) {
-        self.remove(EntryState::Pruned, |entry| entry.group == *group);
+        self.remove(|entry| entry.group == *group);
     }
 
     /// Enforces all limits at the hub's `time`.
     pub fn prune(&mut self, rules: &Rules, time: Time) {
         let mut counts: Vec<(GroupName, u32)> = Vec::new();
-        self.remove(EntryState::Pruned, |entry| {
+        self.remove(|entry| {
             let Some(rule) = rule_for(rules, &entry.group) else {
                 return true;
             };
@@ -102,18 +106,36 @@ impl History {
             counts[index].1 += 1;
             counts[index].1 > rule.messages_max || is_too_old(entry, rule, time)
         });
-        let mut bytes = 0;
-        self.remove(EntryState::Evicted, |entry| {
-            bytes += MESSAGE_BYTES + entry.content_bytes;
-            bytes > rules.history_bytes_max
-        });
+        while self.kept_entries().map(counted_bytes).sum::<u64>() > rules.history_bytes_max {
+            self.evict();
+        }
+    }
+
+    fn kept_entries(&self) -> impl Iterator<Item = &Entry> {
+        self.kept.iter().map(|index| &self.entries[*index])
+    }
+
+    /// Removes the oldest message of the group in which the largest holder has the most.
+    fn evict(&mut self) {
+        let holder = largest(self.kept_entries(), |entry| entry.holder);
+        let held = self.kept_entries().filter(|it| Some(it.holder) == holder);
+        let group = largest(held, |entry| entry.group.as_str());
+        let position = self
+            .kept_entries()
+            .position(|entry| Some(entry.group.as_str()) == group);
+        if position > Some(0) {
+            self.paths.push(Path::HistorySpared);
+        }
+        if let Some(index) = position.and_then(|position| self.kept.remove(position)) {
+            self.entries[index].state = EntryState::Evicted;
+        }
     }
 
     /// Passes the kept entries to `should_remove`, newest first.
-    fn remove(&mut self, state: EntryState, mut should_remove: impl FnMut(&Entry) -> bool) {
+    fn remove(&mut self, mut should_remove: impl FnMut(&Entry) -> bool) {
         for index in self.kept.iter().rev() {
             if should_remove(&self.entries[*index]) {
-                self.entries[*index].state = state;
+                self.entries[*index].state = EntryState::Pruned;
             }
         }
         self.kept
@@ -217,6 +239,26 @@ impl History {
             },
         )
     }
+}
+
+fn counted_bytes(entry: &Entry) -> u64 {
+    MESSAGE_BYTES + entry.content_bytes
+}
+
+/// Returns the key whose entries have the most bytes. Only the leading eight bits of a sum count, and the greatest
+/// key wins a tie.
+fn largest<'a, K: Copy + Ord>(
+    entries: impl Iterator<Item = &'a Entry>,
+    key_of: impl Fn(&'a Entry) -> K,
+) -> Option<K> {
+    let mut sums = BTreeMap::<K, u64>::new();
+    for entry in entries {
+        *sums.entry(key_of(entry)).or_default() += counted_bytes(entry);
+    }
+    let rounded = |sum: u64| sum - sum % (1 << sum.ilog2().saturating_sub(7));
+    sums.keys()
+        .copied()
+        .max_by_key(|key| (rounded(sums[key]), *key))
 }
 
 fn is_too_old(entry: &Entry, rule: &HistoryRule, time: Time) -> bool {

@@ -4,28 +4,31 @@
 //! must receive. It also checks the invariants that need no client.
 
 pub mod history;
+pub mod message_ids;
 pub mod presence;
 pub mod streams;
 pub mod subscriptions;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
     Invoked, MessageRecord, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
-    Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed,
-    Time, WebhookRecord,
+    Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
+    WebhookRecord,
 };
 use oncewire_protocol::wire::{
     AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart,
     Subprotocol,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cluster::SKEW_MS_MAX;
 use crate::coverage::Path;
 use history::{Entry, EntryState, History, Rewound};
+use message_ids::MessageIds;
 use presence::Presence;
 use streams::Streams;
 use subscriptions::{Applied, Subscriptions, matches};
@@ -60,12 +63,37 @@ pub struct Oracle {
     request_ids: BTreeSet<u128>,
     /// The times at which the executed repeatable requests were first sent, in log order.
     repeatable_requests: Vec<u64>,
-    /// The remembered message ids with their times, oldest first.
-    message_ids: VecDeque<(String, Time)>,
+    pub message_ids: MessageIds,
     /// The serial number of each producer's current epoch, by the hash of its name.
     producers: BTreeMap<u64, u64>,
     /// The amount by which a record's serial number exceeds its offset.
     shift: u64,
+}
+
+/// The party that message ids and history are counted against. Of two that hold as much, the greater one pays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Holder {
+    /// A user, by the hash of its id.
+    User(u64),
+    Application,
+    /// All clients without a user.
+    Anonymous,
+}
+
+impl Holder {
+    /// Returns the holder of a record's messages.
+    fn of(record: &Record) -> Self {
+        let user_id = match &record.body {
+            Body::Message(MessageRecord::Published(it)) => &it.user_id,
+            Body::Message(MessageRecord::Streamed(it)) => &it.stream.user_id,
+            Body::Message(MessageRecord::Transaction(it)) if it.publisher.is_some() => &it.user_id,
+            _ => return Self::Application,
+        };
+        match user_id {
+            Some(id) => Self::User(xxh3_64(id.as_str().as_bytes())),
+            None => Self::Anonymous,
+        }
+    }
 }
 
 /// A message, and the record that publishes or delivers it.
@@ -260,9 +288,10 @@ impl Oracle {
     }
 
     fn apply_record(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
-        if let Err(path) = self.admit(offset, record) {
-            return Ok(path);
-        }
+        let left_out = match self.admit(offset, record) {
+            Ok(left_out) => left_out,
+            Err(path) => return Ok(path),
+        };
         let id = record.body.connection_id();
         let is_guard_on = self.rules.retry_guard_seconds > 0;
         if let Some((session, ack)) = id
@@ -290,11 +319,12 @@ impl Oracle {
                 .shift
                 .max((self.time.0 * 1_000).saturating_sub(offset.0));
         }
-        let path = self.apply_body(offset, record)?;
+        let path = self.apply_body(offset, record, &left_out)?;
         let applied = Applied {
             offset,
             serial: offset.0 + self.shift,
             record,
+            left_out: &left_out,
             time: self.time,
         };
         for (worker, message) in self.subscriptions.apply(applied, &self.rules)? {
@@ -313,8 +343,9 @@ impl Oracle {
         Ok(path)
     }
 
-    /// Fails, with a coverage path if it has one, if the record must be ignored.
-    fn admit(&mut self, offset: Offset, record: &Record) -> Result<(), Option<Path>> {
+    /// Fails, with a coverage path if it has one, if the record must be ignored. Otherwise returns the parts
+    /// that are left out of it.
+    fn admit(&mut self, offset: Offset, record: &Record) -> Result<Vec<u32>, Option<Path>> {
         let key = record.key.append;
         let is_shared = !self.gateways.is_empty();
         if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
@@ -375,45 +406,22 @@ impl Oracle {
             return Err(Some(Path::RewindAheadOfLog));
         }
         self.subscriptions.admit(&record.body, offset)?;
-        let Body::Message(
-            MessageRecord::Published(Published { metadata, .. })
-            | MessageRecord::Sent(Sent { metadata, .. }),
-        ) = &record.body
-        else {
-            return self.admit_message(record, &Metadata::default());
-        };
-        self.admit_message(record, metadata)
-    }
-
-    fn admit_message(&mut self, record: &Record, metadata: &Metadata) -> Result<(), Option<Path>> {
-        let rules = self.rules.message_ids.as_ref();
-        let id =
-            rules.and_then(|rules| Some((metadata.get_ignoring_case(&rules.metadata_key)?, rules)));
-        let last_use = id.and_then(|(id, rules)| {
-            let (_, time) = self.message_ids.iter().rfind(|(known, _)| known == id)?;
-            Some(time.plus_seconds(rules.window_seconds.into()))
-        });
-        if last_use.is_some_and(|expiry| expiry > self.time) {
-            return Err(Some(Path::MessageIdRace));
+        let mut checked = None;
+        if let Some(rules) = &self.rules.message_ids {
+            checked = Some((self.message_ids.check(record, rules, self.time)?, rules));
         }
         if !matches!(record.body, Body::Session(SessionRecord::Opened(_)))
             && record.producer.is_some_and(|epoch| !self.is_current(epoch))
         {
             return Err(Some(Path::FencedRecordIgnored));
         }
-        if let Some((id, rules)) = id {
-            self.message_ids.push_back((id.to_owned(), self.time));
-            self.message_ids.drain(
-                ..self
-                    .message_ids
-                    .len()
-                    .saturating_sub(rules.messages_max as usize),
-            );
-        }
-        Ok(())
+        let Some((checked, rules)) = checked else {
+            return Ok(Vec::new());
+        };
+        Ok(self.message_ids.insert(checked, rules, self.time))
     }
 
-    fn apply_body(&mut self, offset: Offset, record: &Record) -> Finding {
+    fn apply_body(&mut self, offset: Offset, record: &Record, left_out: &[u32]) -> Finding {
         let boot = record.key.append.boot;
         let session = record
             .body
@@ -517,7 +525,10 @@ impl Oracle {
                         .transactions
                         .push(first.message.payload.bytes.clone());
                 }
-                for item in &transaction.items {
+                for (part, item) in (0..).zip(&transaction.items) {
+                    if left_out.contains(&part) {
+                        continue;
+                    }
                     let excluded = transaction.publisher.as_ref().filter(|_| item.no_echo);
                     self.send(offset, record, &item.message, excluded);
                 }
@@ -561,8 +572,7 @@ impl Oracle {
                 return Ok(Some(Path::RulesOvertaken));
             }
             (Body::Configured(Configured { rules, previous }), _) => {
-                let key = |rules: &Rules| rules.message_ids.clone().map(|ids| ids.metadata_key);
-                if key(rules) != key(&self.rules) {
+                if rules.message_ids.is_none() {
                     self.message_ids.clear();
                 }
                 (self.rules, self.configured_at) = (rules.clone(), Some(offset));
@@ -748,6 +758,7 @@ impl Oracle {
             if to.filter.is_none() && to.excluded.is_empty() {
                 self.history.push(Entry {
                     group: group.clone(),
+                    holder: Holder::of(record),
                     delivery: delivery.clone(),
                     published_at: record.time,
                     time: self.time,

@@ -7,7 +7,7 @@ use oncewire_protocol::hub::Action;
 use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken,
-    SequenceId, Subprotocol, Upstream, encode_upstream,
+    SequenceId, Subprotocol, Upstream, UserId, encode_upstream,
 };
 
 use super::Check;
@@ -42,6 +42,8 @@ pub struct Link {
     groups: Vec<GroupName>,
     /// The probability that the client drops its socket after an action, per thousand.
     pub drop_permille: u64,
+    /// The user of new sessions.
+    pub user_id: Option<UserId>,
     /// The epoch that new sessions present.
     pub producer: Option<ProducerEpoch>,
     /// The rewind that new sessions ask for.
@@ -75,6 +77,7 @@ impl Link {
             subprotocol: random.pick(&[Subprotocol::JsonReliable, Subprotocol::ProtobufReliable]),
             groups,
             drop_permille: random.pick(&[10, 60, 200]),
+            user_id: None,
             producer: None,
             rewind: None,
             is_suspended: false,
@@ -128,6 +131,7 @@ impl Link {
                     let roles = ROLES.map(str::to_owned).to_vec();
                     Upgrade::Open {
                         subprotocol,
+                        user_id: self.user_id.clone(),
                         roles,
                         groups,
                         publishes_to: None,

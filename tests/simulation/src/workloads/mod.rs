@@ -5,6 +5,7 @@
 //! restarting publisher --+--> group "jobs" --> worker --> group "results"
 //! two producers --------'
 //!
+//! restarting publisher, two producers --> groups "results", "room0"
 //! streamer, rewinders --> groups "room0", "room1" --> rewinders, pager
 //! honest clients -------> groups "g0", "g1" --------> rewinders, pager
 //!                         their companion groups ---> watchers

@@ -7,8 +7,9 @@ use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
 use oncewire_protocol::log::{
     Audience, Body, Producer, ProducerEpoch, Selection, Sent, TransactionItem,
 };
-use oncewire_protocol::wire::{AckId, ErrorName, Metadata, Upstream};
+use oncewire_protocol::wire::{AckId, ErrorName, Metadata, TransactionMessage, Upstream};
 
+use super::message_ids::{as_sent, message};
 use super::{Check, CommandResult, JOBS, Link, RESULTS, Workload, group, job, text};
 use crate::coverage::Path;
 use crate::world::World;
@@ -25,6 +26,12 @@ pub struct ProducerInstance {
     zombie_requests: BTreeSet<AckId>,
     /// The same for commands.
     zombie_commands: BTreeSet<u64>,
+}
+
+/// Returns one of a few messages with ids, which all instances send on both routes.
+fn draw_identified(world: &mut World) -> TransactionMessage {
+    let number = world.random.index(6);
+    message(world, "producer", number, 0)
 }
 
 impl Workload for ProducerInstance {
@@ -48,7 +55,25 @@ impl Workload for ProducerInstance {
         }
         let is_zombie = !world.hubs[link.hub].oracle.is_current(epoch);
         match world.random.below(100) {
-            0..40 => {
+            0..10 => {
+                let ack_id = link.next_ack_id();
+                self.zombie_requests.extend(is_zombie.then_some(ack_id));
+                let identified = draw_identified(world);
+                // Without a new message, the retry guard could take the transaction for an earlier one.
+                let unique = TransactionMessage {
+                    payload: text(world.fresh_marker()),
+                    metadata: Metadata::default(),
+                    ..identified.clone()
+                };
+                let request = Upstream::Transaction {
+                    messages: vec![identified, unique],
+                    sequence_id: None,
+                    settlements: Vec::new(),
+                    ack_id: Some(ack_id),
+                };
+                link.submit(world, request);
+            }
+            10..40 => {
                 let ack_id = link.next_ack_id();
                 self.zombie_requests.extend(is_zombie.then_some(ack_id));
                 let request = job(text(world.fresh_marker()), Metadata::default(), ack_id);
@@ -74,7 +99,13 @@ impl Workload for ProducerInstance {
                         no_echo: false,
                     }
                 };
-                let action = Action::transact(audiences.map(item).collect(), Vec::new());
+                let mut items: Vec<_> = audiences.map(item).collect();
+                let identified = TransactionItem {
+                    message: as_sent(draw_identified(world)),
+                    no_echo: false,
+                };
+                items.insert(1, identified);
+                let action = Action::transact(items, Vec::new());
                 self.zombie_commands
                     .extend(link.send_command(world, action).filter(|_| is_zombie));
             }

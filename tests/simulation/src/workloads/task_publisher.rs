@@ -7,11 +7,11 @@ use oncewire_protocol::hub::{Action, BacklogLimit, CommandError};
 use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, ErrorName, Metadata, TransactionMessage, Upstream};
 
+use super::message_ids::draw_id_metadata;
 use super::operator::BULK;
 use super::{Check, CommandResult, Link, Workload, group, text};
 use crate::coverage::Path;
 use crate::random::Random;
-use crate::rules::MESSAGE_ID_KEY;
 use crate::world::World;
 
 /// The size of a bulk message's padding, in bytes.
@@ -22,6 +22,8 @@ pub struct TaskPublisher {
     bulk_left: u32,
     /// The payloads of the commands in flight, except those with a message id.
     commands: BTreeMap<u64, Bytes>,
+    /// The last message with an id that it has put into a transaction.
+    identified: Option<TransactionMessage>,
 }
 
 impl TaskPublisher {
@@ -29,7 +31,24 @@ impl TaskPublisher {
         Self {
             bulk_left: random.pick(&[0, 0, 0, 6]),
             commands: BTreeMap::new(),
+            identified: None,
         }
+    }
+
+    /// Returns a message for a transaction. It may have an id, and may repeat an earlier one.
+    fn draw_part(&mut self, world: &mut World) -> TransactionMessage {
+        if let Some(earlier) = &self.identified
+            && world.random.permille(300)
+        {
+            return earlier.clone();
+        }
+        let mut message = draw_task(world);
+        if world.random.permille(400) {
+            let id = world.fresh_marker();
+            message.metadata = draw_id_metadata(world, id);
+            self.identified = Some(message.clone());
+        }
+        message
     }
 
     fn send(&mut self, link: &Link, world: &mut World, selection: Selection, text_payload: String) {
@@ -76,15 +95,16 @@ impl Workload for TaskPublisher {
         let selection = Selection::unfiltered(Audience::Group(to.clone()));
         match world.random.below(100) {
             0..45 => {
-                // The application sends the same message at once, so that the log often has both.
+                // The application sends the same message twice at once, so that the log often has both.
                 if world.random.permille(300) {
-                    metadata = Metadata::new([(MESSAGE_ID_KEY, marker)]).unwrap_or_default();
+                    metadata = draw_id_metadata(world, marker);
                     let sent = Sent {
                         selection,
                         ttl_seconds,
                         payload: payload.clone(),
                         metadata: metadata.clone(),
                     };
+                    link.send_command(world, Action::send(sent.clone()));
                     link.send_command(world, Action::send(sent));
                 }
                 let publish = Upstream::SendToGroup {
@@ -99,7 +119,7 @@ impl Workload for TaskPublisher {
             }
             45..55 => {
                 let messages = (0..world.random.within((1, 4)))
-                    .map(|_| draw_task(world))
+                    .map(|_| self.draw_part(world))
                     .collect();
                 let settlements = Vec::new();
                 link.submit(

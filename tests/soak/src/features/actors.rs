@@ -193,31 +193,39 @@ impl<'a> Actor<'a> {
             first = first.saturating_sub(self.random.random_range(0..RECENT_IDS));
         }
         let group = self.group;
-        let is_over_rest = self.random.random_bool(0.2);
-        let id = |number| format!("{group}-{number}");
-        let identified = |number, text: &str| {
+        // REST callers and clients are different owners of ids, so a number always takes the same route.
+        let is_over_rest = |number: u64| number % 25 >= 20;
+        let id = |number: u64| format!("{group}-{number}");
+        let identified = |number: u64, text: &str| {
             let mut request = publish(group, text);
-            request["metadata"] = json!({"message-id": id(number)});
+            request["metadata"] = json!({"oncewire-message-id": id(number)});
             request
         };
-        let numbers = first..self.next + count;
-        if is_over_rest {
-            // Without a request id, so that only the message id protects the retries.
-            for number in numbers {
-                let request = self
-                    .rest_send(self.text(number))
-                    .header("x-webpubsub-metadata-message-id", &id(number));
-                self.expect_status(&request, 202).await?;
+        // Without a request id, so that only the message id protects the retries.
+        let header = "x-webpubsub-metadata-oncewire-message-id";
+        let numbers = Vec::from_iter(first..self.next + count);
+        for run in numbers.chunk_by(|a, b| is_over_rest(*a) == is_over_rest(*b)) {
+            let mut requests = Vec::new();
+            for &number in run {
+                let text = self.text(number);
+                if is_over_rest(number) {
+                    let request = self.rest_send(text).header(header, &id(number));
+                    self.expect_status(&request, 202).await?;
+                } else {
+                    requests.push(identified(number, &text));
+                }
             }
-        } else {
-            let requests = numbers
-                .map(|number| identified(number, &self.text(number)))
-                .collect();
             self.request(requests, EXECUTED).await?;
         }
-        self.request(vec![identified(self.next, REFUSED)], &["PayloadMismatch"])
-            .await
-            .map(|_| count)
+        if is_over_rest(self.next) {
+            let request = self.rest_send(REFUSED.to_owned());
+            let request = request.header(header, &id(self.next));
+            self.expect_status(&request, 409).await?;
+        } else {
+            self.request(vec![identified(self.next, REFUSED)], &["PayloadMismatch"])
+                .await?;
+        }
+        Ok(count)
     }
 
     async fn invoke(&mut self) -> Result<u64> {

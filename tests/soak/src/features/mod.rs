@@ -83,10 +83,7 @@ impl FeatureLoad {
 
     /// Returns a part of the gateway's configuration file. No section may precede it.
     pub fn configuration(&self) -> String {
-        let settings = [
-            "retry_guard_seconds = 60",
-            "message_id_metadata = \"message-id\"",
-        ];
+        let settings = ["retry_guard_seconds = 60", "retry_guard_seconds = 0"];
         let section = |(hub, setting)| {
             format!(
                 "[hubs.{hub}]\n{setting}\nsession_retention_seconds = 600\n[[hubs.{hub}.event_handlers]]\n\

@@ -111,6 +111,7 @@ mod tests {
             first_sent_at: None,
             refusal: None,
             offset: Default::default(),
+            holder: 0,
         }
     }
 

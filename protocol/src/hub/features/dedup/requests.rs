@@ -193,6 +193,7 @@ impl RequestWindow {
             first_sent_at: key.first_sent_at,
             refusal,
             offset,
+            holder: 0,
         };
         if key.is_repeatable() {
             let latest_evicted = self.repeatable.insert(key, request);

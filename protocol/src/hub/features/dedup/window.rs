@@ -89,6 +89,18 @@ impl Window {
         self.pages.push(entry);
     }
 
+    /// Removes the entries for which `keep` returns false. The others keep their order, and get new numbers.
+    pub fn retain(&mut self, mut keep: impl FnMut(&RememberedRequest) -> bool) {
+        for _ in 0..self.len() {
+            if let Some(entry) = self.pop()
+                && keep(&entry)
+            {
+                self.by_id.push(entry.digest.id as u64);
+                self.pages.push(entry);
+            }
+        }
+    }
+
     /// Removes and returns the oldest entry.
     pub fn pop(&mut self) -> Option<RememberedRequest> {
         let (_, oldest) = self.pages.pop_first()?;

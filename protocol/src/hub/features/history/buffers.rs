@@ -5,6 +5,9 @@
 //! may take long. So the hub does it in batches between two records (R15). The next record and the next
 //! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
 //!
+//! Above the hub's limit on bytes, the principal that has published the most of them pays: the group in which it
+//! has the most is pruned.
+//!
 //! A buffer whose messages have all been pruned stays as an empty buffer, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
 
@@ -20,9 +23,10 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::StoredHistoryPages;
 use crate::log::{
-    HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules,
-    Time,
+    HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Record,
+    Rules, Time,
 };
+use crate::session::{Principal, Ranking};
 use crate::wire::{GroupName, Sender, unshare};
 
 /// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
@@ -56,16 +60,14 @@ pub struct History {
     /// The size of the empty buffers, as counted against `EMPTY_BYTES_MAX`.
     empty_bytes: usize,
     pages: Pages,
-    message_count: usize,
-    /// The size of the messages, as counted against `history_bytes_max`.
-    message_bytes: usize,
+    usage: Usage,
     /// Stands in for the last pruned message of every group that has no buffer, not even an empty one. Such a
     /// group may have had messages that the history no longer knows of: its empty buffer was forgotten, or it
     /// had no history rule at the time. None of those messages is after this mark.
     default_pruned_mark: Mark,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
-    /// The offset of the last message that was pruned to stay within `history_bytes_max`.
+    /// The highest offset of a message that was pruned to stay within `history_bytes_max`.
     evicted_through: Offset,
     /// `Some` from a change of rules until all buffers follow the new rules. `prune` adapts the buffers in
     /// the order of their groups' names, and continues from this bound.
@@ -90,6 +92,36 @@ struct Buffer {
     /// the oldest out of a full buffer, this time is not updated, which saves work on each publish. The cost
     /// is one check that finds nothing expired.
     due_at: Time,
+}
+
+/// The number of messages and their size, as counted against `history_bytes_max`.
+#[derive(Debug, Default)]
+struct Usage {
+    count: usize,
+    bytes: usize,
+    by_holder: Ranking<(), Principal>,
+    by_group: Ranking<Principal, GroupName>,
+}
+
+impl Usage {
+    /// Replaces a message of `from` bytes with one of `to` bytes. A size of 0 stands for no message.
+    fn update(&mut self, holder: u64, group: &GroupName, from: usize, to: usize) {
+        if from == to {
+            return;
+        }
+        self.count = self.count + usize::from(to > 0) - usize::from(from > 0);
+        self.bytes = self.bytes + to - from;
+        let holder = Principal(holder);
+        self.by_holder.update((), holder, from, to);
+        self.by_group.update(holder, group.clone(), from, to);
+    }
+
+    /// Returns the group in which the largest holder has the most bytes.
+    fn largest_group(&self) -> Option<GroupName> {
+        let (holder, _) = self.by_holder.largest(())?;
+        let (group, _) = self.by_group.largest(holder)?;
+        Some(group)
+    }
 }
 
 /// The size of a hub's history.
@@ -234,14 +266,14 @@ impl History {
     pub fn size(&self) -> HistorySize {
         HistorySize {
             groups: self.buffers.len(),
-            messages: self.message_count,
-            bytes: self.message_bytes,
+            messages: self.usage.count,
+            bytes: self.usage.bytes,
         }
     }
 
     /// Returns the approximate memory of all buffers, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.message_bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
+        self.usage.bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
     }
 
     /// Returns true if a message of the record at `offset` was added to a history buffer. `offset` must be
@@ -259,7 +291,7 @@ impl History {
 
     /// Returns true if the history may have a message that has not expired by `now`.
     pub fn outlasts(&self, now: Time) -> bool {
-        self.message_count > 0 && self.last_expiry > now
+        self.usage.count > 0 && self.last_expiry > now
     }
 
     /// Returns a group's history without the messages that have expired by `time`, or `None` if the group has
@@ -300,18 +332,17 @@ impl History {
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
-    /// the record's offset and the fold's time, and `published_at` is the record's own timestamp.
-    pub fn insert(
-        &mut self,
-        source: MessageSource<'_>,
-        mark: Mark,
-        published_at: Time,
-        rules: &HubRules,
-    ) {
+    /// the record's offset and the fold's time.
+    pub fn insert(&mut self, record: &Record, mark: Mark, rules: &HubRules) {
+        let Some(source) = MessageSource::published_by(&record.body) else {
+            return;
+        };
         self.last_message = mark;
         if rules.current().history.is_empty() {
             return;
         }
+        let published_at = record.time;
+        let Principal(holder) = Principal::publisher_of(&record.body);
         for (part, group) in source.group_parts() {
             self.steps_used += MESSAGE_STEPS + rules.history_rule_steps(group.as_str());
             let Some(rule) = rules.history_rule(group.as_str()) else {
@@ -338,6 +369,7 @@ impl History {
                     expires_at,
                     time,
                     previous,
+                    holder,
                 },
                 rule,
             );
@@ -370,16 +402,21 @@ impl History {
             }
         }
         self.last_expiry = self.last_expiry.max(expiry(message.time, rule));
+        let holder = message.holder;
+        let mut replaced_bytes = 0;
         if entries.len() >= rule.messages_max as usize
-            && let Some((number, _)) = entries.pop_front()
+            && let Some((number, oldest)) = entries.pop_front()
         {
-            self.message_count -= 1;
-            self.message_bytes -= self.pages.remove(number, false);
+            let bytes = self.pages.remove(number, false);
+            if oldest.holder == holder {
+                replaced_bytes = bytes;
+            } else {
+                self.usage.update(oldest.holder, group, bytes, 0);
+            }
         }
         let (entry, bytes) = push_to_pages(&mut self.pages, message);
         entries.push_back(entry);
-        self.message_count += 1;
-        self.message_bytes += bytes;
+        self.usage.update(holder, group, replaced_bytes, bytes);
     }
 
     /// Prunes all messages of a group whose history is deleted. The next checkpoint also erases them
@@ -414,14 +451,14 @@ impl History {
     pub fn needs_pruning(&self, rules: &HubRules, time: Time) -> bool {
         self.adapt_from.is_some()
             || self.first_expiry().is_some_and(|due_at| due_at <= time)
-            || self.message_bytes as u64 > rules.current().history_bytes_max
+            || self.usage.bytes as u64 > rules.current().history_bytes_max
             || self.empty_bytes > EMPTY_BYTES_MAX
     }
 
     /// Does one piece of the pruning that is due. Call it only while `needs_pruning` returns true.
     ///
     /// It does the first of these that is needed: adapts one buffer to new rules, prunes one buffer's expired
-    /// messages, prunes the hub's oldest message to meet `history_bytes_max`, or forgets one empty buffer.
+    /// messages, prunes one message to meet `history_bytes_max`, or forgets one empty buffer.
     /// This order is fixed, so the result does not depend on where a batch ends.
     pub fn prune(&mut self, rules: &HubRules, time: Time) {
         self.steps_used += MESSAGE_STEPS;
@@ -448,15 +485,15 @@ impl History {
             .filter(|(due_at, _)| *due_at <= time)
         {
             self.enforce_rule(&group.clone(), rules, time);
-        } else if self.message_bytes as u64 > rules.current().history_bytes_max {
-            let Some(oldest) = self.pages.oldest_message() else {
+        } else if self.usage.bytes as u64 > rules.current().history_bytes_max {
+            let Some(group) = self.usage.largest_group() else {
                 return;
             };
-            let Sender::Group { group, .. } = &oldest.message.sender else {
-                return;
-            };
-            let group = group.clone();
-            self.evicted_through = oldest.message_ref.offset;
+            if let Some(buffer) = self.buffers.get(&group)
+                && let Some((_, oldest)) = buffer.entries.front()
+            {
+                self.evicted_through = self.evicted_through.max(oldest.message_ref.offset);
+            }
             self.evicted_count += 1;
             self.prune_oldest(&group, false);
         } else if let Some((_, group)) = self.empty_queue.first().cloned()
@@ -501,8 +538,8 @@ impl History {
             return false;
         };
         self.steps_used += MESSAGE_STEPS;
-        self.message_count -= 1;
-        self.message_bytes -= self.pages.remove(number, must_erase);
+        let bytes = self.pages.remove(number, must_erase);
+        self.usage.update(oldest.holder, group, bytes, 0);
         if entries.is_empty() {
             self.expiry_queue.remove(&(*due_at, group.clone()));
             self.buffers.remove(group);
@@ -520,8 +557,7 @@ impl History {
     fn index_message(&mut self, group: &GroupName, entry: Entry, bytes: usize, rule: &HistoryRule) {
         let expires_at = expiry(entry.1.time, rule);
         self.last_expiry = self.last_expiry.max(expires_at);
-        self.message_count += 1;
-        self.message_bytes += bytes;
+        self.usage.update(entry.1.holder, group, 0, bytes);
         if let Some(buffer) = self.buffers.get_mut(group) {
             return buffer.entries.push_back(entry);
         }

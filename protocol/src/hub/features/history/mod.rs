@@ -25,7 +25,7 @@ use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{Change, LiveContext, SessionKey, Timer, ValidatedRecord};
 use crate::log::{Body, SessionRecord, Time};
-use crate::session::{MemoryBudget, ShareCharge, Throttle};
+use crate::session::{Charge, MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;
 
 /// The time from a message's expiry until the leader appends a `Report` record to get the message pruned, in
@@ -41,7 +41,7 @@ const MESSAGES_PER_JOIN: u32 = 100;
 /// advance the fold's time, so that expired messages are pruned.
 #[derive(Debug)]
 pub struct HistoryUpkeep {
-    charge: ShareCharge,
+    charge: Charge,
     /// The number of messages pruned to keep the hub's whole history within its byte limit, as of the last
     /// update of the statistics.
     reported_evictions: u64,
@@ -52,7 +52,7 @@ pub struct HistoryUpkeep {
 impl Feature for HistoryUpkeep {
     fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
-            charge: ShareCharge::history(budget),
+            charge: budget.history().charge(budget.application(), 0),
             reported_evictions: 0,
             timer: None,
         }
@@ -86,7 +86,7 @@ impl Feature for HistoryUpkeep {
     #[inline]
     fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
         let history = &ctx.state.history;
-        if history.memory_bytes() == 0 && self.charge.bytes() == 0 {
+        if history.memory_bytes() == 0 && self.charge.amount() == 0 {
             return;
         }
         self.charge.set(history.memory_bytes());

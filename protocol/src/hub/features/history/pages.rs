@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::log::{HistoryItem, HistoryMessage, encode_history_page};
+use crate::log::{HistoryItem, encode_history_page};
 
 /// The size at which a page takes no further item, in bytes. This crate's tests use small pages, so that
 /// pages fill up, merge and are deleted.
@@ -79,9 +79,6 @@ pub struct Pages {
     next_number: u64,
     /// The page id that was assigned last.
     last_id: u64,
-    /// No message has a lower item number. The search for the oldest message starts here, so that it does not
-    /// pass the same marks of empty buffers each time.
-    oldest_message_number: u64,
 }
 
 impl Pages {
@@ -184,27 +181,6 @@ impl Pages {
             page.id = self.last_id;
         }
         bytes
-    }
-
-    /// Returns the oldest message of all groups, and remembers its number to shorten the next search.
-    pub fn oldest_message(&mut self) -> Option<&Arc<HistoryMessage>> {
-        let from = self.oldest_message_number;
-        let first_key = self
-            .pages
-            .range(..=from)
-            .next_back()
-            .map_or(0, |(key, _)| *key);
-        let mut slots = self.pages.range(first_key..).flat_map(|(_, page)| {
-            page.slots
-                .iter()
-                .skip(page.slots.partition_point(|slot| slot.number < from))
-        });
-        let (number, message) = slots.find_map(|slot| match &slot.item {
-            Some(HistoryItem::Message(message)) => Some((slot.number, message)),
-            _ => None,
-        })?;
-        self.oldest_message_number = number;
-        Some(message)
     }
 
     /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left. Also

@@ -2,7 +2,8 @@
 
 use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, classify};
 use crate::log::{
-    Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, Receipt,
+    Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, ProducerEpoch,
+    Receipt,
 };
 use crate::session::{AckWindow, Receipts, Rejection};
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
@@ -53,6 +54,7 @@ pub fn of_original(
     state: &HubState,
     epoch: LogEpoch,
     body: &Body,
+    producer: Option<ProducerEpoch>,
     rejection: Rejection,
 ) -> Option<Position> {
     let (Rejection::DuplicateMessage, Body::Message(MessageRecord::Published(published))) =
@@ -64,7 +66,10 @@ pub fn of_original(
         .groups
         .iter()
         .find_map(|group| state.rules.history_rule(group.as_str()))?;
-    Some(Position::new(epoch, state.offset_of_message_id(body)?))
+    Some(Position::new(
+        epoch,
+        state.offset_of_message_id(body, producer)?,
+    ))
 }
 
 /// Returns the outcome of a command whose record `body` has taken effect at `offset`. The outcome includes

@@ -1,12 +1,11 @@
 //! The history buffers' part in the fold.
 
 use super::buffers::{History, HistoryView};
-use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
-use crate::hub::features::state::{Entry, State, StoredState, require_memory};
+use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{Body, HistoryRecord, HubCheckpoint, Mark, RewindStart, Rules, Time};
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::Rejection;
 use crate::wire::GroupName;
 
 impl State for History {
@@ -21,16 +20,12 @@ impl State for History {
 
     /// A retained log must remember each deletion of a group's history, which takes memory.
     #[inline]
-    fn admit(
-        state: &HubState,
-        body: &Body,
-        _: Time,
-        budget: &MemoryBudget,
-    ) -> Result<(), Rejection> {
+    fn admit(state: &HubState, request: &NewRecord) -> Result<(), Rejection> {
+        let body = request.body;
         if matches!(body, Body::History(HistoryRecord::HistoryDeleted(_)))
             && state.readable_log().is_some()
         {
-            return require_memory(budget);
+            return request.require_memory();
         }
         Ok(())
     }
@@ -50,12 +45,9 @@ impl State for History {
     #[inline]
     fn apply(state: &mut HubState, entry: &Entry) {
         let Entry { offset, record, .. } = *entry;
-        if let Some(source) = MessageSource::published_by(&record.body) {
-            let time = state.time();
-            state
-                .history
-                .insert(source, Mark { offset, time }, record.time, &state.rules);
-        }
+        let time = state.time();
+        let mark = Mark { offset, time };
+        state.history.insert(record, mark, &state.rules);
         let Body::History(record) = &record.body else {
             return;
         };

@@ -42,7 +42,8 @@ use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
 };
 
-/// The maximum number of a session's invocations in flight. Further ones wait in order.
+/// The maximum number of a session's invocations in flight. Further ones wait in order. A cancelled one counts
+/// until its call has ended, because the handler may well go on working on it.
 pub const RUNNING_INVOCATIONS_MAX: usize = 16;
 
 /// Stores an invocation's id and response, and the session's new connection state.
@@ -140,7 +141,7 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         answer(ctx, key, request.bytes, invocation_id, &status, true);
         return None;
     }
-    if invocations.running.len() >= RUNNING_INVOCATIONS_MAX {
+    if invocations.running.len() + invocations.abandoned_calls >= RUNNING_INVOCATIONS_MAX {
         return Some(request);
     }
     invocations.call_count += 1;
@@ -178,8 +179,8 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
 ///   invalid, is too large or does not fit in memory, the record stores the invocation's id without the
 ///   reply.
 /// * If the call has failed, reports the error to the client, and stores nothing.
-/// * If the call has been aborted, because the client cancelled it or the session moved or ended, does
-///   nothing.
+/// * If the call has been abandoned, because the client cancelled it or the session moved or ended, ignores
+///   the response. The call no longer counts against `RUNNING_INVOCATIONS_MAX`.
 pub fn on_call_done(
     ctx: &mut LiveContext,
     call: CallId,
@@ -188,11 +189,10 @@ pub fn on_call_done(
     let Some(session) = ctx.sessions.get_mut(call.session) else {
         return;
     };
-    let mut running = session
-        .invocations
-        .iter_mut()
-        .flat_map(|invocations| &mut invocations.running);
+    let invocations = session.invocations.get_or_insert_default();
+    let mut running = invocations.running.iter_mut();
     let Some(running) = running.find(|running| running.call == Some(call.number)) else {
+        invocations.abandoned_calls = invocations.abandoned_calls.saturating_sub(1);
         return;
     };
     running.call = None;
@@ -310,7 +310,7 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     if let Some(invocations) = &ctx.sessions[key].invocations {
         cancels.retain(|id, _| !invocations.is_answered(xxh3_64(id.as_bytes())));
     }
-    let mut cancelled = abort_calls(ctx, key, |id| cancels.contains_key(id));
+    let mut cancelled = abandon_calls(ctx, key, |id| cancels.contains_key(id));
     let mut keep = |request: &Request, position: Option<usize>| {
         if let Upstream::Invoke { invocation_id, .. } = &request.message
             && position < cancels.get(invocation_id).copied()
@@ -347,17 +347,17 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     }
 }
 
-/// Aborts the unanswered handler calls of a session that has moved to another gateway, and sends no
+/// Abandons the unanswered handler calls of a session that has moved to another gateway, and sends no
 /// responses. The session's client can repeat the invocations there.
 pub fn drop_calls(ctx: &mut LiveContext, key: SessionKey) {
-    for (_, bytes) in abort_calls(ctx, key, |_| true) {
+    for (_, bytes) in abandon_calls(ctx, key, |_| true) {
         ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
     }
 }
 
-/// Aborts and removes the running invocations whose id satisfies `is_selected` and whose handler has not
+/// Removes the running invocations whose id satisfies `is_selected` and whose handler has not
 /// answered. Returns the invocation id and the size in bytes of each request that waited for them.
-fn abort_calls(
+fn abandon_calls(
     ctx: &mut LiveContext,
     key: SessionKey,
     is_selected: impl Fn(&str) -> bool,
@@ -369,12 +369,7 @@ fn abort_calls(
     for running in invocations.running.extract_if(.., |running| {
         running.call.is_some() && is_selected(&running.invocation_id)
     }) {
-        let call = running.call.map(|number| CallId {
-            session: key,
-            kind: CallKind::Invocation,
-            number,
-        });
-        ctx.outputs.extend(call.map(Output::AbortCall));
+        invocations.abandoned_calls += 1;
         requests.extend(
             running
                 .request_bytes

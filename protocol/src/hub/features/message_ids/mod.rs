@@ -1,5 +1,8 @@
 //! Deduplicates messages by an id in their metadata, across sessions, restarts and gateways.
 //!
+//! An id has an owner, so that nobody can use up or probe the ids of another: see `IdentifiedMessage::id`. When
+//! the hub has too many ids, the principal that has published the most loses its oldest.
+//!
 //! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
 //! every fold finds the same id in the same record. An id expires after a time that the rules also set.
 

@@ -1,15 +1,18 @@
 //! The message ids that a hub remembers. An id expires `MessageIdRules::window_seconds` after its message
 //! was published, not counting the hub's downtime.
 
+use std::collections::BTreeMap;
+
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::Window;
-use crate::hub::features::state::{Entry, State, StoredState};
+use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    AckRecord, Body, BootId, HubCheckpoint, MessageIdRules, Offset, RememberedRequest,
-    RequestDigest, RequestKind, RequestPage, Rules, Time,
+    AckRecord, Body, BootId, HubCheckpoint, IdentifiedMessage, MessageIdRules, MessageRecord,
+    Offset, PartSet, ProducerEpoch, Record, RememberedRequest, RequestDigest, RequestKind,
+    RequestPage, Rules, Time,
 };
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::{Holdings, MemoryBudget, Principal, Rejection};
 
 /// The approximate memory of a remembered id, in bytes.
 pub const MESSAGE_ID_BYTES: usize = 100;
@@ -18,11 +21,16 @@ const EXPIRED_PER_INSERT_MAX: usize = 4;
 /// The maximum number of expired ids that are removed each time a `Report` record is applied. That takes
 /// a few milliseconds (R15).
 const EXPIRED_PER_REPORT_MAX: usize = 16_384;
+/// Evicting an id other than the oldest rewrites the window. So the number of ids divided by this is then
+/// evicted at once.
+const EVICTION_DIVISOR: usize = 8;
 
 /// The remembered message ids. This is hub-wide state.
 #[derive(Debug, Default)]
 pub struct MessageIds {
     window: Window,
+    /// The bytes of each publisher's ids.
+    holdings: Holdings,
     /// The number of ids that were evicted before they expired, to stay within
     /// `MessageIdRules::messages_max`. Not stored in checkpoints.
     pub(super) evicted_early: u64,
@@ -32,7 +40,7 @@ impl State for MessageIds {
     fn new(boot: BootId) -> Self {
         Self {
             window: Window::new(RequestPages::default(), 0, boot),
-            evicted_early: 0,
+            ..Self::default()
         }
     }
 
@@ -50,49 +58,48 @@ impl State for MessageIds {
                 .cloned()
         };
         let pages = RequestPages::restore(requests.message_ids, page)?;
+        let mut holdings = Holdings::default();
+        for (_, entry) in pages.iter() {
+            holdings.add(Principal(entry.holder), MESSAGE_ID_BYTES);
+        }
         Some(Self {
             window: Window::new(pages, requests.downtime_ms, stored.boot),
+            holdings,
             evicted_early: 0,
         })
+    }
+
+    fn charge_to(&mut self, budget: &MemoryBudget) {
+        self.holdings.attach(budget.hub_state(), budget.hub());
     }
 
     /// Refuses a used id, and a new one for which there is no memory. The fold checks the id again, because
     /// another record with the same id may be in flight.
     #[inline]
-    fn admit(
-        state: &HubState,
-        body: &Body,
-        now: Time,
-        budget: &MemoryBudget,
-    ) -> Result<(), Rejection> {
-        let Some(rules) = state.rules.message_ids() else {
-            return Ok(());
-        };
-        let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else {
+    fn admit(state: &HubState, request: &NewRecord) -> Result<(), Rejection> {
+        let Some((rules, messages)) = identify(state, request.body, request.producer) else {
             return Ok(());
         };
         let ids = &state.message_ids;
-        ids.check_message(id, body, rules, now.max(state.time()))?;
-        let replaces_oldest = ids.len() >= rules.messages_max as usize;
-        if !replaces_oldest && budget.hub_state_bytes() >= budget.message_id_bytes_max() {
-            return Err(Rejection::NoMemory);
+        let time = request.now.max(state.time());
+        let known = ids.find_known(request.body, &messages, rules, time)?;
+        let replaces_others = ids.len() >= rules.messages_max as usize;
+        if replaces_others || known.len() == messages.len() {
+            return Ok(());
         }
-        Ok(())
+        request.require_memory_for(Principal::publisher_of(request.body))
     }
 
     #[inline]
     fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
-        let body = &entry.record.body;
-        let Some(rules) = state.rules.message_ids() else {
+        let Record { body, producer, .. } = entry.record;
+        let Some((rules, messages)) = identify(state, body, *producer) else {
             return Ok(());
         };
-        let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else {
-            return Ok(());
-        };
-        state
-            .message_ids
-            .check_message(id, body, rules, state.time())
-            .map_err(IgnoreReason::Rejected)
+        let ids = &state.message_ids;
+        ids.find_known(body, &messages, rules, state.time())
+            .map_err(IgnoreReason::Rejected)?;
+        Ok(())
     }
 
     #[inline]
@@ -105,24 +112,38 @@ impl State for MessageIds {
         let Some(rules) = state.rules.message_ids() else {
             return;
         };
-        let body = &entry.record.body;
-        if let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key) {
-            ids.insert(digest, rules, entry.offset, time);
-        } else if let Body::Ack(AckRecord::Report(_)) = body {
+        let Record { body, producer, .. } = entry.record;
+        if let Body::Ack(AckRecord::Report(_)) = body {
             ids.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
         }
-    }
-
-    fn on_rules_changed(state: &mut HubState, old: &Rules) {
-        if old.message_id_key() != state.rules.current().message_id_key() {
-            // Don't start a new window. Checkpoints assume that the entry with a given number never changes.
-            while state.message_ids.window.pop().is_some() {}
+        for message in IdentifiedMessage::all_in(body, *producer, &rules.metadata_key) {
+            let holder = Principal::publisher_of(body);
+            ids.insert(message.digest(), holder, rules, entry.offset, time);
         }
     }
 
-    fn share_bytes(&self) -> usize {
-        self.len() * MESSAGE_ID_BYTES
+    fn on_rules_changed(state: &mut HubState, _: &Rules) {
+        if state.rules.message_ids().is_none() {
+            // Don't start a new window. Checkpoints assume that the entry with a given number never changes.
+            while state.message_ids.remove_oldest() {}
+        }
     }
+}
+
+/// Returns the hub's rules for ids, and the messages in `body` that have one. Returns `None` if there are none.
+#[inline]
+fn identify<'a>(
+    state: &'a HubState,
+    body: &'a Body,
+    producer: Option<ProducerEpoch>,
+) -> Option<(&'a MessageIdRules, Vec<IdentifiedMessage<'a>>)> {
+    let rules = state.rules.message_ids()?;
+    let messages = IdentifiedMessage::all_in(body, producer, &rules.metadata_key);
+    (!messages.is_empty()).then_some((rules, messages))
+}
+
+fn is_transaction(body: &Body) -> bool {
+    matches!(body, Body::Message(MessageRecord::Transaction(_)))
 }
 
 impl MessageIds {
@@ -141,65 +162,108 @@ impl MessageIds {
         Some(self.window.expiry(newest, rules.window_seconds))
     }
 
-    /// Like `check_digest`, for the message in `body`, whose id has the hash `id`.
-    fn check_message(
+    /// Returns the parts of those `messages` of a transaction, `body`, that repeat a remembered message or an
+    /// earlier one of the transaction. Fails if an id was used for other content, or if `body` is a single
+    /// message that repeats a remembered one.
+    fn find_known(
         &self,
-        id: u128,
         body: &Body,
+        messages: &[IdentifiedMessage],
         rules: &MessageIdRules,
         time: Time,
-    ) -> Result<(), Rejection> {
-        // Most ids are new, and then the message need not be hashed.
-        if self.window.newest_with_id(id).is_some()
-            && let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key)
-        {
-            return self.check_digest(digest, rules, time);
+    ) -> Result<PartSet, Rejection> {
+        let mut known = PartSet::default();
+        for (index, message) in messages.iter().enumerate() {
+            let earlier = messages[..index]
+                .iter()
+                .find(|other| other.id == message.id);
+            let original = match earlier {
+                Some(earlier) => Some(earlier.digest()),
+                None => self.find(message.id, rules, time),
+            };
+            match original {
+                None => {}
+                Some(digest) if digest != message.digest() => {
+                    return Err(Rejection::MessageIdConflict);
+                }
+                Some(_) if is_transaction(body) => known.insert(message.part),
+                Some(_) => return Err(Rejection::DuplicateMessage),
+            }
         }
-        Ok(())
+        Ok(known)
     }
 
-    /// Fails if a message's id is remembered and has not expired by `time`. `digest` holds the hashes of the
-    /// message's id and content. The error says whether the earlier message had the same content.
-    pub fn check_digest(
-        &self,
-        digest: RequestDigest,
-        rules: &MessageIdRules,
-        time: Time,
-    ) -> Result<(), Rejection> {
-        let Some(entry) = self.window.newest_with_id(digest.id) else {
-            return Ok(());
-        };
-        if self.window.expiry(entry, rules.window_seconds) <= time {
-            Ok(())
-        } else if entry.digest == digest {
-            Err(Rejection::DuplicateMessage)
-        } else {
-            Err(Rejection::MessageIdConflict)
-        }
+    /// Returns the digest of the message that was published with this id, unless that has expired by `time`.
+    pub fn find(&self, id: u128, rules: &MessageIdRules, time: Time) -> Option<RequestDigest> {
+        let entry = self.window.newest_with_id(id)?;
+        (self.window.expiry(entry, rules.window_seconds) > time).then_some(entry.digest)
     }
 
-    /// Remembers the id of the message that the record at `offset` publishes at the fold's `time`. Also
-    /// removes a few expired ids, and evicts the oldest ids above `rules.messages_max`.
+    /// Remembers the id of the message that `holder` publishes with the record at `offset`, at the fold's
+    /// `time`. Also removes a few expired ids, and evicts ids above `rules.messages_max`.
     pub fn insert(
         &mut self,
         digest: RequestDigest,
+        holder: Principal,
         rules: &MessageIdRules,
         offset: Offset,
         time: Time,
     ) {
+        self.holdings.add(holder, MESSAGE_ID_BYTES);
         self.window.push(RememberedRequest {
             digest,
             time,
             first_sent_at: None,
             refusal: None,
             offset,
+            holder: holder.0,
         });
-
         self.remove_expired(rules, time, EXPIRED_PER_INSERT_MAX);
         while self.len() > rules.messages_max as usize {
-            self.evicted_early += u64::from(self.first_expiry(rules) > Some(time));
-            self.window.pop();
+            if self.window.has_expired_entry(rules.window_seconds, time) {
+                self.remove_oldest();
+            } else {
+                self.evict();
+            }
         }
+    }
+
+    /// Evicts at least one id. Each is the oldest of the publisher that then has the most.
+    fn evict(&mut self) {
+        let oldest = self.window.get(0);
+        let held = oldest.map_or(0, |oldest| self.holdings.get(Principal(oldest.holder)));
+        if self.holdings.largest().is_none_or(|(_, most)| held >= most) {
+            self.evicted_early += 1;
+            self.remove_oldest();
+            return;
+        }
+        let mut counts = BTreeMap::<u64, usize>::new();
+        for _ in 0..self.len().div_ceil(EVICTION_DIVISOR) {
+            let Some((holder, _)) = self.holdings.largest() else {
+                break;
+            };
+            self.holdings.remove(holder, MESSAGE_ID_BYTES);
+            *counts.entry(holder.0).or_default() += 1;
+            self.evicted_early += 1;
+        }
+        self.window
+            .retain(|entry| match counts.get_mut(&entry.holder) {
+                None | Some(0) => true,
+                Some(count) => {
+                    *count -= 1;
+                    false
+                }
+            });
+    }
+
+    /// Removes the oldest id. Returns false if there is none.
+    fn remove_oldest(&mut self) -> bool {
+        let Some(oldest) = self.window.pop() else {
+            return false;
+        };
+        self.holdings
+            .remove(Principal(oldest.holder), MESSAGE_ID_BYTES);
+        true
     }
 
     fn remove_expired(&mut self, rules: &MessageIdRules, time: Time, count_max: usize) {
@@ -207,7 +271,7 @@ impl MessageIds {
             if !self.window.has_expired_entry(rules.window_seconds, time) {
                 return;
             }
-            self.window.pop();
+            self.remove_oldest();
         }
     }
 
@@ -219,10 +283,31 @@ impl MessageIds {
 }
 
 impl HubState {
-    /// Returns the offset of the record that first published the message in `body`, if the message has an id
-    /// that is remembered.
-    pub fn offset_of_message_id(&self, body: &Body) -> Option<Offset> {
-        let digest = RequestDigest::of_message(body, &self.rules.message_ids()?.metadata_key)?;
+    /// Returns the messages to leave out of `record`, which takes effect, because their ids are known.
+    #[inline]
+    pub fn known_messages(&self, record: &Record) -> PartSet {
+        if is_transaction(&record.body)
+            && let Some((rules, messages)) = identify(self, &record.body, record.producer)
+        {
+            let ids = &self.message_ids;
+            let known = ids.find_known(&record.body, &messages, rules, self.time());
+            return known.unwrap_or_default();
+        }
+        PartSet::default()
+    }
+
+    /// Returns the offset of the record that first published the single message in `body`, if the message has
+    /// an id that is remembered.
+    pub fn offset_of_message_id(
+        &self,
+        body: &Body,
+        producer: Option<ProducerEpoch>,
+    ) -> Option<Offset> {
+        if is_transaction(body) {
+            return None;
+        }
+        let (_, messages) = identify(self, body, producer)?;
+        let digest = messages.first()?.digest();
         let entry = self.message_ids.window.newest_with_id(digest.id)?;
         (entry.digest == digest).then_some(entry.offset)
     }

@@ -3,7 +3,8 @@
 //!
 //! A session has at most one event in flight, which keeps its events in order. An event is done once the
 //! driver needs no further attempt to send it. Only then does a record remove its notification, so a new
-//! leader may repeat the last events. If too many notifications wait, the oldest are dropped unsent.
+//! leader may repeat the last events. When the pool for notifications is full, its largest holder's oldest are
+//! dropped unsent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +13,12 @@ use crate::hub::{LiveContext, Output, Purpose};
 use crate::log::{Body, NotificationKey, NotificationsSent};
 use crate::wire::ConnectionId;
 
-/// The limit on the number of a hub's notifications whose events are not done. Above it, the oldest that
-/// are not in flight are dropped.
-pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
 /// The maximum number of events that a hub has passed to its driver, and that are not done.
 pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
-/// While the memory for notifications is full, each record that this sender proposes drops the oldest
-/// waiting notifications: those whose events are neither in flight nor done. It drops one in `DROP_DIVISOR`
-/// of them, rounded up, but at most `NOTIFICATIONS_PER_RECORD_MAX`.
+/// While the pool for notifications is full, each record that this sender proposes drops at most one in this many
+/// of the waiting notifications: those whose events are neither in flight nor done.
 const DROP_DIVISOR: usize = 8;
 
 /// A hub's state for sending presence events.
@@ -97,23 +94,36 @@ impl EventSender {
             .push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
     }
 
-    /// Returns the keys of the oldest waiting notifications if there are too many or their memory is full,
-    /// and counts them as dropped in the statistics. They stay in the queue until a record removes them.
+    /// If the pool refuses the queue's largest holder, returns the keys of the oldest waiting notifications of
+    /// the principals that it refuses, and counts them as dropped in the statistics. They stay in the queue until
+    /// a record removes them.
     fn select_dropped(&self, ctx: &mut LiveContext, queue: &Queue) -> Vec<NotificationKey> {
-        let pending = queue.len().saturating_sub(self.done.len());
-        let mut count = pending.saturating_sub(PENDING_PRESENCE_EVENTS_MAX);
-        if pending > self.in_flight.len() && !ctx.budget.has_capacity_for_notification() {
-            count = count.max((pending - self.in_flight.len()).div_ceil(DROP_DIVISOR));
+        let budget = ctx.budget;
+        let is_refused = |principal| !budget.notifications().admits(budget.account(principal), 1);
+        let mut dropped = Vec::new();
+        if !queue
+            .largest_holder()
+            .is_some_and(|(principal, _)| is_refused(principal))
+        {
+            return dropped;
         }
-        let keys = queue
-            .iter_from(0)
-            .map(|(_, entry)| entry.notification.key());
-        let waiting = keys.filter(|key| {
-            !self.done.contains(key) && self.in_flight.get(&key.connection_id) != Some(key)
-        });
-        let dropped: Vec<_> = waiting
-            .take(count.min(NOTIFICATIONS_PER_RECORD_MAX))
-            .collect();
+        let waiting = queue
+            .len()
+            .saturating_sub(self.done.len() + self.in_flight.len());
+        let count = waiting
+            .div_ceil(DROP_DIVISOR)
+            .min(NOTIFICATIONS_PER_RECORD_MAX);
+        for (_, entry) in queue.iter_from(0) {
+            if dropped.len() == count {
+                break;
+            }
+            let key = entry.notification.key();
+            let is_waiting =
+                !self.done.contains(&key) && self.in_flight.get(&key.connection_id) != Some(&key);
+            if is_waiting && is_refused(entry.principal()) {
+                dropped.push(key);
+            }
+        }
         ctx.stats.presence_events_dropped += dropped.len() as u64;
         dropped
     }

@@ -37,7 +37,7 @@ use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, NotificationKey, Offset, PresenceKind,
     PresenceNotification,
 };
-use crate::session::{MemoryBudget, Session, ShareCharge};
+use crate::session::{MemoryBudget, Session};
 use crate::wire::GroupName;
 use events::EventSender;
 use messages::MessageSender;
@@ -54,22 +54,16 @@ pub struct Presence {
     event_sender: EventSender,
     /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
-    /// Charges `watcher_queue` to the memory share for hub-wide state.
-    hub_state_charge: ShareCharge,
-    /// Charges `handler_queue` to the memory share for notifications.
-    notification_charge: ShareCharge,
 }
 
 impl Feature for Presence {
     fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
-            watcher_queue: Queue::default(),
-            handler_queue: Queue::default(),
+            watcher_queue: Queue::new(budget.hub_state(), budget.hub()),
+            handler_queue: Queue::new(budget.notifications(), budget.hub()),
             message_sender: MessageSender::default(),
             event_sender: EventSender::default(),
             is_used: false,
-            hub_state_charge: ShareCharge::hub_state(budget),
-            notification_charge: ShareCharge::notifications(budget),
         }
     }
 
@@ -155,11 +149,11 @@ impl Feature for Presence {
         }
     }
 
-    /// Updates the memory charges and, on the leader, sends notifications.
+    /// Sends notifications, on the leader.
     #[inline]
     fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
         if self.is_used || !ctx.state.rules.current().presence.is_empty() {
-            self.charge_and_send(ctx, batch.applied);
+            self.send(ctx, batch.applied);
         }
     }
 }
@@ -282,10 +276,8 @@ impl Presence {
         }
     }
 
-    fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
+    fn send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         self.is_used = true;
-        self.hub_state_charge.set(self.watcher_queue.bytes());
-        self.notification_charge.set(self.handler_queue.bytes());
         if let Some(applied) = applied
             && ctx.role.leads(ctx.state)
         {

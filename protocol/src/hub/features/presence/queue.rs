@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
+use crate::session::{Holdings, HubId, Pool, Principal, Session};
 use crate::wire::ConnectionId;
 
 /// The approximate memory per notification, in bytes, without its group name and its session's identity and
@@ -18,13 +20,14 @@ type SortKey = (u16, NotificationKey);
 
 /// Notifications, numbered in the order of their arrival. A session's notifications are always in the order
 /// of the log. After a restore, those of different sessions may be in another order.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Queue {
     by_number: BTreeMap<u64, Entry>,
     /// The number under which each notification is stored in `by_number`.
     numbers: BTreeMap<SortKey, u64>,
     next_number: u64,
-    bytes: usize,
+    /// The bytes of each principal's notifications.
+    holdings: Holdings,
 }
 
 /// A queued notification.
@@ -37,14 +40,33 @@ pub struct Entry {
     pub members: Option<usize>,
 }
 
+impl Entry {
+    /// Returns the principal that pays for the notification: that of its session.
+    pub fn principal(&self) -> Principal {
+        Session::principal_of(&self.notification.subject.identity)
+    }
+}
+
 impl Queue {
+    /// Creates an empty queue whose memory is charged to `pool`, to the accounts in `hub`.
+    pub fn new(pool: &Arc<Pool>, hub: HubId) -> Self {
+        let mut holdings = Holdings::default();
+        holdings.attach(pool, hub);
+        Self {
+            by_number: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+            next_number: 0,
+            holdings,
+        }
+    }
+
     pub fn len(&self) -> usize {
         self.by_number.len()
     }
 
-    /// Returns the approximate memory of all notifications, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns the principal whose notifications take the most memory, and their bytes.
+    pub fn largest_holder(&self) -> Option<(Principal, usize)> {
+        self.holdings.largest()
     }
 
     /// Adds a new notification, and gives it the next free index for its session and offset.
@@ -68,7 +90,8 @@ impl Queue {
     /// Adds a notification that already has its index, such as one from a checkpoint. Replaces any
     /// notification with the same key.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
-        self.bytes += memory_bytes(&notification);
+        let principal = Session::principal_of(&notification.subject.identity);
+        self.holdings.add(principal, memory_bytes(&notification));
         let replaced = self
             .numbers
             .insert(sort_key(notification.key()), self.next_number);
@@ -91,7 +114,8 @@ impl Queue {
 
     fn remove_entry(&mut self, number: Option<u64>) {
         if let Some(entry) = number.and_then(|number| self.by_number.remove(&number)) {
-            self.bytes -= memory_bytes(&entry.notification);
+            let bytes = memory_bytes(&entry.notification);
+            self.holdings.remove(entry.principal(), bytes);
         }
     }
 

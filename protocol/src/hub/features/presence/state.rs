@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use crate::hub::features::rules::HubRules;
-use crate::hub::features::state::{Entry, State, StoredState, require_memory};
+use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord, Time,
+    Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord,
     TransactionItem,
 };
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::Rejection;
 use crate::wire::GroupName;
 
 /// The approximate memory per suspended group, in bytes, without the text of its name.
@@ -44,14 +44,10 @@ impl State for SuspendedGroups {
     }
 
     /// Clients can't publish to a companion group. A join adds presence messages, which stay in memory
-    /// until the leader has sent them. They are never dropped, so joins are refused when that memory is full.
+    /// until the leader has sent them. They are never dropped, so the pool for hub-wide state may refuse a join.
     #[inline]
-    fn admit(
-        state: &HubState,
-        body: &Body,
-        _: Time,
-        budget: &MemoryBudget,
-    ) -> Result<(), Rejection> {
+    fn admit(state: &HubState, request: &NewRecord) -> Result<(), Rejection> {
+        let body = request.body;
         if state.rules.current().presence.is_empty() {
             return Ok(());
         }
@@ -61,7 +57,7 @@ impl State for SuspendedGroups {
         if let Body::Session(SessionRecord::Joined { .. })
         | Body::Command(CommandRecord::Added { .. }) = body
         {
-            return require_memory(budget);
+            return request.require_memory();
         }
         Ok(())
     }
@@ -102,7 +98,7 @@ impl State for SuspendedGroups {
         state.presence = state.presence.iter().filter(is_watched).collect();
     }
 
-    fn share_bytes(&self) -> usize {
+    fn application_bytes(&self) -> usize {
         self.groups.len() * GROUP_BYTES + self.name_bytes
     }
 }

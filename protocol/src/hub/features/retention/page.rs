@@ -418,8 +418,9 @@ impl PageReader {
             ..
         } = self.scan;
         let range = skipped.get(skipped.partition_point(|range| range.end <= offset.0));
-        let takes_effect = range.is_none_or(|range| offset.0 < range.start);
-        if takes_effect && let Some(source) = MessageSource::published_by(&record.body) {
+        if let Some(record) = OffsetRange::effect_of(range, offset, record)
+            && let Some(source) = MessageSource::published_by(&record.body)
+        {
             for (part, group) in source.group_parts() {
                 let message_ref = MessageRef { offset, part };
                 if *group != self.group || !(from..to).contains(&message_ref) {

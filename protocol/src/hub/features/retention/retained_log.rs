@@ -11,9 +11,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::state::Entry;
 use crate::log::{
-    Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint,
-    SubscriptionRecord, Time,
+    Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, PartSet, Record,
+    RetainedLogCheckpoint, SubscriptionRecord, Time,
 };
 use crate::wire::GroupName;
 
@@ -135,18 +136,12 @@ impl RetainedLog {
 
     /// Adds the next record of the log to the spans, whether it took effect or not. Only a `LogStart` record
     /// that takes effect is left out. Also adds the record to the skip list
-    /// if it was ignored and has a message for a group.
+    /// if it was ignored and has a message for a group, or if messages were left out of it.
     ///
     /// `time` is the fold's time. `period_ms` is about the time for which records are retained, which sets
     /// the duration of spans.
-    pub fn add(
-        &mut self,
-        offset: Offset,
-        record: &Record,
-        takes_effect: bool,
-        time: Time,
-        period_ms: u64,
-    ) {
+    pub fn add(&mut self, entry: &Entry, takes_effect: bool, time: Time, period_ms: u64) {
+        let Entry { offset, record, .. } = *entry;
         if takes_effect && matches!(record.body, Body::History(HistoryRecord::LogStart(_))) {
             // If this record were added to a span, that span would expire and cause another `LogStart`
             // record, so an idle hub would never stop writing.
@@ -156,15 +151,18 @@ impl RetainedLog {
             if takes_effect {
                 self.last_message = offset;
             } else {
-                self.skip(offset);
+                self.skip(offset, None);
             }
+        }
+        if !entry.left_out.is_empty() {
+            self.skip(offset, Some(entry.left_out));
         }
         let span_ms = (period_ms / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
         let span_bytes = (self.bytes / SPAN_DIVISOR).clamp(SPAN_BYTES_MIN, SPAN_BYTES_MAX);
         let added = LogSpan {
             end: offset.0 + 1,
             time: time.0,
-            bytes: record.encoded_bytes() as u64,
+            bytes: (record.encoded_bytes() + entry.left_out_bytes) as u64,
         };
         self.bytes = self.bytes.saturating_add(added.bytes);
         match self.spans.back_mut() {
@@ -178,12 +176,13 @@ impl RetainedLog {
         }
     }
 
-    fn skip(&mut self, Offset(offset): Offset) {
+    fn skip(&mut self, Offset(offset): Offset, parts: Option<PartSet>) {
         match self.skipped.back_mut() {
-            Some(range) if range.end == offset => range.end += 1,
+            Some(range) if range.end == offset && range.parts == parts => range.end += 1,
             Some(_) | None => self.skipped.push_back(OffsetRange {
                 start: offset,
                 end: offset + 1,
+                parts,
             }),
         }
     }

@@ -41,7 +41,7 @@ impl State for Retention {
         add_record(state, entry, false);
     }
 
-    fn share_bytes(&self) -> usize {
+    fn application_bytes(&self) -> usize {
         self.0.as_deref().map_or(0, RetainedLog::memory_bytes)
     }
 }
@@ -60,7 +60,7 @@ fn add_record(state: &mut HubState, entry: &Entry, takes_effect: bool) {
     if has_subscriptions && let Some(oldest) = log.oldest_time() {
         period_ms = period_ms.max(time.0.saturating_sub(oldest.0));
     }
-    log.add(entry.offset, entry.record, takes_effect, time, period_ms);
+    log.add(entry, takes_effect, time, period_ms);
 }
 
 impl HubState {

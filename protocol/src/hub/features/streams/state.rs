@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::hub::features::state::{Entry, State, StoredState, require_memory};
+use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, HubCheckpoint, MessageRecord, OpenStream, OpenStreamsById, Stream, StreamChange,
-    Streamed, Time,
+    Body, HubCheckpoint, MessageRecord, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed,
 };
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::{Holdings, MemoryBudget, Principal, Rejection};
 use crate::wire::ConnectionId;
 
 /// The approximate memory of an open stream's entries in the maps, in bytes.
@@ -25,7 +24,8 @@ pub struct OpenStreams {
     /// Has only the sessions with at least one open stream.
     by_session: BTreeMap<ConnectionId, OpenStreamsById>,
     len: usize,
-    memory_bytes: usize,
+    /// The bytes of each principal's streams.
+    holdings: Holdings,
 }
 
 impl State for OpenStreams {
@@ -43,11 +43,12 @@ impl State for OpenStreams {
     }
 
     #[inline]
-    fn admit(_: &HubState, body: &Body, _: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
+    fn admit(_: &HubState, request: &NewRecord) -> Result<(), Rejection> {
+        let body = request.body;
         if let Body::Message(MessageRecord::Streamed(streamed)) = body
             && streamed.change == StreamChange::Start
         {
-            return require_memory(budget);
+            return request.require_memory();
         }
         Ok(())
     }
@@ -107,8 +108,8 @@ impl State for OpenStreams {
         }
     }
 
-    fn share_bytes(&self) -> usize {
-        self.memory_bytes
+    fn charge_to(&mut self, budget: &MemoryBudget) {
+        self.holdings.attach(budget.hub_state(), budget.hub());
     }
 }
 
@@ -140,7 +141,8 @@ impl OpenStreams {
         };
         if let Some(open) = session.remove(&stream.id) {
             self.len -= 1;
-            self.memory_bytes -= ENTRY_BYTES + open.stream.memory_bytes();
+            let bytes = ENTRY_BYTES + open.stream.memory_bytes();
+            self.holdings.remove(principal_of(&open.stream), bytes);
         }
         if session.is_empty() {
             self.by_session.remove(&stream.connection_id);
@@ -149,11 +151,16 @@ impl OpenStreams {
 
     fn insert(&mut self, open: OpenStream) {
         self.len += 1;
-        self.memory_bytes += ENTRY_BYTES + open.stream.memory_bytes();
+        let bytes = ENTRY_BYTES + open.stream.memory_bytes();
+        self.holdings.add(principal_of(&open.stream), bytes);
         let session = self
             .by_session
             .entry(open.stream.connection_id.clone())
             .or_default();
         session.insert(open.stream.id.clone(), open);
     }
+}
+
+fn principal_of(stream: &Stream) -> Principal {
+    Principal::of(stream.user_id.as_ref(), &stream.connection_id)
 }

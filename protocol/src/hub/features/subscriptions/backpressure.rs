@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `backlog_max` | waiting, leased and delayed messages | publishes whose sender can be told |
 //! | `backlog_bytes_max` | the size of all messages, dead letters included | all publishes |
-//! | `HubConfig::backlogs_bytes_max` | the same, for all subscriptions together | those to the larger backlogs |
+//! | `HubConfig::backlogs_bytes_max` | the same, for all hubs together | those to the larger backlogs of the largest hubs |
 //!
 //! The limits are checked only before the append (R4). A gateway counts its own appends in flight, but can't
 //! see those of other gateways, so a backlog may exceed its limits.
@@ -20,6 +20,7 @@ use super::state::Subscriptions;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HubConfig, HubState};
 use crate::log::{Body, MessageRecord, Offset, Proposer};
+use crate::session::{Account, Charge};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
 /// The refusal of a publish because of a subscription's backlog.
@@ -38,7 +39,7 @@ pub enum BacklogLimit {
     Messages,
     /// The size of the messages, `backlog_bytes_max`.
     Bytes,
-    /// The size of all backlogs of the hub, `HubConfig::backlogs_bytes_max`.
+    /// The size of all backlogs in the store, `HubConfig::backlogs_bytes_max`.
     Store,
 }
 
@@ -62,8 +63,10 @@ impl BacklogLimit {
 }
 
 /// A hub's state for checking the limits.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Backpressure {
+    /// The hub's part of `HubConfig::backlogs`.
+    charge: Charge,
     /// The messages that have passed `Admission::admit` and are being appended, oldest first. The fold may
     /// not count them yet. Each comes with the number of the last record in its append (`AppendKey::counter`).
     in_flight: VecDeque<(u64, Admitted)>,
@@ -91,10 +94,30 @@ struct Total {
 pub struct Admission<'a, 'b> {
     backpressure: &'b mut Backpressure,
     subscriptions: &'a Subscriptions,
-    backlogs_bytes_max: u64,
+    /// The size from which a backlog refuses publishes, if the hub may take no more of the store.
+    store_share_bytes: Option<u64>,
 }
 
 impl Backpressure {
+    /// Creates the state of a hub whose backlogs are charged to `account`.
+    pub fn new(config: &HubConfig, account: Account) -> Self {
+        Self {
+            charge: config.backlogs.charge(account, 0),
+            in_flight: VecDeque::new(),
+            admitted: Vec::new(),
+            totals: BTreeMap::new(),
+        }
+    }
+
+    /// Charges the present size of the hub's backlogs. Call it after records have been applied.
+    #[inline]
+    pub fn update_charge(&mut self, state: &HubState) {
+        let bytes = state
+            .subscriptions()
+            .map_or(0, Subscriptions::backlog_bytes);
+        self.charge.set(bytes as usize);
+    }
+
     /// Starts checking the records of an append. Returns `None` if the hub has no subscriptions. Call
     /// [`Backpressure::on_append`] afterwards.
     #[inline]
@@ -107,9 +130,9 @@ impl Backpressure {
         let subscriptions = state.subscriptions()?;
         self.forget_resolved(proposer);
         Some(Admission {
+            store_share_bytes: self.store_share_bytes(subscriptions, config),
             backpressure: self,
             subscriptions,
-            backlogs_bytes_max: config.backlogs_bytes_max,
         })
     }
 
@@ -123,6 +146,17 @@ impl Backpressure {
         for admitted in self.admitted.drain(..) {
             self.in_flight.push_back((last_counter, admitted));
         }
+    }
+
+    /// If the pool refuses the hub, returns an equal share of what the hub holds, for each subscription.
+    fn store_share_bytes(&self, subscriptions: &Subscriptions, config: &HubConfig) -> Option<u64> {
+        let capacity = usize::try_from(config.backlogs_bytes_max).unwrap_or(usize::MAX);
+        let account = self.charge.account();
+        if config.backlogs.admits_within(capacity, account, 1) {
+            return None;
+        }
+        let hub_bytes = subscriptions.backlog_bytes().min(config.backlogs_bytes_max);
+        hub_bytes.checked_div(subscriptions.len() as u64)
     }
 
     fn forget_resolved(&mut self, proposer: &Proposer) {
@@ -197,9 +231,7 @@ impl<'a> Admission<'a, '_> {
         if bytes >= settings.backlog_bytes_max {
             return Some(BacklogLimit::Bytes);
         }
-        let is_store_full = self.subscriptions.backlog_bytes() >= self.backlogs_bytes_max;
-        let equal_share = self.backlogs_bytes_max / self.subscriptions.len() as u64;
-        if is_store_full && bytes >= equal_share {
+        if self.store_share_bytes.is_some_and(|share| bytes >= share) {
             return Some(BacklogLimit::Store);
         }
         let count = subscription.unfinished_count() + in_flight.count;

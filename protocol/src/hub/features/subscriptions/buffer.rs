@@ -21,10 +21,11 @@ use crate::log::{MessageRef, QueuedMessage};
 use crate::session::MemoryBudget;
 
 /// Returns true if there is enough memory to buffer messages in advance, before a worker can take them. That
-/// is the case while less than half of the memory share for hub-wide state is used. Buffers are charged to
-/// that share, and must leave room for the other hub-wide state that requests create.
+/// is the case while the application fits into half of the pool for hub-wide state. Buffers are charged to
+/// that pool, and must leave room for the other hub-wide state that requests create.
 pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
-    budget.hub_state_bytes() < budget.hub_state_bytes_max() / 2
+    let pool = budget.hub_state();
+    pool.admits_within(pool.capacity() / 2, budget.application(), 1)
 }
 
 /// Messages of one subscription that the leader has in memory.

@@ -56,7 +56,7 @@ use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{AppendId, ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
 use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
-use crate::session::{MemoryBudget, ShareCharge};
+use crate::session::{Charge, MemoryBudget};
 use leader::Leader;
 use pulls::Pulls;
 use read::BacklogRead;
@@ -91,13 +91,13 @@ pub struct SubscriptionUpkeep {
     /// True once the hub knows the log's epoch, which may be only after this boot's start record. The
     /// leader does no work until then, because keys contain the epoch.
     has_epoch: bool,
-    /// Charges the leader's buffers to the memory share for hub-wide state.
-    charge: ShareCharge,
+    /// Charges the leader's buffers to the application, in the pool for hub-wide state.
+    charge: Charge,
 }
 
 impl Feature for SubscriptionUpkeep {
     fn new(budget: &Arc<MemoryBudget>) -> Self {
-        let charge = ShareCharge::hub_state(budget);
+        let charge = budget.hub_state().charge(budget.application(), 0);
         Self {
             pulls: Pulls::default(),
             leader: None,

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use crate::hub::context::RecordOptions;
+use crate::hub::features::state::NewRecord;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
@@ -20,7 +21,7 @@ use crate::hub::{
     PullResult, Purpose, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{Body, MessageRef, Offset, SubscriptionRecord, Time, WorkerChange};
-use crate::session::Rejection;
+use crate::session::{Principal, Rejection};
 use crate::wire::SubscriptionName;
 
 /// The maximum number of messages that one pull may ask for.
@@ -87,7 +88,14 @@ impl Pulls {
             bytes_max: u64::MAX,
             name: worker,
         }));
-        if let Err(rejection) = ctx.state.admit(&body, ctx.now, ctx.budget) {
+        let request = NewRecord {
+            body: &body,
+            producer,
+            principal: Principal::APPLICATION,
+            now: ctx.now,
+            budget: ctx.budget,
+        };
+        if let Err(rejection) = ctx.state.admit(&request) {
             return answer(ctx, id, Err(error_of(rejection)));
         }
         let deadline = ctx.now.plus_ms(wait_ms);

@@ -234,13 +234,14 @@ impl Subscription {
     }
 
     /// Returns true if the subscription must open no further message, because too many are delayed or dead.
-    /// The limit is lower while this gateway's memory for hub-wide state is three quarters full, so that
-    /// failing messages leave room for other state.
+    /// The limit is lower unless the application fits into three quarters of the pool for hub-wide state, so
+    /// that failing messages leave room for other state.
     pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
         let count = self.parked_count();
+        let pool = budget.hub_state();
         count >= OPEN_MESSAGES_MAX
             || (count >= PARKED_MESSAGES_RESERVED
-                && budget.hub_state_bytes() >= budget.hub_state_bytes_max() / 4 * 3)
+                && !pool.admits_within(pool.capacity() / 4 * 3, budget.application(), 1))
     }
 
     /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.

@@ -9,8 +9,8 @@ use crate::hub::HubState;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::starts::Starts;
 use crate::log::{
-    Body, Extent, ExtentId, Item, LogEpoch, MessageKey, MessageRecord, MessageRef, Offset, Page,
-    PageId, QueuedMessage, Record, SubscriptionRecord, Time,
+    Body, Extent, ExtentId, Item, LogEpoch, MessageKey, MessageRecord, MessageRef, Offset,
+    OffsetRange, Page, PageId, QueuedMessage, Record, SubscriptionRecord, Time,
 };
 use crate::wire::Sender;
 
@@ -42,8 +42,8 @@ pub struct BacklogRead {
     parts: Vec<Part>,
     /// The indexes of the parts that have yet to be read.
     queue: VecDeque<usize>,
-    /// The records that the fold has ignored, as a map from the start of a range of offsets to its end.
-    skipped: BTreeMap<u64, u64>,
+    /// The records that the fold has ignored, as a whole or in part, by the start of their range.
+    skipped: BTreeMap<u64, OffsetRange>,
     starts: Starts,
     epoch: LogEpoch,
     /// The memory that further messages may use, in bytes. The last message may exceed it.
@@ -180,7 +180,7 @@ impl BacklogRead {
                 return self.parts.push(part);
             }
             for range in log.skipped_between(part.from.offset, part.to.offset) {
-                self.skipped.insert(range.start, range.end);
+                self.skipped.insert(range.start, range);
             }
         }
         self.queue.push_back(self.parts.len());
@@ -284,8 +284,10 @@ impl BacklogRead {
     /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
     pub fn on_record(&mut self, offset: Offset, record: &Record) -> bool {
         let range = self.skipped.range(..=offset.0).next_back();
-        let takes_effect = range.is_none_or(|(_, end)| *end <= offset.0);
-        if takes_effect && !self.collect(offset, record) {
+        let range = range.map(|(_, range)| range);
+        if let Some(record) = OffsetRange::effect_of(range, offset, record)
+            && !self.collect(offset, &record)
+        {
             return false;
         }
         while let Some(part) = self.front()

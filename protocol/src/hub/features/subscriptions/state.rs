@@ -8,7 +8,7 @@ use super::queue::{Lessee, Subscription, reserved_bytes};
 use super::read::queued_bytes;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::retention::retained_log::RetainedLog;
-use crate::hub::features::state::{Entry, State, StoredState, require_memory};
+use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     Body, BootId, ClusterRecord, Extent, HubCheckpoint, MessageRecord, MessageRef, NewPage, Offset,
@@ -16,7 +16,7 @@ use crate::log::{
     SubscriptionRecord, SubscriptionSettings, SubscriptionStart, SubscriptionsCheckpoint, Time,
     Transaction, Worker, WorkerChange,
 };
-use crate::session::{MemoryBudget, Rejection};
+use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, SubscriptionName};
 
 /// The maximum number of subscriptions in a hub. All gateways must ignore the same records, so changing this
@@ -124,12 +124,8 @@ impl State for Subscriptions {
 
     /// Creating or enlarging a subscription takes memory.
     #[inline]
-    fn admit(
-        state: &HubState,
-        body: &Body,
-        _: Time,
-        budget: &MemoryBudget,
-    ) -> Result<(), Rejection> {
+    fn admit(state: &HubState, request: &NewRecord) -> Result<(), Rejection> {
+        let body = request.body;
         let Body::Subscription(SubscriptionRecord::Changed(change)) = body else {
             return Ok(());
         };
@@ -138,7 +134,7 @@ impl State for Subscriptions {
         let new_bytes = change.settings.as_ref().map(reserved_bytes);
         // `None`, for a subscription that does not exist, is less than any size.
         if new_bytes > old_bytes {
-            return require_memory(budget);
+            return request.require_memory();
         }
         Ok(())
     }
@@ -188,7 +184,7 @@ impl State for Subscriptions {
         state.subscriptions.last_record.clear();
     }
 
-    fn share_bytes(&self) -> usize {
+    fn application_bytes(&self) -> usize {
         self.memory_bytes
     }
 

@@ -9,15 +9,26 @@ use proptest::prelude::*;
 use super::*;
 use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input};
 use crate::log::{self, Body, HistoryRecord, MessageRecord, PresenceRule, Time};
-use crate::wire::{Metadata, Payload};
+use crate::session::Principal;
+use crate::wire::{Metadata, Payload, UserId};
 
 const GROUPS: [&str; 5] = ["g1", "g2", "g3", "h1", "other"];
+const USERS: [&str; 2] = ["ann", "bob"];
 
 #[derive(Debug, Clone)]
 enum Step {
-    Send { group: usize, bytes: usize },
-    Wait { ms: u64 },
-    Delete { group: usize },
+    /// Sends as the user with this index in `USERS`, or else as the application.
+    Send {
+        user: usize,
+        group: usize,
+        bytes: usize,
+    },
+    Wait {
+        ms: u64,
+    },
+    Delete {
+        group: usize,
+    },
     Configure(Rules),
     Restore,
 }
@@ -39,7 +50,8 @@ fn any_rules() -> impl Strategy<Value = Rules> {
 
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        30 => (0..GROUPS.len(), 0..400_usize).prop_map(|(group, bytes)| Step::Send { group, bytes }),
+        30 => (0..=USERS.len(), 0..GROUPS.len(), 0..400_usize)
+            .prop_map(|(user, group, bytes)| Step::Send { user, group, bytes }),
         5 => (0..4_000_u64).prop_map(|ms| Step::Wait { ms }),
         1 => (0..GROUPS.len()).prop_map(|group| Step::Delete { group }),
         1 => any_rules().prop_map(Step::Configure),
@@ -50,6 +62,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 /// A message in the naive model, which is one list of all messages that were ever sent.
 #[derive(Debug)]
 struct Sent {
+    holder: Principal,
     group: &'static str,
     offset: u64,
     time: Time,
@@ -72,11 +85,31 @@ fn prune(list: &mut [Sent], world: &World) {
             });
         }
     }
-    let mut bytes = 0;
-    for sent in list.iter_mut().rev().filter(|sent| sent.is_kept) {
-        bytes += (sent.bytes + HISTORY_MESSAGE_BYTES) as u64;
-        sent.is_kept = bytes <= rules.current().history_bytes_max;
+    while kept_bytes(list.iter()) as u64 > rules.current().history_bytes_max {
+        let holder = largest(list.iter(), |sent| sent.holder);
+        let held = list.iter().filter(|sent| sent.holder == holder);
+        let name = largest(held, |sent| sent.group);
+        let mut kept = list.iter_mut().filter(|sent| sent.is_kept);
+        kept.find(|sent| sent.group == name).unwrap().is_kept = false;
     }
+}
+
+fn kept_bytes<'a>(list: impl Iterator<Item = &'a Sent>) -> usize {
+    let kept = list.filter(|sent| sent.is_kept);
+    kept.map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum()
+}
+
+/// Returns the key with the most kept bytes. Only the 8 leading bits count, and the greatest key wins a tie.
+fn largest<'a, K: Ord>(
+    list: impl Iterator<Item = &'a Sent> + Clone,
+    key: impl Fn(&Sent) -> K,
+) -> K {
+    let ranked = list.clone().filter(|sent| sent.is_kept).map(|sent| {
+        let bytes = kept_bytes(list.clone().filter(|other| key(other) == key(sent)));
+        let ignored_bits = bytes.ilog2().saturating_sub(7);
+        (bytes >> ignored_bits << ignored_bits, key(sent))
+    });
+    ranked.max().unwrap().1
 }
 
 proptest! {
@@ -93,10 +126,19 @@ proptest! {
         for step in steps {
             world.hub.set_fold_steps_max(steps_max);
             match step {
-                Step::Send { group, bytes } => {
-                    let offset = world.log.len() as u64;
-                    list.push(Sent { group: GROUPS[group], offset, time: world.now, bytes, is_kept: true });
-                    world.say(GROUPS[group], &"x".repeat(bytes));
+                Step::Send { user, group, bytes } => {
+                    let text = "x".repeat(bytes);
+                    let holder = if let Some(user) = USERS.get(user) {
+                        let client = world.open_as(&format!("c{}", world.log.len()), user);
+                        prune(&mut list, &world);
+                        world.round_trip(&client, publish(None, GROUPS[group], &text));
+                        Principal::user(&UserId::new(user))
+                    } else {
+                        world.say(GROUPS[group], &text);
+                        Principal::APPLICATION
+                    };
+                    let offset = world.log.len() as u64 - 1;
+                    list.push(Sent { holder, group: GROUPS[group], offset, time: world.now, bytes, is_kept: true });
                 }
                 Step::Wait { ms } => world.now = world.now.plus_ms(ms),
                 Step::Delete { group: index } => {
@@ -131,28 +173,82 @@ proptest! {
 }
 
 #[test]
+fn a_flood_to_one_group_or_to_many_prunes_only_its_own_history_also_after_a_restore() {
+    for group_count in [1, 40] {
+        let [mut world, mut restored] = [(); 2].map(|()| {
+            let mut world = hub(Rules {
+                history_bytes_max: 10_000,
+                ..keep(100)
+            });
+            let alice = world.open_as("alice", "alice");
+            world.round_trip(&alice, publish(1, "g-alice", "a"));
+            world.say("g-news", "b c");
+            world
+        });
+        for round in 0..3 {
+            for world in [&mut world, &mut restored] {
+                let mallory = world.open_as(&format!("m{round}"), "mallory");
+                for number in 0..40 {
+                    let name = format!("g{}", number % group_count);
+                    world.round_trip(&mallory, publish(None, &name, "x"));
+                }
+                assert_eq!(world.hub.history_size().messages, 10_000 / 301);
+                assert_eq!([world.kept("g-alice"), world.kept("g-news")], ["a", "b c"]);
+                assert_eq!(world.rewind_outcome("g-news", 5), "2");
+            }
+            world.restart();
+            restored.restart_from_checkpoint();
+            let digests = [&world, &restored].map(|world| world.hub.state.history.digest());
+            assert_eq!(digests[0], digests[1]);
+        }
+    }
+}
+
+#[test]
+fn the_largest_holder_loses_the_oldest_messages_of_its_largest_group() {
+    let mut world = hub(Rules {
+        history_bytes_max: 6 * 301,
+        ..keep(10)
+    });
+    world.say("g-app", "a b");
+    // Clients without a user are one holder, though each has less than the application.
+    for (text, name) in [
+        ("1", "g1"),
+        ("2", "g2"),
+        ("3", "g2"),
+        ("4", "g3"),
+        ("5", "g4"),
+    ] {
+        let client = world.open(&text.repeat(32));
+        world.round_trip(&client, publish(None, name, text));
+    }
+    let kept = ["g-app", "g1", "g2", "g3", "g4"].map(|name| world.kept(name));
+    assert_eq!(kept, ["a b", "1", "3", "4", "5"]);
+}
+
+#[test]
 fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
     let mut world = hub(Rules {
         history_bytes_max: 4 * 301,
         ..keep(2)
     });
-    world.say("g1", "a b");
-    world.say("g2", "c d e");
+    world.say("g2", "a b");
+    world.say("g1", "c d e");
     assert_eq!(
-        (world.rewind_outcome("g1", 5), world.rewind_outcome("g2", 5)),
+        (world.rewind_outcome("g2", 5), world.rewind_outcome("g1", 5)),
         ("2".into(), "2".into())
     );
     world.say("g3", "f");
-    assert_eq!(world.kept("g1"), "b");
+    assert_eq!(world.kept("g2"), "b");
     assert_eq!(world.hub.take_stats().history_evicted, 1);
     world.restart_from_checkpoint();
-    assert_eq!(world.rewind_outcome("g1", 2), "1 incomplete");
-    assert_eq!(world.rewind_outcome("g1", 1), "1");
-    assert_eq!(world.rewind_outcome("g2", 5), "2");
+    assert_eq!(world.rewind_outcome("g2", 2), "1 incomplete");
+    assert_eq!(world.rewind_outcome("g2", 1), "1");
+    assert_eq!(world.rewind_outcome("g1", 5), "2");
     assert_eq!(world.rewind_outcome("g-new", 5), "0");
     world.wait_ms(30_000);
     assert_eq!(
-        world.rewind_outcome("g1", 2),
+        world.rewind_outcome("g2", 2),
         "0",
         "the message would have expired by now"
     );
@@ -258,7 +354,7 @@ fn a_group_that_becomes_a_companion_loses_its_buffer() {
     assert_eq!(
         (
             world.hub.history_size().messages,
-            world.budget.history_bytes()
+            world.budget.history().used()
         ),
         (0, 0)
     );
@@ -292,7 +388,7 @@ fn an_idle_hub_prunes_and_frees_its_history() {
             HistoryRecord::HistoryDeleted(group("slow")),
         )))
         .unwrap();
-    assert!(world.hub.has_lasting_state(world.now) && world.budget.history_bytes() > 301);
+    assert!(world.hub.has_lasting_state(world.now) && world.budget.history().used() > 301);
     world.wait_ms(35_000);
     world.commit_all();
     assert_eq!(world.record_summaries().last().unwrap(), "report");
@@ -301,7 +397,7 @@ fn an_idle_hub_prunes_and_frees_its_history() {
     world.wait_ms(4_000_000);
     assert!(world.appends.is_empty());
     world.start();
-    assert_eq!(world.budget.history_bytes(), 0);
+    assert_eq!(world.budget.history().used(), 0);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::hub::{Action, CommandOutcome, NewSession, SocketEnd, StreamStats};
 use crate::log::{
     Audience, Body, FailureCertainty, Permission, Producer, ProducerEpoch, Selection,
 };
-use crate::session::ENDED_STREAMS_MAX;
+use crate::session::{ENDED_STREAMS_MAX, Principal};
 use crate::wire::limits::{
     OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT,
 };
@@ -295,19 +295,26 @@ fn a_start_under_an_open_id_repeats_it_or_ends_the_stream() {
     let (mut world, alice, bob) = streaming();
     assert_eq!(world.round_trip(&alice, start("s")), ["next s 2"]);
     assert_eq!(
+        world.round_trip(&alice, start_with("s", Some(3), |_| {})),
+        ["closed s BadRequest", "ack 3 BadRequest"]
+    );
+    assert_eq!(world.read_frames(&bob), ["2 s#2 end BadRequest"]);
+
+    assert_eq!(world.round_trip(&alice, start("s")), ["next s 1"]);
+    assert_eq!(
         world.round_trip(&alice, start_with("s", Some(1), |_| {})),
-        ["ack 1", "next s 2"]
+        ["ack 1", "next s 1"]
     );
     assert_eq!(
         world.round_trip(&alice, start_with("s", Some(1), |_| {})),
-        ["ack 1 Duplicate", "next s 2"]
+        ["ack 1 Duplicate", "next s 1"]
     );
     let other = start_with("s", Some(2), |options| options.no_echo = true);
     assert_eq!(
         world.round_trip(&alice, other),
         ["closed s BadRequest", "ack 2 BadRequest"]
     );
-    assert_eq!(world.read_frames(&bob), ["2 s#2 end BadRequest"]);
+    assert_eq!(world.read_frames(&bob), ["3 s#1 end BadRequest"]);
     let answers = world.round_trip(&alice, start_with("s", Some(1), |_| {}));
     assert_eq!(answers, ["closed s BadRequest", "ack 1 Duplicate"]);
 }
@@ -352,9 +359,8 @@ fn a_refused_start_gets_stream_closed_and_then_its_ack() {
 fn streams_need_memory() {
     let mut world = World::with_config(settings(), 1 << 30);
     let alice = world.open("alice");
-    world
-        .budget
-        .adjust_hub_state_bytes(world.budget.hub_state_bytes_max() as isize - 1);
+    let capacity = world.budget.hub_state().capacity();
+    let _filler = world.fill_hub_state(Principal::ANONYMOUS, capacity - 1);
     assert_eq!(world.round_trip(&alice, start("s")), ["next s 1"]);
     let answers = exchange(
         &mut world,

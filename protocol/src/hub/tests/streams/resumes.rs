@@ -104,6 +104,25 @@ fn a_repeated_start_is_recognised_even_if_the_pong_overtakes_it() {
 }
 
 #[test]
+fn a_start_with_a_new_ack_id_is_a_new_stream_although_the_last_end_is_unconfirmed() {
+    let (mut world, alice, bob) = streaming();
+    world.round_trip(&alice, end("s"));
+    let alice = world.resume(&alice);
+    assert_eq!(world.read_frames(&alice), ["connected", "closed s"]);
+    let second = || start_with("s", Some(1), |_| {});
+    assert_eq!(world.round_trip(&alice, second()), ["next s 1", "ack 1"]);
+    exchange(&mut world, &alice, [part("s", 1, "b"), end("s")]);
+    assert_eq!(
+        world.round_trip(&alice, second()),
+        ["closed s", "ack 1 Duplicate"]
+    );
+    assert_eq!(
+        world.read_frames(&bob),
+        ["2 s#2 end", "3 s#1 b", "4 s#2 end"]
+    );
+}
+
+#[test]
 fn the_socket_that_ended_a_stream_may_use_its_id_at_once() {
     let (mut world, alice, _) = streaming();
     let alice = world.resume(&alice);

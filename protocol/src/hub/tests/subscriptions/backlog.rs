@@ -14,7 +14,7 @@ fn a_backlog_takes_bounded_memory_and_is_delivered_in_order_in_records_of_bounde
         );
         world.publish_to("other", &numbered(0, 20 * KIB));
     }
-    assert!(world.budget.hub_state_bytes() < 1_100 * KIB);
+    assert!(world.budget.hub_state().used() < 1_100 * KIB);
     assert_eq!(world.status("q").waiting, 300);
     assert_eq!(world.drain("q"), (0..300).collect::<Vec<_>>());
     for record in &world.log {
@@ -222,12 +222,11 @@ fn while_memory_is_short_no_message_is_buffered_before_it_can_be_leased() {
     let job = world.pull_one("q");
     let pull = world.start_pull("q", 1);
     world.commit_all();
-    world
-        .budget
-        .adjust_hub_state_bytes((world.budget.hub_state_bytes_max() / 2) as isize);
-    let before = world.budget.hub_state_bytes();
+    let capacity = world.budget.hub_state().capacity();
+    let _filler = world.fill_hub_state(Principal::APPLICATION, capacity / 2 + 64 * KIB);
+    let before = world.budget.hub_state().used();
     world.publish_to("g", &numbered(1, 512 * KIB));
-    assert!(world.budget.hub_state_bytes() < before + 16 * KIB);
+    assert!(world.budget.hub_state().used() < before + 16 * KIB);
     world.execute(job.settle(Outcome::Complete)).unwrap();
     assert_eq!(
         world
@@ -238,4 +237,35 @@ fn while_memory_is_short_no_message_is_buffered_before_it_can_be_leased() {
             .collect::<Vec<_>>(),
         [1]
     );
+}
+
+#[test]
+fn what_a_transaction_left_out_is_no_job_in_the_buffer_the_log_or_a_page() {
+    let steps: [fn(&mut World); 3] = [
+        |_| {},
+        World::restart_from_checkpoint,
+        |world| {
+            world.restart_from_checkpoint();
+            world.trim();
+            world.restart_from_checkpoint();
+        },
+    ];
+    for (index, step) in steps.into_iter().enumerate() {
+        let mut world = world_with(over("g"));
+        let alice = world.open("alice");
+        for (ack_id, numbers) in [
+            (1, ["0", "1"]),
+            (2, ["1", "2"]),
+            (3, ["3", "0"]),
+            (4, ["2", "3"]),
+        ] {
+            let messages = numbers.map(|number| (number, number));
+            world.round_trip(&alice, transaction_with_ids(ack_id, &messages));
+        }
+        step(&mut world);
+        assert_eq!(world.status("q").waiting, 4);
+        assert_eq!(world.drain("q"), [0, 1, 2, 3]);
+        assert_eq!(world.status("q").waiting, 0);
+        assert!(index == 0 || world.store.borrow().records_read > 0);
+    }
 }

@@ -56,7 +56,7 @@ fn at_the_limit_of_open_messages_a_subscription_starts_none_drops_none_and_says_
     let status = world.status("q");
     assert!(status.is_stalled);
     assert_eq!((status.waiting, status.counts.skipped), (1, 0));
-    assert!(world.budget.hub_state_bytes() < OPEN_MESSAGES_MAX * 200);
+    assert!(world.budget.hub_state().used() < OPEN_MESSAGES_MAX * 200);
 
     world.pass_ms(5_000);
     assert_eq!(world.drain("q"), [1, 2]);
@@ -69,14 +69,14 @@ fn while_memory_is_short_a_subscription_stalls_at_a_thousand_dead_letters() {
         let mut world = with_dead(dead);
         let alice = world.open("alice");
         world.add_worker("alice", 1, u64::MAX);
-        let filler = (world.budget.hub_state_bytes_max() / 4 * 3) as isize;
-        world.budget.adjust_hub_state_bytes(filler);
+        let capacity = world.budget.hub_state().capacity();
+        let filler = world.fill_hub_state(Principal::APPLICATION, capacity / 4 * 3);
         world.publish_to("g", "a");
         world.pass_ms(5_000);
         assert_eq!(world.status("q").is_stalled, is_stalled);
         assert_eq!(world.jobs_of(&alice).is_empty(), is_stalled);
 
-        world.budget.adjust_hub_state_bytes(-filler);
+        drop(filler);
         world.pass_ms(5_000);
         assert_eq!(world.jobs_of(&alice)[0].text(), "a");
     }

@@ -29,6 +29,7 @@ use crate::log::{
     SettlementError, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
     SubscriptionStart, TransactionItem, WorkerChange,
 };
+use crate::session::Principal;
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
 
 const KIB: usize = 1 << 10;
@@ -682,16 +683,16 @@ fn a_subscription_has_a_limited_number_of_workers() {
 #[test]
 fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted() {
     let mut world = world_with(over("g"));
-    let reserved = world.budget.hub_state_bytes();
+    let reserved = world.budget.hub_state().used();
     assert!(reserved > 100 * 100 && world.hub.has_lasting_state(world.now));
     world.publish_to("g", &"x".repeat(50_000));
     assert!(
-        world.budget.hub_state_bytes() > reserved + 50_000,
+        world.budget.hub_state().used() > reserved + 50_000,
         "the buffer counts"
     );
 
-    let filler = world.budget.hub_state_bytes_max() as isize;
-    world.budget.adjust_hub_state_bytes(filler);
+    let pool = world.budget.hub_state();
+    let filler = pool.charge(world.budget.application(), pool.capacity());
     assert_eq!(
         world.execute(put("r", over("g"), SubscriptionStart::New)),
         Err(CommandError::Unavailable)
@@ -703,9 +704,9 @@ fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted(
     world
         .execute(Action::delete_subscription(name("q")))
         .unwrap();
-    world.budget.adjust_hub_state_bytes(-filler);
+    drop(filler);
     assert_eq!(
-        (world.budget.hub_state_bytes(), world.hub.log_start()),
+        (world.budget.hub_state().used(), world.hub.log_start()),
         (0, None)
     );
     assert!(!world.hub.has_lasting_state(world.now) && world.hub.is_idle());

@@ -161,7 +161,7 @@ fn a_start_reads_and_writes_no_page_and_needs_no_memory_for_each_waiting_message
     world.pass_ms(60_000);
 
     assert_eq!(world.status("q").waiting, 20_000);
-    assert!(world.budget.hub_state_bytes() < 40 * KIB);
+    assert!(world.budget.hub_state().used() < 40 * KIB);
     let checkpoint = world.hub.state.to_checkpoint().subscriptions.unwrap();
     assert!(crate::cbor::to_vec(&checkpoint).len() < KIB);
     let store = world.store.borrow();

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    DeliveryId, EndedStream, Extent, ExtentId, MessageKey, OpenStream, PageId, PresenceKind,
-    PresenceNotification, ProducerEpoch, Refusal, RequestDigest, Rules, Stream,
+    DeliveryId, EndedStream, Extent, ExtentId, MessageKey, OpenStream, PageId, PartSet,
+    PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RequestDigest, Rules, Stream,
     SubscriptionSettings, TokenExpiry,
 };
 use crate::wire::{
@@ -98,6 +98,7 @@ fn the_encoding_of_history_pages_is_stable() {
         expires_at: Some(Time(9)),
         time: Time(10),
         previous: mark(5),
+        holder: 11,
     };
     let page = vec![
         Some(HistoryItem::Message(Arc::new(message))),
@@ -166,7 +167,18 @@ pub(super) fn hub() -> HubCheckpoint {
                 time: 3,
                 bytes: 4,
             }],
-            skipped: vec![OffsetRange { start: 5, end: 6 }],
+            skipped: vec![
+                OffsetRange {
+                    start: 5,
+                    end: 6,
+                    parts: None,
+                },
+                OffsetRange {
+                    start: 6,
+                    end: 7,
+                    parts: Some(parts(&[1, 99])),
+                },
+            ],
             deletions: [("a".to_owned(), 7)].into(),
             last_message: 8,
             earlier_deletions: [(9, "b".to_owned())].into(),
@@ -401,6 +413,14 @@ fn session() -> SessionCheckpoint {
     }
 }
 
+fn parts(indexes: &[u32]) -> PartSet {
+    let mut parts = PartSet::default();
+    for index in indexes {
+        parts.insert(*index);
+    }
+    parts
+}
+
 pub(super) fn requests() -> Vec<RememberedRequest> {
     let request = |number: u64, refusal| RememberedRequest {
         digest: RequestDigest {
@@ -411,6 +431,7 @@ pub(super) fn requests() -> Vec<RememberedRequest> {
         first_sent_at: Some(900),
         refusal,
         offset: Offset(300 + number),
+        holder: 400 + number,
     };
     vec![
         request(1, None),

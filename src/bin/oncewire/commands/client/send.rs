@@ -39,16 +39,16 @@ pub struct SendArgs {
     #[arg(long = "type", value_enum, value_name = "TYPE", default_value = "text")]
     data_type: DataType,
 
-    /// The id of a single message. If the hub has message_id_metadata set, it publishes the message only
-    /// once, however often the command runs, and refuses other content with this id
+    /// The id of a single message. The hub publishes it only once, however often the command runs, and
+    /// refuses other content with this id
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
 
-    /// The metadata key for --id. It must be the hub's message_id_metadata
+    /// The metadata key for --id. Any but the default must be the hub's message_id_metadata
     #[arg(
         long,
         value_name = "KEY",
-        default_value = "message-id",
+        default_value = oncewire_protocol::log::MESSAGE_ID_KEY,
         requires = "id"
     )]
     id_key: String,

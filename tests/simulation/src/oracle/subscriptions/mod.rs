@@ -57,6 +57,8 @@ pub struct Applied<'a> {
     pub offset: Offset,
     pub serial: u64,
     pub record: &'a Record,
+    /// The parts of a transaction that are left out, because their ids are known.
+    pub left_out: &'a [u32],
     /// The hub's time.
     pub time: Time,
 }
@@ -122,6 +124,7 @@ fn group_messages(applied: Applied) -> Vec<QueuedMessage> {
         Body::Message(MessageRecord::Sent(sent)) => Vec::from_iter(of_sent(0, sent, &None)),
         Body::Message(MessageRecord::Transaction(it)) => (0..)
             .zip(&it.items)
+            .filter(|(part, _)| !applied.left_out.contains(part))
             .filter_map(|(part, item)| of_sent(part, &item.message, &it.user_id))
             .collect(),
         _ => Vec::new(),

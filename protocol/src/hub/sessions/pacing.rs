@@ -1,0 +1,129 @@
+//! Pauses the sessions of a principal that would otherwise crowd out the hub's other clients. Unlike the rate
+//! limits, this is always on, and never refuses a request or ends a session.
+//!
+//! * Changes of membership are cheap to send, and costly to pass on to watchers and event handlers. So those
+//!   that are passed on have a rate for each principal.
+//! * The batches in flight are a pool, because a request waits in the store's queue behind all of them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::SessionKey;
+use crate::hub::features::rules::HubRules;
+use crate::log::Time;
+use crate::session::{Account, Charge, Holdings, Pool, Principal, Request};
+use crate::wire::Upstream;
+
+/// The number of changes that a principal may make at once. That is twice a session's default limit on groups,
+/// and two thirds of a watcher's default outbox.
+pub const MEMBERSHIP_BURST: u64 = 20_000;
+/// The rate after a burst. The burst and a minute at this rate still fit into a watcher's default outbox.
+pub const MEMBERSHIPS_PER_SECOND: u64 = 150;
+/// A change counts once more for every this many bytes of its request and its user's id.
+const MEMBERSHIP_BYTES: usize = 256;
+const MEMBERSHIP_US: u64 = 1_000_000 / MEMBERSHIPS_PER_SECOND;
+
+/// The size of a hub's batches in flight at which their largest holder waits, in bytes.
+pub const BATCHES_BYTES_MAX: usize = 16 << 20;
+/// Smaller batches are not charged, which keeps the usual request cheap.
+const BATCH_BYTES_MIN: usize = 4 << 10;
+
+/// A hub's state for pausing sessions. It is local to this gateway.
+#[derive(Debug)]
+pub struct Pacing {
+    /// For each principal, the time at which it may make a whole burst again, in microseconds.
+    refilled_at: BTreeMap<Principal, u64>,
+    /// The length of `refilled_at` at which its past times are removed.
+    sweep_len: usize,
+    batches: Arc<Pool>,
+    /// The sessions that wait for room in `batches`, oldest first.
+    waiting: VecDeque<(SessionKey, Principal)>,
+    /// The number of each principal's sessions in `waiting`.
+    waiting_counts: Holdings,
+    /// The session that `pop_waiting` has just returned. `admit_batch` must not queue it again.
+    next: Option<SessionKey>,
+}
+
+impl Default for Pacing {
+    fn default() -> Self {
+        Self {
+            refilled_at: BTreeMap::new(),
+            sweep_len: 0,
+            batches: Pool::new(BATCHES_BYTES_MAX),
+            waiting: VecDeque::new(),
+            waiting_counts: Holdings::default(),
+            next: None,
+        }
+    }
+}
+
+impl Pacing {
+    /// Charges `cost` changes of membership. If that exceeds the principal's allowance, returns the time until
+    /// which the session must pause before it makes them. A session waits for one request at a time, so the
+    /// sessions of a principal take turns.
+    pub fn charge_changes(&mut self, now: Time, principal: Principal, cost: u64) -> Option<Time> {
+        let now_us = now.0.saturating_mul(1_000);
+        if self.refilled_at.len() >= self.sweep_len {
+            self.refilled_at.retain(|_, time| *time > now_us);
+            self.sweep_len = 2 * self.refilled_at.len() + 1;
+        }
+        let burst_end = now_us.saturating_add(MEMBERSHIP_BURST * MEMBERSHIP_US);
+        let refilled_at = self.refilled_at.entry(principal).or_default();
+        *refilled_at = now_us
+            .max(*refilled_at)
+            .saturating_add(cost * MEMBERSHIP_US);
+        let wait_us = refilled_at.saturating_sub(burst_end);
+        (wait_us > 0).then(|| now.plus_ms(wait_us.div_ceil(1_000)))
+    }
+
+    /// Returns true if the session may start a batch. Otherwise it must pause until `pop_waiting` returns it.
+    #[inline]
+    pub fn admit_batch(&mut self, key: SessionKey, account: Account) -> bool {
+        if self.next.take() == Some(key) {
+            return true;
+        }
+        let Account { principal, .. } = account;
+        let would_overtake = !self.waiting.is_empty() && self.waiting_counts.get(principal) > 0;
+        if !would_overtake && self.batches.admits(account, 1) {
+            return true;
+        }
+        self.waiting.push_back((key, principal));
+        self.waiting_counts.add(principal, 1);
+        false
+    }
+
+    /// Returns the charge to keep while a batch of this many bytes is in flight.
+    #[inline]
+    pub fn charge_batch(&self, account: Account, bytes: usize) -> Option<Box<Charge>> {
+        (bytes >= BATCH_BYTES_MIN).then(|| Box::new(self.batches.charge(account, bytes)))
+    }
+
+    /// Returns the session that has waited longest, if there is room for its batch now.
+    #[inline]
+    pub fn pop_waiting(&mut self) -> Option<SessionKey> {
+        if self.waiting.is_empty() || self.batches.used() >= BATCHES_BYTES_MAX {
+            return None;
+        }
+        let (key, principal) = self.waiting.pop_front()?;
+        self.waiting_counts.remove(principal, 1);
+        self.next = Some(key);
+        Some(key)
+    }
+}
+
+/// Returns the number of changes that a request counts as, or `None` unless it is a join or leave that is passed
+/// on. `user_bytes` is the length of its user's id.
+#[inline]
+pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -> Option<u64> {
+    let (Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. }) = &request.message
+    else {
+        return None;
+    };
+    let group = group.as_str();
+    let is_join = matches!(request.message, Upstream::JoinGroup { .. });
+    let is_passed_on = rules.presence_rule(group).is_some()
+        || rules.watched_by(group).is_some()
+        || rules.has_presence_event(group, is_join);
+    let bytes = request.bytes + user_bytes;
+    is_passed_on.then_some(1 + (bytes / MEMBERSHIP_BYTES) as u64)
+}

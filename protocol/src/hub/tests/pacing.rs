@@ -1,0 +1,214 @@
+//! The rate for changes of membership, and the pool of batches in flight. Both only delay.
+
+use super::harness::*;
+use super::presence::presence_rules;
+use super::presence_events::event_rules;
+use crate::hub::{
+    Action, AppendId, BATCHES_BYTES_MAX, HubConfig, Input, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND,
+};
+use crate::log::{Audience, FailureCertainty, Rules, Selection};
+use crate::session::Request;
+use crate::wire::{Subprotocol, Upstream};
+
+/// Each change of the user that `costly_user` returns counts as this many.
+const COST: u64 = 100;
+const BURST: u64 = MEMBERSHIP_BURST / COST;
+const CHANGE_MS: u64 = (1_000 * COST).div_ceil(MEMBERSHIPS_PER_SECOND);
+
+fn costly_user(letter: &str) -> String {
+    letter.repeat(256 * (COST as usize - 1))
+}
+
+/// Returns a join for an even ack id, and a leave for an odd one.
+fn change(ack_id: u64, name: &str) -> Upstream {
+    if ack_id.is_multiple_of(2) {
+        return join(ack_id, name);
+    }
+    leave(ack_id, name)
+}
+
+/// Makes the changes of a whole burst. Each must be answered at once.
+fn use_burst(world: &mut World, client: &Client, name: &str) {
+    for ack_id in 0..BURST {
+        let answers = world.round_trip(client, change(ack_id, name));
+        assert_eq!(answers.first(), Some(&format!("ack {ack_id}")));
+    }
+}
+
+fn frames_after(world: &mut World, client: &Client, ms: u64) -> Vec<String> {
+    world.wait_ms(ms);
+    world.commit_all();
+    world.read_frames(client)
+}
+
+#[test]
+fn after_a_burst_changes_are_delayed_to_the_rate_in_order_and_never_refused() {
+    let mut world = World::with_rules(presence_rules(10));
+    let mallory = world.open_as("mallory", &costly_user("m"));
+    use_burst(&mut world, &mallory, "g");
+    let requests = (1_000..1_030).flat_map(|n| [change(n, "g"), publish(n + 1_000, "h", "a")]);
+    world.send(&mallory, requests);
+    assert_eq!(frames_after(&mut world, &mallory, CHANGE_MS - 1), NOTHING);
+    assert_eq!(
+        frames_after(&mut world, &mallory, 1),
+        ["ack 1000", "ack 2000"]
+    );
+    for n in 1_001..1_030 {
+        let expected = [format!("ack {n}"), format!("ack {}", n + 1_000)];
+        assert_eq!(frames_after(&mut world, &mallory, CHANGE_MS), expected);
+    }
+    world.wait_ms(BURST * CHANGE_MS);
+    let again = world.open_as("again", &costly_user("m"));
+    use_burst(&mut world, &again, "g");
+}
+
+#[test]
+fn only_changes_that_are_passed_on_have_a_rate() {
+    for (rules, name, is_delayed) in [
+        (presence_rules(10), "g", true),
+        (presence_rules(10), "g!", true),
+        (presence_rules(10), "unwatched", false),
+        (event_rules("g", true, true), "g", true),
+        (event_rules("g", true, true), "h", false),
+        (Rules::default(), "g", false),
+    ] {
+        let mut world = World::with_rules(rules);
+        let mallory = world.open_as("mallory", &costly_user("m"));
+        use_burst(&mut world, &mallory, name);
+        let answers = world.round_trip(&mallory, change(BURST, name));
+        assert_eq!(answers.is_empty(), is_delayed, "{name}");
+    }
+}
+
+#[test]
+fn the_rate_delays_neither_other_users_nor_the_application() {
+    let mut world = World::with_rules(presence_rules(10));
+    let mallory = world.open_as("mallory", &costly_user("m"));
+    use_burst(&mut world, &mallory, "g");
+    assert_eq!(world.round_trip(&mallory, join(BURST, "g")), NOTHING);
+    let bob = world.open_as("bob", &costly_user("b"));
+    use_burst(&mut world, &bob, "g");
+    let add = Action::Add {
+        selection: Selection::unfiltered(Audience::Connection(mallory.id.clone())),
+        groups: vec![group("g2")],
+        rewind: None,
+    };
+    world.execute(add).unwrap();
+    assert!(world.hub.has_session_in(&Audience::Group(group("g2"))));
+}
+
+#[test]
+fn the_sessions_of_a_user_share_the_rate_and_take_turns() {
+    let mut world = World::with_rules(presence_rules(10));
+    let clients = ["a", "b", "c"].map(|id| world.open_as(id, &costly_user("m")));
+    use_burst(&mut world, &clients[0], "g");
+    for client in &clients {
+        world.send(client, [join(1_000, "g"), leave(1_001, "g")]);
+    }
+    for ack in ["ack 1000", "ack 1001"] {
+        for client in &clients {
+            assert_eq!(frames_after(&mut world, client, CHANGE_MS), [ack]);
+            for other in &clients {
+                assert_eq!(world.read_frames(other), NOTHING);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_client_rejoins_10_000_watched_groups_without_waiting_for_the_rate() {
+    let config = HubConfig {
+        groups_per_session_max: 10_000,
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    world.configure(presence_rules(10));
+    let alice = world.open("alice");
+    world.send(&alice, (0..10_000).map(|n| join(n, &format!("g{n}"))));
+    let mut acks = 0;
+    for _ in 0..1_000 {
+        acks += frames_after(&mut world, &alice, 1).len();
+    }
+    assert_eq!((acks, world.hub.take_stats().throttled), (10_000, 0));
+}
+
+/// The number of large batches that fill the pool.
+const BATCHES_MAX: usize = 4;
+
+/// Sends a publish that counts as a large batch.
+fn send_large(world: &mut World, client: &Client, ack_id: u64) {
+    let bytes = BATCHES_BYTES_MAX / BATCHES_MAX;
+    let message = publish(ack_id, "g", "a");
+    client.attachment.outbox.lock().add_requests(1, bytes);
+    world.handle(Input::Requests {
+        session: client.attachment.session,
+        requests: vec![Request { message, bytes }],
+    });
+}
+
+/// Returns a world in which one user has a large batch in flight in each of the first `BATCHES_MAX` sessions, and
+/// one that waits in each of two more.
+fn flooded() -> (World, Vec<Client>) {
+    let mut world = World::new();
+    let clients = (0..BATCHES_MAX + 2).map(|n| world.open_as(&format!("m{n}"), "mallory"));
+    let clients: Vec<_> = clients.collect();
+    world.open_as("bob", "bob");
+    for client in &clients {
+        send_large(&mut world, client, 0);
+    }
+    (world, clients)
+}
+
+/// Returns the connection id of each batch in flight.
+fn in_flight(world: &World) -> Vec<&str> {
+    let mut ids = Vec::new();
+    for (append, records) in &world.appends {
+        if matches!(append, AppendId::Batch { .. }) {
+            ids.push(records[0].body.connection_id().unwrap().as_str());
+        }
+    }
+    ids
+}
+
+#[test]
+fn the_user_with_the_most_bytes_in_flight_waits_and_others_do_not() {
+    let (mut world, clients) = flooded();
+    let bob = world.try_resume("bob", Subprotocol::JsonReliable).unwrap();
+    send_large(&mut world, &bob, 1);
+    assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3", "bob"]);
+    world.commit_all();
+    for client in &clients {
+        assert_eq!(world.read_frames(client), ["ack 0"]);
+    }
+}
+
+#[test]
+fn busy_sessions_do_not_overtake_those_that_wait() {
+    let (mut world, clients) = flooded();
+    for client in &clients[..BATCHES_MAX] {
+        send_large(&mut world, client, 1);
+    }
+    let mut order = Vec::new();
+    while let Some(id) = in_flight(&world).first() {
+        order.push((*id).to_owned());
+        assert!(in_flight(&world).len() <= BATCHES_MAX);
+        world.store();
+        world.apply();
+    }
+    assert_eq!(order.join(" "), "m0 m1 m2 m3 m4 m5 m0 m1 m2 m3");
+}
+
+#[test]
+fn a_failed_batch_makes_room_and_a_session_that_ends_while_it_waits_blocks_nobody() {
+    let (mut world, clients) = flooded();
+    world.command(Action::Close {
+        selection: Selection::unfiltered(Audience::Connection(clients[4].id.clone())),
+        reason: String::new(),
+    });
+    world.appends.rotate_right(1);
+    world.store();
+    world.apply();
+    assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3"]);
+    world.fail(FailureCertainty::Definite);
+    assert_eq!(in_flight(&world), ["m1", "m2", "m3", "m5"]);
+}

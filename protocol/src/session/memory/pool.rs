@@ -1,0 +1,331 @@
+//! Pools: bounded resources that several parties share, such as memory, sessions or calls in flight (R9).
+//!
+//! Each entry of a pool is charged to the [`Account`] that caused it, until the entry is released. One account
+//! may fill the pool. A full pool refuses its largest holders, and serves the others from a reserve of half its
+//! capacity. The pool's user decides what a refusal means: an error, a wait, or the loss of an own entry.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use super::account::{Account, HubId, Principal};
+use super::ranking::Ranking;
+
+/// A holder is clearly smaller than another if it has less than this fraction of the other's amount, or if the
+/// difference exceeds this fraction of the capacity. So holders of about equal size get no reserve.
+const CLEAR_DIVISOR: usize = 16;
+
+/// A bounded resource, and the amount of it that each account holds. The unit is up to the pool's user.
+#[derive(Debug)]
+pub struct Pool {
+    capacity: usize,
+    /// Changes only while `holders` is locked.
+    used: AtomicUsize,
+    holders: Mutex<Holders>,
+}
+
+#[derive(Debug, Default)]
+struct Holders {
+    hubs: Ranking<(), HubId>,
+    accounts: Ranking<(), Account>,
+}
+
+impl Pool {
+    /// Creates an empty pool.
+    pub fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self {
+            capacity,
+            used: AtomicUsize::new(0),
+            holders: Mutex::default(),
+        })
+    }
+
+    /// Returns the amount at which the pool is full.
+    pub fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// Returns the amount that all accounts hold together.
+    #[inline]
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if `account` may take `amount` more.
+    #[inline]
+    pub fn admits(&self, account: Account, amount: usize) -> bool {
+        self.admits_within(self.capacity, account, amount)
+    }
+
+    /// Like `admits`, as if the pool had this `capacity`.
+    #[inline]
+    pub fn admits_within(&self, capacity: usize, account: Account, amount: usize) -> bool {
+        self.used().saturating_add(amount) <= capacity
+            || self.decide(&self.holders.lock(), capacity, account, amount)
+    }
+
+    /// Charges `amount` to `account`, if the pool admits that.
+    pub fn try_charge(self: &Arc<Self>, account: Account, amount: usize) -> Option<Charge> {
+        let mut charge = self.charge(account, 0);
+        charge.try_add(amount).then_some(charge)
+    }
+
+    /// Charges `amount` to `account` even if the pool is full, for something that can no longer be refused.
+    pub fn charge(self: &Arc<Self>, account: Account, amount: usize) -> Charge {
+        self.update(account, 0, amount);
+        Charge {
+            pool: Arc::clone(self),
+            account,
+            amount,
+        }
+    }
+
+    fn decide(&self, holders: &Holders, capacity: usize, account: Account, amount: usize) -> bool {
+        let used = self.used().saturating_add(amount);
+        if used <= capacity {
+            return true;
+        }
+        let hub_amount = holders.hubs.get((), account.hub).saturating_add(amount);
+        let own_amount = holders.accounts.get((), account).saturating_add(amount);
+        let largest_hub = holders.hubs.largest(()).map_or(0, |(_, sum)| sum);
+        let Some((other, other_amount)) = holders.accounts.largest(()) else {
+            return false;
+        };
+        // A hub of many small principals can't point to a principal elsewhere that has less than half as much.
+        let is_other_to_blame = other.hub == account.hub || other_amount > hub_amount / 2;
+        let largest = if is_clearly_smaller(hub_amount, largest_hub, capacity) {
+            largest_hub
+        } else if is_other_to_blame && is_clearly_smaller(own_amount, other_amount, capacity) {
+            other_amount
+        } else {
+            return false;
+        };
+        // The largest holder may have passed the capacity with what was in flight when the pool filled up, or
+        // as a hub whose smaller principals were served. That must not use up the reserve.
+        let used = used - largest.saturating_sub(capacity);
+        // Each holder leaves a part of the reserve to those that are smaller still.
+        let left_to_others = own_amount / 4 + hub_amount.min(capacity) / CLEAR_DIVISOR;
+        used + left_to_others <= capacity + capacity / 2
+    }
+
+    pub(super) fn update(&self, account: Account, from: usize, to: usize) {
+        if from != to {
+            self.update_locked(&mut self.holders.lock(), account, from, to);
+        }
+    }
+
+    fn update_locked(&self, holders: &mut Holders, account: Account, from: usize, to: usize) {
+        holders.hubs.update((), account.hub, from, to);
+        holders.accounts.update((), account, from, to);
+        self.used
+            .fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
+    }
+}
+
+fn is_clearly_smaller(amount: usize, other: usize, capacity: usize) -> bool {
+    amount.saturating_mul(CLEAR_DIVISOR) < other
+        || amount.saturating_add(capacity / CLEAR_DIVISOR) < other
+}
+
+/// An amount of a pool that one account holds until this is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    pool: Arc<Pool>,
+    account: Account,
+    amount: usize,
+}
+
+impl Charge {
+    /// Returns the account that pays.
+    pub fn account(&self) -> Account {
+        self.account
+    }
+
+    /// Returns the charged amount.
+    #[inline]
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Replaces the amount, even if the pool is full.
+    #[inline]
+    pub fn set(&mut self, amount: usize) {
+        self.pool.update(self.account, self.amount, amount);
+        self.amount = amount;
+    }
+
+    /// Adds to the amount. Returns false, and changes nothing, unless the pool admits that.
+    #[must_use]
+    pub fn try_add(&mut self, amount: usize) -> bool {
+        let pool = &self.pool;
+        let mut holders = pool.holders.lock();
+        if !pool.decide(&holders, pool.capacity, self.account, amount) {
+            return false;
+        }
+        pool.update_locked(&mut holders, self.account, 0, amount);
+        self.amount += amount;
+        true
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// The amounts that the principals of one hub hold in a table whose entries have no [`Charge`] of their own.
+/// Once attached to a pool, they are charged to it until this is dropped.
+#[derive(Debug, Default)]
+pub struct Holdings {
+    amounts: Ranking<(), Principal>,
+    pool: Option<(Arc<Pool>, HubId)>,
+}
+
+impl Holdings {
+    /// Charges the present and future amounts to their principals' accounts in `hub`. Call it only once.
+    pub fn attach(&mut self, pool: &Arc<Pool>, hub: HubId) {
+        for (&principal, amount) in self.amounts.iter() {
+            pool.update(Account { hub, principal }, 0, amount);
+        }
+        self.pool = Some((Arc::clone(pool), hub));
+    }
+
+    /// Adds to the amount that `principal` holds.
+    pub fn add(&mut self, principal: Principal, amount: usize) {
+        self.update(principal, 0, amount);
+    }
+
+    /// Subtracts from the amount that `principal` holds.
+    pub fn remove(&mut self, principal: Principal, amount: usize) {
+        self.update(principal, amount, 0);
+    }
+
+    /// Returns the amount that `principal` holds.
+    pub fn get(&self, principal: Principal) -> usize {
+        self.amounts.get((), principal)
+    }
+
+    /// Returns the principal that holds the most, and its amount.
+    pub fn largest(&self) -> Option<(Principal, usize)> {
+        self.amounts.largest(())
+    }
+
+    fn update(&mut self, principal: Principal, from: usize, to: usize) {
+        self.amounts.update((), principal, from, to);
+        if let Some((ref pool, hub)) = self.pool {
+            pool.update(Account { hub, principal }, from, to);
+        }
+    }
+}
+
+impl Drop for Holdings {
+    fn drop(&mut self) {
+        let Some((pool, hub)) = self.pool.take() else {
+            return;
+        };
+        for (&principal, amount) in self.amounts.iter() {
+            pool.update(Account { hub, principal }, amount, 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn account(hub: u64, principal: u64) -> Account {
+        Account {
+            hub: HubId(hub),
+            principal: Principal(principal),
+        }
+    }
+
+    /// Charges one unit to each account in turn, until one is refused.
+    fn fill(pool: &Arc<Pool>, accounts: impl Iterator<Item = Account>) -> Vec<Charge> {
+        accounts
+            .map_while(|account| pool.try_charge(account, 1))
+            .collect()
+    }
+
+    fn one(hub: u64, principal: u64) -> impl Iterator<Item = Account> {
+        std::iter::repeat(account(hub, principal))
+    }
+
+    fn invented(hub: u64) -> impl Iterator<Item = Account> {
+        (100..).map(move |principal| account(hub, principal))
+    }
+
+    #[test]
+    fn one_principal_may_fill_a_pool_and_is_then_the_only_one_refused() {
+        let pool = Pool::new(200);
+        let held = fill(&pool, one(1, 1));
+        assert_eq!(held.len(), 200);
+        assert!(pool.admits(account(1, 2), 50) && pool.admits(account(2, 1), 50));
+        drop(held);
+        assert_eq!(pool.used(), 0);
+        assert_eq!(format!("{pool:?}"), format!("{:?}", Pool::new(200)));
+    }
+
+    #[test]
+    fn equal_principals_get_exactly_the_capacity_and_other_hubs_the_reserve() {
+        for capacity in [2, 50, 200] {
+            let pool = Pool::new(capacity);
+            let held = fill(&pool, invented(1));
+            assert_eq!(held.len(), capacity);
+            assert!(pool.admits(account(2, 100), 1));
+        }
+    }
+
+    #[test]
+    fn a_large_holder_is_served_beside_a_larger_one() {
+        let pool = Pool::new(1_000);
+        let _application = pool.charge(account(1, 1), 400);
+        let _flood = fill(&pool, one(1, 2));
+        assert!(pool.admits(account(1, 1), 50));
+    }
+
+    #[test]
+    fn a_hub_of_small_principals_is_served_beside_one_principal_with_as_much() {
+        let pool = Pool::new(200);
+        let _users = fill(&pool, invented(1).take(100));
+        let flood = fill(&pool, one(2, 1));
+        assert_eq!(flood.len(), 100);
+        assert!(pool.admits(account(1, 1), 1));
+    }
+
+    #[test]
+    fn a_second_flood_leaves_room_and_the_reserve_is_the_limit() {
+        let pool = Pool::new(10_000);
+        let mut held = fill(&pool, one(1, 1));
+        held.extend(fill(&pool, invented(2)));
+        assert!(pool.admits(account(3, 1), 100));
+        for hub in 3..100 {
+            held.extend(fill(&pool, one(hub, 1)));
+        }
+        assert_eq!(pool.used(), 15_000);
+    }
+
+    #[test]
+    fn a_holder_that_has_overshot_does_not_use_up_the_reserve() {
+        let pool = Pool::new(1_000);
+        let _flood = pool.charge(account(1, 1), 9_000);
+        assert!(pool.admits(account(1, 2), 100) && pool.admits(account(2, 2), 100));
+        assert!(!pool.admits(account(1, 1), 1));
+    }
+
+    #[test]
+    fn holdings_are_charged_from_their_attachment_until_they_are_dropped() {
+        let pool = Pool::new(100);
+        let mut holdings = Holdings::default();
+        holdings.add(Principal(1), 90);
+        holdings.attach(&pool, HubId(1));
+        holdings.add(Principal(2), 30);
+        holdings.remove(Principal(1), 10);
+        assert_eq!(holdings.largest(), Some((Principal(1), 80)));
+        assert!(!pool.admits(account(1, 1), 1) && pool.admits(account(1, 2), 1));
+        drop(holdings);
+        assert_eq!(pool.used(), 0);
+    }
+}
