@@ -4,7 +4,7 @@
  * npm installs a path as a link, without the dependencies of its target. So `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
-import { copyFileSync, rmSync } from "node:fs";
+import { copyFileSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
@@ -27,6 +27,9 @@ await build({
   platform: "node",
   plugins: [{ name: "ws", setup: (plugin) => plugin.onResolve({ filter: /^ws$/ }, () => ({ path: "./ws.js", external: true })) }],
 });
+// esbuild keeps the doc comments of class members, which the types have too.
+const nodeBuild = path.join(out, "node.js");
+writeFileSync(nodeBuild, readFileSync(nodeBuild, "utf8").replace(/^ *\/\*\*.*?\*\/\n/gms, ""));
 // Only this file is fully minified, so that stack traces of the client can be read.
 await build({
   ...common,

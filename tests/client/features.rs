@@ -74,7 +74,7 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
         Some(ErrorName::PayloadMismatch)
     );
     let forwarded = Content::text("grüß")
-        .metadata("Message-Id", "m-1")
+        .metadata("Oncewire-Message-Id", "m-1")
         .id("m-2");
     assert!(
         !with_timeout(other.publish("g", forwarded))
@@ -93,6 +93,7 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
         (" ", Content::text("blank group")),
         ("g", Content::text("x").metadata("a b", "")),
         ("g", Content::text("x").ttl_seconds(301)),
+        ("g", Content::text("x").id("")),
         ("g", Value::Null.into()),
     ] {
         assert!(matches!(

@@ -18,6 +18,7 @@ scenarios!(
     a_worker_subscribes_again_after_a_resume_and_in_a_new_session,
     a_worker_is_told_that_its_subscription_was_deleted,
     a_fenced_worker_is_told,
+    a_worker_that_never_reads_messages_lives,
     slow_consumer,
     a_restarted_worker_hands_its_jobs_back,
     killed_workers_publish_one_output_for_each_job,
@@ -310,6 +311,30 @@ async fn slow_consumer(hub: &mut Hub) {
 }
 
 /// The job uses up an attempt, so that one which crashes its worker is dead-lettered in the end.
+async fn a_worker_that_never_reads_messages_lives(hub: &mut Hub) {
+    create(hub, json!({})).await;
+    // There is room for three messages.
+    let builder = hub.builder().backlog_bytes_max(3 * 1024);
+    let worker = with_timeout(builder.connect()).await.unwrap();
+    with_timeout(worker.join("news")).await.unwrap();
+    let mut jobs = with_timeout(worker.subscribe("jobs", 1)).await.unwrap();
+    hub.publish("news", numbers(0..5)).await;
+    hub.publish("in", ["job"]).await;
+    let job = with_timeout(jobs.next()).await.unwrap();
+    with_timeout(job.complete()).await.unwrap();
+    with_timeout(async {
+        while hub.rest("GET", "audit", "").await["waiting"] != 0 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+
+    let first = with_timeout(worker.next_message()).await;
+    assert!(matches!(first, Err(Error::MessagesDropped)), "{first:?}");
+    hub.publish("news", ["end"]).await;
+    assert_eq!(texts_until_end(&worker).await, numbers(0..3));
+}
+
 async fn a_restarted_worker_hands_its_jobs_back(hub: &mut Hub) {
     create(hub, json!({})).await;
     hub.publish("in", ["fatal"]).await;

@@ -128,7 +128,6 @@ impl Hub {
 
         let settings = format!(
             "[hubs.chat]
-            message_id_metadata = 'message-id'
             retry_guard_seconds = 60
             history = [{{ groups = 'kept.*' }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]

@@ -8,6 +8,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::client::Client;
+use crate::command::Reading;
 use crate::driver::{Driver, EventCallback, FrameCallback, Setup, Snapshot, StoreWriter};
 use crate::error::Error;
 use crate::event::{Direction, Event};
@@ -121,8 +122,8 @@ impl Builder {
         self
     }
 
-    /// Sets the metadata key under which message ids are sent and read. It must equal the hub's setting
-    /// `message_id_metadata` on the gateway. The default is `message-id`.
+    /// Sets the metadata key under which message ids are sent and read. The default is
+    /// `oncewire-message-id`. Any other must be the hub's setting `message_id_metadata` on the gateway.
     pub fn message_id_key(mut self, key: impl Into<String>) -> Self {
         self.settings.message_id_key = key.into();
         self
@@ -238,6 +239,10 @@ impl Builder {
         let (ready, is_resumed) = oneshot::channel();
         let stop_reason = Arc::new(OnceLock::new());
         let handle = Handle::new(settings.clone(), command_sender, Arc::clone(&stop_reason));
+        let reading = Arc::new(Reading {
+            has_reader: (settings.acknowledge == Acknowledge::Processed).into(),
+            has_dropped: snapshot.has_passed_messages.into(),
+        });
         let restored_state = snapshot.state.clone();
         let dialer = Dialer::new(self.get_url, self.tls, settings.protocol);
         let setup = Setup {
@@ -246,6 +251,7 @@ impl Builder {
             store,
             commands,
             messages,
+            reading: Arc::clone(&reading),
             stop_reason,
             ready,
             on_event: self.on_event,
@@ -262,6 +268,7 @@ impl Builder {
         Ok(Client {
             handle: Arc::new(handle),
             inbox: Arc::new(Mutex::new(inbox)),
+            reading,
             is_resumed,
             restored_state,
         })

@@ -1,6 +1,7 @@
 //! The client's main type.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::Stream;
@@ -9,7 +10,7 @@ use oncewire_protocol::wire::{
 };
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::command::{Ack, AckIdSource, Command, Received, UnreadBytes};
+use crate::command::{Ack, AckIdSource, Command, Reading, Received, UnreadBytes};
 use crate::content::{Content, group_name};
 use crate::error::Error;
 use crate::handle::{DropNotifier, Handle, PendingAck, UNASSIGNED};
@@ -38,6 +39,7 @@ pub struct Client {
     pub(crate) handle: Arc<Handle>,
     /// The messages that the driver has handed over and the application has not taken yet.
     pub(crate) inbox: Arc<Mutex<mpsc::UnboundedReceiver<(Received, UnreadBytes)>>>,
+    pub(crate) reading: Arc<Reading>,
     pub(crate) is_resumed: bool,
     pub(crate) restored_state: Option<Bytes>,
 }
@@ -284,10 +286,19 @@ impl Client {
 
     /// Waits for the next message. Each message goes to one caller. Cancel safe.
     ///
+    /// With [`Acknowledge::Received`], a client that has subscribed or watches a group need not read messages.
+    /// It keeps up to [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max) for a first read.
+    ///
     /// # Errors
+    /// Fails once with [`Error::MessagesDropped`] if there were more, or an earlier process ended with them.
+    ///
     /// Fails with the reason why the client has stopped. If the client has stopped because of a failure, the
     /// messages that it had already received are returned before the error.
     pub async fn next_message(&self) -> Result<Message, Error> {
+        self.reading.has_reader.store(true, Ordering::Relaxed);
+        if self.reading.has_dropped.swap(false, Ordering::Relaxed) {
+            return Err(Error::MessagesDropped);
+        }
         let entry = self.inbox.lock().await.recv().await;
         if matches!(self.handle.stop_reason(), Some(Error::Closed)) {
             return Err(Error::Closed);

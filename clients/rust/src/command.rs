@@ -1,7 +1,7 @@
 //! The messages between the application's side of the client and the driver.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{
@@ -138,6 +138,15 @@ impl Received {
     pub fn backlog_bytes(&self) -> usize {
         self.frame.len() + 1024
     }
+}
+
+/// What the driver and `Client::next_message` tell each other about the reading of messages.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    /// True once the application has asked for a message, or if it acknowledges messages itself.
+    pub has_reader: AtomicBool,
+    /// True if the next read must report that messages are gone.
+    pub has_dropped: AtomicBool,
 }
 
 /// A guard that adds a message's size to the total of unread messages, and subtracts it on drop.

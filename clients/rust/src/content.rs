@@ -50,9 +50,8 @@ impl Content {
 
     /// Sets the message id, or the id of an invocation.
     ///
-    /// If message ids are enabled for the hub (the gateway's setting `message_id_metadata`), it publishes
-    /// only one message with a given id, whichever session sends it. The hub does not check the ids in
-    /// transactions and events.
+    /// The hub publishes each id of this producer or user once, whichever session sends it. A transaction
+    /// takes effect without its messages with known ids. Ids in events are not checked.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
@@ -102,6 +101,10 @@ impl Content {
         }
         let mut entries = self.metadata;
         if let Some(id) = self.id {
+            if id.is_empty() {
+                // The gateway would take it for no id, and publish every retry.
+                return Err(Error::invalid("id", "it is empty"));
+            }
             // Metadata that was copied from a received message may already have an id, under the same key in
             // different letter case. Remove it, or the gateway could use it instead of the new id.
             entries.retain(|(key, _)| !key.eq_ignore_ascii_case(id_key));

@@ -49,6 +49,10 @@ pub enum Error {
     /// The session has ended, or could not be resumed in time. Holds a human-readable reason.
     #[error("the session is lost: {0}")]
     SessionLost(String),
+    /// Messages are gone that arrived before the application first read any. The next call of
+    /// [`Client::next_message`](crate::Client::next_message) continues with those that are left.
+    #[error("messages were dropped, because nobody was reading them")]
+    MessagesDropped,
     /// No session could be opened.
     #[error(transparent)]
     Connect(Arc<ConnectError>),

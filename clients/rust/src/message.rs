@@ -67,7 +67,8 @@ impl Message {
         &self.received.message.metadata
     }
 
-    /// Returns the message id that the publisher put in the metadata, if any.
+    /// Returns the message id that the publisher put in the metadata, if any. Other publishers may use the
+    /// same id.
     pub fn id(&self) -> Option<&str> {
         self.metadata()
             .get_ignoring_case(&self.handle.settings.message_id_key)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use oncewire_protocol::client::{ClientSettings, ProbeSettings};
+use oncewire_protocol::log::MESSAGE_ID_KEY;
 use oncewire_protocol::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
 use oncewire_protocol::wire::{FrameKind, Subprotocol};
 
@@ -73,7 +74,7 @@ impl Default for Settings {
             max_outstanding: 100,
             message_bytes_max: WEBSOCKET_MESSAGE_BYTES_MAX,
             backlog_bytes_max: 32 * 1024 * 1024,
-            message_id_key: "message-id".to_owned(),
+            message_id_key: MESSAGE_ID_KEY.to_owned(),
             response_timeout: Duration::from_secs(5),
             reconnect_timeout: None,
             retries_max: u32::MAX,

@@ -13,6 +13,7 @@ import { OUTSTANDING_MAX, type Request, Requests, STATE_KEY, streamIdOf, type Su
 import { memoryStore } from "./store.js";
 import { Streams, type StreamWriter } from "./streams.js";
 import { type AbandonOptions, type Job, type Lease, type SubscribeOptions, type Subscription, Subscriptions } from "./subscriptions.js";
+import { check } from "./validation.js";
 
 const SESSION_KEY = "session";
 
@@ -191,6 +192,9 @@ export class OncewireClient {
   /**
    * The messages, each once and in order, until the client stops. Several iterations share them. A call of `next()` takes a
    * message even if nobody waits for it any more, unless `return()` has ended the iteration.
+   *
+   * A client that has called `subscribe` or `watch` need not read messages. It keeps up to 30,000 or 32 MiB for a first read. If it
+   * has dropped some, or the previous client has stopped with them, that read throws a `MessagesDroppedError`.
    */
   messages(): AsyncGenerator<Message, void> {
     return cancellable((signal) => this.#messages(signal));
@@ -226,7 +230,7 @@ export class OncewireClient {
       frame.settle.push(lease.settlement(outcome, options));
     };
     const building = build({
-      publish: (group, data, options = {}) => void frame.messages.push(publish(group, data, options)),
+      publish: (group, data, options = {}) => void frame.messages.push(this.#message(group, data, options)),
       processed(input) {
         if (message) throw new TypeError("a transaction has at most one input");
         message = input;
@@ -271,6 +275,7 @@ export class OncewireClient {
    */
   async watch(group: string, onChange?: (presence: Presence) => void, { suffix = "!presence" } = {}): Promise<Presence> {
     this.#checkRunning();
+    this.#allowUnread();
     // A session that turns out to be lost during `start` forgets its groups.
     await this.#started.promise;
     return this.#watchers.watch(group + suffix, (presence) => this.#call(() => onChange?.(presence)));
@@ -279,7 +284,13 @@ export class OncewireClient {
   /** Becomes a worker of a durable subscription. Each job's lease is renewed until the job is settled. */
   subscribe(name: string, options: SubscribeOptions = {}): Subscription {
     this.#checkRunning();
+    this.#allowUnread();
     return this.#subscriptions.subscribe(name, options);
+  }
+
+  /** An application that acknowledges messages itself has declared that it reads them. */
+  #allowUnread(): void {
+    if (this.#settings.acknowledge === "received") this.#inbox.allowUnread();
   }
 
   async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
@@ -308,13 +319,18 @@ export class OncewireClient {
     if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
   }
 
-  #publishFrame(group: string, data: Payload, { id, ...options }: Api.PublishOptions): Upstream {
+  #publishFrame(group: string, data: Payload, options: Api.PublishOptions): Upstream {
+    return { type: "sendToGroup", ...this.#message(group, data, options) };
+  }
+
+  #message(group: string, data: Payload, { id, ...options }: Api.PublishOptions): Publish {
     if (id !== undefined) {
+      check(id !== "", "a message id must not be empty");
       // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
       const others = Object.entries(options.metadata ?? {}).filter(([key]) => !this.#isIdKey(key));
       options.metadata = Object.fromEntries([...others, [this.#settings.messageIdKey, id]]);
     }
-    return { type: "sendToGroup", ...publish(group, data, options) };
+    return publish(group, data, options);
   }
 
   #isIdKey(key: string): boolean {
@@ -330,8 +346,8 @@ export class OncewireClient {
     this.#session = stored.get<Session>(SESSION_KEY);
     if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
     this.#watchers.restore(stored);
-    const streams = this.#streams.restore(stored);
     const requests = this.#requests.restore(stored, this.#session !== undefined);
+    const streams = this.#streams.restore(stored, requests);
     this.#groups.restore(stored, requests);
     this.#subscriptions.restore(stored);
     if (stored.get(ORPHANS_KEY)) {
@@ -449,6 +465,7 @@ export class OncewireClient {
       const { revision, stream } = frame;
       this.#inbox.push(frame, bytes, { ...this.#envelope(frame), revision, stream, position: this.#groups.positionOf(frame) });
     }
+    this.#inbox.passUnread();
   }
 
   /** Each call with this id gets a response of its own. A mismatch is answered at once, so it belongs to a later call. */
@@ -466,6 +483,7 @@ export class OncewireClient {
       if (frame.type === "transaction" && frame.sequenceId !== undefined) this.#inbox.onCommitted(frame.sequenceId);
     }
     this.#groups.onOutcome(request, response);
+    this.#streams.onOutcome(request, response);
   }
 
   #onConnected({ connectionId, reconnectionToken, userId, position, rewound, complete }: ConnectedFrame): void {
@@ -589,7 +607,7 @@ function withDefaults(options: Api.ClientOptions): Settings {
     acknowledge = "received",
     maxOutstanding = 100,
     protocol = "json",
-    messageIdKey = "message-id",
+    messageIdKey = "oncewire-message-id",
     messageBytesMax = 1024 * 1024,
     responseTimeoutMs = 5_000,
   } = options;

@@ -36,6 +36,15 @@ export class ClosedError extends Error {
   override readonly name = "ClosedError";
 }
 
+/** Messages are gone that arrived before the application first read any. A new call of `messages()` continues after them. */
+export class MessagesDroppedError extends Error {
+  override readonly name = "MessagesDroppedError";
+
+  constructor() {
+    super("messages were dropped, because nobody was reading them");
+  }
+}
+
 /** The gateway refused the URL that `getUrl` returned. Browsers hide the status, so this occurs only in Node.js. */
 export class HandshakeError extends Error {
   override readonly name = "HandshakeError";

@@ -3,7 +3,7 @@
  * acknowledges, the highest sequence id up to which everything is processed.
  */
 import { type Deferred, deferred, ignore, Queue } from "./async.js";
-import { ClosedError } from "./errors.js";
+import { ClosedError, MessagesDroppedError } from "./errors.js";
 import type { Metadata, MessageFrame, StreamPosition } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { copyJson, type Payload } from "./payload.js";
@@ -13,12 +13,17 @@ import { STATE_KEY } from "./requests.js";
 const OUTBOX_MESSAGES_MAX = 30_000;
 const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 
+/** The share of an outbox that may wait behind an unread message, for an application that is about to start reading. */
+const UNREAD_SHARE_MAX = 1 / 32;
+
 /** Messages that are processed within this time share a sequence ack. */
 const ACK_DELAY_MS = 25;
 
 const WATERMARK_KEY = "watermark";
-/** It is set while messages of a lost session are unprocessed. They exist only in this process. */
+/** It is set while there are orphans: unprocessed messages that the gateway no longer has, and that exist only in this process. */
 export const ORPHANS_KEY = "orphans";
+/** It is set while messages that were acknowledged unread have been neither read nor reported as dropped. */
+const PASSED_KEY = "passed";
 
 /** What messages and jobs have in common. */
 export interface Envelope {
@@ -26,7 +31,7 @@ export interface Envelope {
   readonly group?: string;
   readonly data: Payload;
   readonly metadata: Metadata;
-  /** The publisher's message id, from the metadata. */
+  /** The publisher's message id, from the metadata. Other publishers may use the same id. */
   readonly id?: string;
   /** The publisher's user. The protobuf subprotocol does not carry it. */
   readonly fromUserId?: string;
@@ -60,6 +65,7 @@ export interface Entry {
   readonly sequenceId: number;
   readonly bytes: number;
   isProcessed: boolean;
+  isOrphan?: boolean;
   /** True while a transaction that will acknowledge this message is open. */
   isInTransaction?: boolean;
   state?: unknown;
@@ -90,8 +96,12 @@ export class Inbox {
   #ids = { received: 0, processed: 0, stored: 0 };
   /** The messages that are unread or in the window. */
   readonly #backlog: Backlog = { messages: 0, bytes: 0 };
-  /** The number of unprocessed messages of lost sessions. */
+  /** The number of unprocessed messages that have left the window. */
   #orphans = 0;
+  #allowsUnread = false;
+  #hasReader = false;
+  /** True if the next read must report that messages are gone. */
+  #hasDropped = false;
   #hasWarned = false;
   #ackTimer: ReturnType<typeof setTimeout> | undefined;
   #hold: Promise<unknown> | undefined;
@@ -118,6 +128,7 @@ export class Inbox {
     const id = Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)), sequenceIdOf(watermark));
     this.#connectionId = connectionId;
     this.#ids = { received: id, processed: id, stored: id };
+    this.#hasDropped = stored.get(PASSED_KEY) === true;
   }
 
   /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
@@ -127,6 +138,7 @@ export class Inbox {
 
   onSession(connectionId: string): void {
     this.#connectionId = connectionId;
+    this.#journal.set(PASSED_KEY, undefined);
   }
 
   /**
@@ -134,18 +146,24 @@ export class Inbox {
    * session after session can't exhaust the memory. Returns the number dropped.
    */
   onSessionLost(): number {
-    for (const entry of this.#window.splice(0)) {
-      entry.turn?.resolve();
-      if (entry.isProcessed) this.#count(entry, -1);
-      else this.#orphans++;
-    }
-    if (this.#orphans > 0) this.#journal.set(ORPHANS_KEY, true);
+    this.#orphanWindow();
     this.#connectionId = "";
     this.#ids = { received: 0, processed: 0, stored: 0 };
-    if (!this.#isAbove(1)) return 0;
-    const dropped = this.#unread.clear();
-    for (const message of dropped) void this.#markProcessed(this.#entries.get(message)!, undefined);
-    return dropped.length;
+    return this.#dropIfFull();
+  }
+
+  /** Notes that the application has another use for the session, and so may never read a message. */
+  allowUnread(): void {
+    this.#allowsUnread = true;
+  }
+
+  /** Acknowledges the messages of an application that has never read one, before they fill the outbox. They stay in memory. */
+  passUnread(): void {
+    if (!this.#allowsUnread || this.#hasReader || this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
+    this.#orphanWindow();
+    if (this.#dropIfFull() > 0) this.#hasDropped = true;
+    this.#journal.set(PASSED_KEY, true);
+    void this.#advance(this.#ids.received);
   }
 
   isRedelivery({ sequenceId }: MessageFrame): boolean {
@@ -169,8 +187,14 @@ export class Inbox {
     void this.#markProcessed(this.#track(frame, bytes), undefined);
   }
 
-  /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. */
+  /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. Throws once if messages were dropped. */
   async take(signal: AbortSignal): Promise<Message | undefined> {
+    this.#hasReader = true;
+    if (this.#hasDropped) {
+      this.#hasDropped = false;
+      this.#journal.set(PASSED_KEY, undefined);
+      throw new MessagesDroppedError();
+    }
     for (;;) {
       const message = await this.#unread.take(signal);
       if (message) await this.#hold;
@@ -197,9 +221,9 @@ export class Inbox {
     return (entry.turn ??= deferred()).promise;
   }
 
-  /** Returns false if the entry's session was lost. */
+  /** Returns false if the entry's session was lost, or it was acknowledged unread. */
   isCurrent(entry: Entry): boolean {
-    return entry.connectionId === this.#connectionId;
+    return entry.connectionId === this.#connectionId && !entry.isOrphan;
   }
 
   /** Records that a transaction has acknowledged this sequence id, whose message need not have arrived in this process. */
@@ -218,6 +242,23 @@ export class Inbox {
     for (const entry of this.#window) entry.turn?.resolve();
     this.#unread.clear();
     this.#unread.end();
+  }
+
+  #orphanWindow(): void {
+    for (const entry of this.#window.splice(0)) {
+      entry.turn?.resolve();
+      entry.isOrphan = true;
+      if (entry.isProcessed) this.#count(entry, -1);
+      else this.#orphans++;
+    }
+    if (this.#orphans > 0) this.#journal.set(ORPHANS_KEY, true);
+  }
+
+  #dropIfFull(): number {
+    if (!this.#isAbove(1)) return 0;
+    const dropped = this.#unread.clear();
+    for (const message of dropped) void this.#markProcessed(this.#entries.get(message)!, undefined);
+    return dropped.length;
   }
 
   #track({ sequenceId }: MessageFrame, bytes: number): Entry {
@@ -241,7 +282,7 @@ export class Inbox {
     entry.isProcessed = true;
     entry.state = state;
     if (this.isCurrent(entry)) return this.#advance(0);
-    if (--this.#orphans === 0) this.#journal.set(ORPHANS_KEY, undefined);
+    if (--this.#orphans === 0) for (const key of [ORPHANS_KEY, PASSED_KEY]) this.#journal.set(key, undefined);
     this.#release(entry);
     return this.#journal.flush();
   }

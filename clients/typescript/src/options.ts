@@ -26,7 +26,7 @@ export interface ClientOptions {
   maxOutstanding?: number;
   /** The encoding on the wire. A resumed session keeps the one with which it began. Default: `json`. */
   protocol?: "json" | "protobuf";
-  /** The metadata key for message ids. It must equal the hub's `message_id_metadata`. Default: `message-id`. */
+  /** The metadata key for message ids. Default: `oncewire-message-id`. Any other must be the hub's `message_id_metadata`. */
   messageIdKey?: string;
   /** The gateway's `message_bytes_max`. The client refuses a larger request, which would end the session. Default: 1 MiB. */
   messageBytesMax?: number;
@@ -51,7 +51,7 @@ export interface MessageOptions {
 }
 
 export interface PublishOptions extends MessageOptions, StateOption {
-  /** A message id. A hub with the rule `message_id_metadata` publishes each id once, whichever session sends it. */
+  /** A message id. The hub publishes each id of this producer or user once, whichever session sends it. */
   id?: string;
 }
 
@@ -97,7 +97,8 @@ export interface InvokeResult {
 
 /** Collects the parts of a transaction: up to 100 messages, 100 jobs and one input. */
 export interface Transaction {
-  publish(group: string, data: Payload, options?: MessageOptions): void;
+  /** A message with a known `id` is left out, and the rest takes effect. */
+  publish(group: string, data: Payload, options?: Omit<PublishOptions, "state">): void;
   /**
    * Acknowledges the message with the transaction, which is sent once all earlier messages are processed. If it fails, the
    * transactions of later messages wait until you have tried it again or called `message.processed()`.

@@ -163,7 +163,9 @@ export class Requests {
     if (!request) return;
     const name = response.error?.name;
     // For an event, `InternalServerError` is the failure of the application's own handler, which has been retried already.
-    if (name === "TooManyRequests" || (name === "InternalServerError" && request.frame.type !== "event")) {
+    const isTemporary = name === "TooManyRequests" || (name === "InternalServerError" && request.frame.type !== "event");
+    // The refusal of a stream's start comes with its `streamClosed`.
+    if (isTemporary && startedStreamOf(request.frame) === undefined) {
       if (name === "TooManyRequests") request.copies--;
       return this.retry(request);
     }
@@ -195,6 +197,7 @@ export class Requests {
       request.result.resolve(response);
     }
     this.#owner.onOutcome(request, response);
+    if (startedStreamOf(request.frame) !== undefined) this.#sendReady();
     this.#admitWaiting();
   }
 
@@ -275,7 +278,7 @@ export class Requests {
     const input = frame.type === "transaction" ? frame.sequenceId : undefined;
     request.id = this.#nextId++;
     request.phase = "storing";
-    if (frame.type !== "invoke" && streamIdOf(frame) === undefined) frame.ackId = input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
+    if (frame.type !== "invoke" && !("streamId" in frame)) frame.ackId = input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
     if (request.state !== undefined && input === undefined) {
       this.#journal.set(STATE_KEY, request.state);
       request.state = undefined;
@@ -315,10 +318,16 @@ export class Requests {
     this.#used.bytes += sign * bytes;
   }
 
-  /** The gateway keeps a refused publish's place only for a few seconds, so later ones must not rely on that. */
+  /**
+   * The gateway keeps a refused publish's place only for a few seconds, so later ones must not rely on that. A stream's parts and
+   * end wait for the ack of its start, because their responses could not be told from those of an earlier stream with that id.
+   */
   #sendReady(): void {
     let isBehindRefusal = false;
+    const starting = new Set<string | undefined>();
     for (const request of [...this.#outstanding]) {
+      if ("streamId" in request.frame && starting.has(request.frame.streamId)) continue;
+      starting.add(startedStreamOf(request.frame));
       const isOrdered = !request.isUrgent && (request.frame.type === "sendToGroup" || request.frame.type === "transaction");
       isBehindRefusal ||= isOrdered && request.phase === "refused";
       if (this.#isAttached && request.phase === "ready" && !(isOrdered && isBehindRefusal)) this.#send(request);
@@ -334,6 +343,10 @@ export class Requests {
 
 /** Returns the id of the stream that a frame starts, continues or ends. */
 export function streamIdOf(frame: Upstream): string | undefined {
-  if (frame.type === "sendToGroup") return frame.stream?.streamId;
-  return "streamId" in frame ? frame.streamId : undefined;
+  return "streamId" in frame ? frame.streamId : startedStreamOf(frame);
+}
+
+/** Returns the id of the stream that a frame starts. */
+export function startedStreamOf(frame: Upstream): string | undefined {
+  return frame.type === "sendToGroup" ? frame.stream?.streamId : undefined;
 }

@@ -1,10 +1,10 @@
 /** Publishing streams. A stream's start, parts and end are requests, so they are stored and resent like any other. */
 import { type Deferred, deferred, ignore, optional } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
-import type { StreamFrame, Upstream } from "./frames.js";
+import type { Response, StreamFrame, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload, toContent } from "./payload.js";
-import { type Requests, streamIdOf } from "./requests.js";
+import { type Request, type Requests, startedStreamOf, streamIdOf } from "./requests.js";
 
 const KEY_PREFIX = "stream/";
 
@@ -37,6 +37,8 @@ export class Streams {
   readonly #requests: Requests;
   readonly #send: (frame: Upstream) => void;
   readonly #open = new Map<string, Deferred<void>>();
+  /** The streams whose start has no ack yet. Until then, a frame with such an id may be about an earlier stream. */
+  readonly #starting = new Set<string>();
 
   constructor(journal: Journal, requests: Requests, send: (frame: Upstream) => void) {
     this.#journal = journal;
@@ -44,7 +46,11 @@ export class Streams {
     this.#send = send;
   }
 
-  restore(stored: Stored): StreamWriter[] {
+  restore(stored: Stored, requests: Request[]): StreamWriter[] {
+    for (const { frame } of requests) {
+      const id = startedStreamOf(frame);
+      if (id !== undefined) this.#starting.add(id);
+    }
     return stored.list<StoredStream>(KEY_PREFIX).map(([id, stream]) => this.#writer(id, stream));
   }
 
@@ -56,12 +62,23 @@ export class Streams {
     if (this.isOpen(id)) throw new RefusedError("BadRequest", "a stream with this id is open");
     const stream = { group: frame.group, nextPart: 1 };
     const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX + id, stream) });
+    this.#starting.add(id);
     const writer = this.#writer(id, stream);
     await result.promise;
     return writer;
   }
 
+  onOutcome({ frame }: Request, { error, duplicate }: Response): void {
+    const id = startedStreamOf(frame);
+    if (id === undefined) return;
+    this.#starting.delete(id);
+    if (error) this.#close(id, new RefusedError(error.name, error.message ?? ""));
+    // If the stream has ended since an earlier socket started it, the report was ignored. This brings another.
+    else if (duplicate) this.#send({ type: "streamData", streamId: id });
+  }
+
   onFrame(frame: StreamFrame): void {
+    if (this.#starting.has(frame.streamId)) return;
     const requests = this.#requests.filter((request) => streamIdOf(request) === frame.streamId);
     if (frame.type === "streamClosed") {
       const { error } = frame;
@@ -70,7 +87,7 @@ export class Streams {
     }
     for (const request of requests) {
       const sent = request.frame;
-      const number = sent.type === "streamData" ? sent.streamSequenceId! : sent.type === "streamEnd" ? Infinity : 0;
+      const number = sent.type === "streamData" ? sent.streamSequenceId! : Infinity;
       if (number < frame.expectedSequenceId) this.#requests.finish(request, {});
       else if (frame.type === "streamNack" && request.phase === "sent") this.#requests.retry(request);
     }
@@ -88,6 +105,7 @@ export class Streams {
     const closed = this.#open.get(id);
     if (!closed) return;
     this.#open.delete(id);
+    this.#starting.delete(id);
     this.#journal.set(KEY_PREFIX + id, undefined);
     this.#requests.failAll(({ frame }) => streamIdOf(frame) === id, error);
     if (error) closed.reject(error);

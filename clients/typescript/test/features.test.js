@@ -6,7 +6,7 @@ import { memoryStore } from "oncewire-client";
 
 import { Application, Gate, reply } from "../../../tests/sdk/js/support/application.js";
 import { DEPLOYMENTS } from "../../../tests/sdk/js/support/deployment.js";
-import { clientOf, collect, CONFIG, connect, Deployment, DOWN, next, numbers, PROTOCOLS, publishAll, serviceOf, unplug, until } from "./support/scene.js";
+import { clientOf, collect, CONFIG, connect, Deployment, DOWN, next, numbers, PROTOCOLS, publishAll, serviceOf, unplug, until, within } from "./support/scene.js";
 
 for (const [where, count] of Object.entries(DEPLOYMENTS)) {
   test(`features ${where}`, async (t) => {
@@ -53,8 +53,22 @@ async function features(t, deployment, application, protocol) {
     assert.deepEqual(await other.publish("ids", { text: "a" }, { id }), { duplicate: true });
     await assert.rejects(other.publish("ids", { text: "b" }, { id }), { name: "RefusedError", code: "PayloadMismatch" });
     assert.equal((await next(one.messages())).id, id);
-    const forwarded = { id: `other-${id}`, metadata: { "Message-Id": id } };
+    const forwarded = { id: `other-${id}`, metadata: { "Oncewire-Message-Id": id } };
     assert.deepEqual(await other.publish("ids", { text: "a" }, forwarded), { duplicate: false });
+  });
+
+  await t.test("a transaction leaves out a message with a known id", async (t) => {
+    const [client, group] = [await open(t), `transaction-ids-${protocol}`];
+    await client.join(group);
+    const commit = (texts) => client.transaction((transaction) => {
+      for (const [id, text] of Object.entries(texts)) transaction.publish(group, { text }, { id: `${group}-${id}` });
+    });
+    await commit({ a: "1" });
+    await assert.rejects(commit({ a: "other", b: "never" }), { code: "PayloadMismatch" });
+    await commit({ a: "1", b: "2" });
+    const messages = collect(client);
+    await until("two messages", () => messages.length >= 2);
+    assert.deepEqual(messages.map(({ id, data }) => [id, data.text]), [[`${group}-a`, "1"], [`${group}-b`, "2"]]);
   });
 
   await t.test("protobuf data that is not an Any is refused, and the session lives on", async (t) => {
@@ -120,6 +134,49 @@ async function features(t, deployment, application, protocol) {
     await until("the end", () => messages.at(-1).stream.endOfStream);
     assert.deepEqual(messages.map(({ data }) => data), [...numbers(4).map((json) => ({ json })), { text: "" }]);
     assert.equal(messages.at(-1).stream.error, undefined);
+  });
+
+  await t.test("each stream under a reused id arrives once, wherever the socket drops", async (t) => {
+    const [route, store, group] = [await deployment.route(), memoryStore(), `reused-${protocol}`];
+    let publisher = await open(t, route, { store });
+    const messages = collect(await open(t, last, { claims: { groups: [group] } }));
+    const start = () => publisher.openStream(group, { id: "answer" });
+    const finish = (stream, json) => within("the stream", Promise.all([stream.write({ json }), stream.end()]));
+    await finish(await start(), 1);
+
+    // The start is made without a socket, and follows the repeated report of the previous end.
+    let plug = await unplug(route, publisher);
+    let starting = start();
+    await plug();
+    await finish(await starting, 2);
+
+    // The ack of the start is lost.
+    await route.proxy.stall(DOWN);
+    const sent = publisher.frames("sendToGroup").length;
+    starting = start();
+    await until("the start", () => publisher.frames("sendToGroup").length > sent);
+    plug = await unplug(route, publisher);
+    await route.proxy.resume(DOWN);
+    await plug();
+    await finish(await starting, 3);
+
+    // The start is left to the next client.
+    plug = await unplug(route, publisher);
+    const rejected = assert.rejects(start(), { name: "ClosedError" });
+    await until("the stored start", () => publisher.outstanding === 1);
+    await Promise.all([rejected, publisher.suspend()]);
+    await plug();
+    publisher = await open(t, route, { store });
+    await finish(publisher.started.streams[0], 4);
+
+    // The start is made on the new socket.
+    await (await unplug(route, publisher))();
+    await until("the resume", () => publisher.events.connected.length === 2);
+    await finish(await start(), 5);
+
+    await publisher.publish(group, { text: "last" });
+    await until("the last message", () => messages.at(-1)?.data.text === "last");
+    assert.deepEqual(messages.slice(0, -1).map(({ data, stream }) => data.json ?? stream.error ?? "end"), numbers(5).flatMap((json) => [json, "end"]));
   });
 
   await t.test("a stream is aborted, refused, or ended by an invalid part", async (t) => {
@@ -207,6 +264,7 @@ async function features(t, deployment, application, protocol) {
       ["g", text, { metadata: Object.fromEntries(numbers(8).map((key) => [key, "x".repeat(1_024)])) }],
     ];
     for (const call of invalid) await assert.rejects(client.publish(...call), { code: "BadRequest" }, JSON.stringify(call).slice(0, 80));
+    await assert.rejects(client.publish("g", text, { id: "" }), { code: "BadRequest" });
     await assert.rejects(client.invoke("no spaces", text), { code: "BadRequest" });
     await assert.rejects(client.invoke("quote", text, { id: "" }), { code: "BadRequest" });
     await assert.rejects(client.transaction(() => {}), { code: "BadRequest" });

@@ -82,6 +82,49 @@ onEachDeployment("subscriptions", async (t, deployment) => {
     });
   }
 
+  await t.test("a worker that never reads messages acknowledges its jobs, and a late reader misses nothing in silence", async (t) => {
+    const [name, store] = [await create(), memoryStore()];
+    const worker = await connect(t, last, { store, claims: { groups: [`${name}-news`] } });
+    const jobs = jobsOf(worker, name);
+    await publishAll(producer, `${name}-news`, [1]);
+    for (const _ of numbers(2)) {
+      await producer.publish(name, { text: "x".repeat(600_000) });
+      await (await next(jobs)).complete();
+    }
+    const { sequenceId } = worker.frames("message").at(-1);
+    await until("the ack of the last job", () => worker.frames("sequenceAck").at(-1)?.sequenceId === sequenceId);
+    assert.equal((await next(worker.messages())).data.json, 1);
+    await worker.suspend();
+
+    const second = await connect(t, last, { store });
+    const secondJobs = jobsOf(second, name);
+    await publishAll(producer, `${name}-news`, [2]);
+    for (const _ of numbers(2)) {
+      await producer.publish(name, { text: "x".repeat(600_000) });
+      await (await next(secondJobs)).complete();
+    }
+    await second.suspend();
+    const third = await connect(t, last, { store });
+    await assert.rejects(next(third.messages()), { name: "MessagesDroppedError" });
+    await publishAll(producer, `${name}-news`, [3]);
+    assert.equal((await next(third.messages())).data.json, 3);
+  });
+
+  if (deployment.gateways.length === 1) {
+    await t.test("a worker outlives more unread messages than an outbox holds, and its first read says so", async (t) => {
+      const name = await create();
+      const worker = await connect(t, last, { protocol: "protobuf", claims: { groups: [`${name}-news`] } });
+      const jobs = jobsOf(worker, name);
+      const sender = await connect(t, first, { protocol: "protobuf" });
+      for (const number of numbers(36)) await sender.publish(`${name}-news`, { binary: new Uint8Array(1_000_000).fill(number) });
+      await publishAll(producer, name, [1]);
+      await (await next(jobs)).complete();
+      assert.deepEqual(worker.events.sessionLost, []);
+      await assert.rejects(next(worker.messages()), { name: "MessagesDroppedError" });
+      assert.equal((await next(worker.messages())).data.binary[0], 35);
+    });
+  }
+
   await t.test("the loop of a fenced worker throws", async (t) => {
     const fence = async () => (await callRest(first, "POST", "chat/producers/worker/:fence")).producer;
     const roles = ["oncewire.subscribe", `oncewire.producer.${await fence()}`];

@@ -46,11 +46,13 @@ impl Driver {
                 jobs,
                 reply,
             } => {
+                self.inbox.allows_unread = true;
                 self.workers
                     .subscribe(session, name, credit, worker_name, jobs, reply);
             }
             Command::AbandonJob(delivery) => self.workers.abandon(session, &delivery),
             Command::Watch(group, roster, reply) => {
+                self.inbox.allows_unread = true;
                 session.reply(reply, self.watchers.add(group, roster))
             }
             Command::RemoveDropped => self.remove_dropped(),

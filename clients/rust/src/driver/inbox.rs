@@ -9,10 +9,14 @@ use oncewire_protocol::wire::{ConnectionId, SequenceId};
 use tokio::sync::mpsc;
 
 use super::session::Session;
-use crate::command::{Received, Reply, UnreadBytes};
+use crate::command::{Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
 use crate::event::Event;
 use crate::watermark::Watermark;
+
+/// One in this many bytes of `backlog_bytes_max` may wait behind an unread message, for an application that
+/// is about to start reading.
+const UNREAD_SHARE_DIVISOR: usize = 32;
 
 /// A received message that can't be acknowledged yet, because it or an earlier message is unprocessed.
 struct Entry {
@@ -29,6 +33,11 @@ struct Entry {
 
 pub(super) struct Inbox {
     messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+    reading: Arc<Reading>,
+    /// True if the application has another use for the session, and so may never read a message.
+    pub allows_unread: bool,
+    /// The last message that `pass_unread` has acknowledged, until the application takes it.
+    last_passed: Option<Watermark>,
     /// The size of the messages that the application has not taken, including those of lost sessions.
     unread_bytes: Arc<AtomicUsize>,
     /// The setting `backlog_bytes_max`. The inbox is full while `unread_bytes` exceeds it.
@@ -56,6 +65,7 @@ pub(super) struct Inbox {
 impl Inbox {
     pub fn new(
         messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+        reading: Arc<Reading>,
         bytes_max: usize,
         processed: SequenceId,
         state: Option<Bytes>,
@@ -64,6 +74,9 @@ impl Inbox {
         let entries = VecDeque::new();
         Self {
             messages,
+            reading,
+            allows_unread: false,
+            last_passed: None,
             unread_bytes,
             bytes_max,
             entries,
@@ -81,14 +94,47 @@ impl Inbox {
         self.has_untracked_leftovers || !self.leftovers.is_empty()
     }
 
-    /// Returns true if the messages that the application has not taken exceed `bytes_max`.
+    /// Returns true if a process that resumed the session now would miss messages that nobody has read.
+    pub fn has_passed_messages(&self, session: &Session) -> bool {
+        session.protocol.connection_id().is_some()
+            && (self.last_passed.is_some() || self.reading.has_dropped.load(Ordering::Relaxed))
+    }
+
+    /// Returns true if further messages must stay in the gateway's outbox until the application reads.
     pub fn is_full(&self) -> bool {
+        self.is_over_limit() && !self.is_unattended()
+    }
+
+    /// Returns true if it is worth fetching the messages that arrived while the inbox was full.
+    pub fn has_room_again(&self) -> bool {
+        self.unread_bytes.load(Ordering::Relaxed) <= self.bytes_max / 2 || self.is_unattended()
+    }
+
+    fn is_over_limit(&self) -> bool {
         self.unread_bytes.load(Ordering::Relaxed) > self.bytes_max
     }
 
-    /// Returns true if the messages that the application has not taken fill at most half of `bytes_max`.
-    pub fn is_half_empty(&self) -> bool {
-        self.unread_bytes.load(Ordering::Relaxed) <= self.bytes_max / 2
+    fn is_unattended(&self) -> bool {
+        self.allows_unread && !self.reading.has_reader.load(Ordering::Relaxed)
+    }
+
+    /// Acknowledges the messages of an application that has never read one, before they fill the gateway's
+    /// outbox. They stay in memory.
+    pub fn pass_unread(&mut self, session: &mut Session) {
+        if !self.is_unattended() || self.entry_bytes < self.bytes_max / UNREAD_SHARE_DIVISOR {
+            return;
+        }
+        let Some(connection_id) = session.protocol.connection_id().cloned() else {
+            return;
+        };
+        while let Some(entry) = self.entries.front() {
+            let message = Watermark {
+                connection_id: connection_id.clone(),
+                sequence_id: entry.sequence_id,
+            };
+            self.mark_processed(session, &message, None);
+            self.last_passed = Some(message);
+        }
     }
 
     /// Notes a new message as unprocessed. Reports `Event::Backlog` if `entry_bytes` has reached half of
@@ -113,8 +159,13 @@ impl Inbox {
     }
 
     /// Passes a message to the application once the current state is in the store. The message counts as
-    /// unread from now on.
+    /// unread from now on. If there is no room for it, which `is_full` allows only while nobody reads, it is
+    /// dropped.
     pub fn deliver(&mut self, session: &mut Session, received: Received) {
+        if self.is_over_limit() {
+            self.reading.has_dropped.store(true, Ordering::Relaxed);
+            return self.mark_processed(session, &received.watermark, None);
+        }
         let messages = self.messages.clone();
         let unread = UnreadBytes::add(&self.unread_bytes, received.backlog_bytes());
         session.notify(move || drop(messages.send((received, unread))));
@@ -135,6 +186,9 @@ impl Inbox {
     ) {
         let Ok(index) = self.find(session, message) else {
             if self.leftovers.remove(message) && self.leftovers.is_empty() {
+                session.is_dirty = true;
+            }
+            if self.last_passed.take_if(|last| *last == *message).is_some() {
                 session.is_dirty = true;
             }
             return self.set_state(session, state);

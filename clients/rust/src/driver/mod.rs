@@ -42,7 +42,7 @@ use oncewire_protocol::wire::{Upstream, encode_upstream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
-use crate::command::{Capacity, Command, Received, Reply, UnreadBytes};
+use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
 use crate::event::Event;
 use crate::settings::Settings;
@@ -70,6 +70,7 @@ pub(crate) struct Setup {
     pub commands: mpsc::UnboundedReceiver<Command>,
     /// Passes received messages to `Client::next_message`.
     pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+    pub reading: Arc<Reading>,
     pub stop_reason: Arc<OnceLock<Error>>,
     /// Tells `Builder::connect` that the client has a session: true if the stored session was resumed, and
     /// false if a new one was opened.
@@ -146,6 +147,7 @@ impl Driver {
             connection: Connection::new(setup.dialer, setup.on_frame),
             inbox: Inbox::new(
                 setup.messages,
+                setup.reading,
                 settings.backlog_bytes_max,
                 processed,
                 snapshot.state,
@@ -216,7 +218,7 @@ impl Driver {
                 return Poll::Ready(());
             }
         }
-        if self.is_ignoring_messages && self.inbox.is_half_empty() {
+        if self.is_ignoring_messages && self.inbox.has_room_again() {
             self.reconnect("the client fetches the messages that it had no room for");
         }
         self.workers.fire_timers(&mut self.session);
@@ -296,6 +298,7 @@ impl Driver {
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
             state: self.inbox.state.clone(),
+            has_passed_messages: self.inbox.has_passed_messages(&self.session),
         };
         effects.append(&mut self.session.effects);
         // Drop the frames for sockets that are gone. Otherwise they would pile up with each reconnect for as

@@ -160,6 +160,7 @@ impl Driver {
                         sequence_id.unwrap_or_default(),
                         frame.cloned().unwrap_or_default(),
                     );
+                    self.inbox.pass_unread(&mut self.session);
                 }
                 Output::Outcome { ack_id, outcome } => self.on_outcome(ack_id, outcome),
                 Output::Disconnected { message } => {

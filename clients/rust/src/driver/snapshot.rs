@@ -31,6 +31,8 @@ pub(crate) struct Snapshot {
     pub(super) jobs: BTreeMap<String, String>,
     /// The application's own state.
     pub state: Option<Bytes>,
+    /// True if messages that were acknowledged unread have been neither read nor reported as dropped.
+    pub has_passed_messages: bool,
 }
 
 /// The protobuf form of a `Snapshot`.
@@ -62,6 +64,8 @@ struct Stored {
     /// Maps the delivery id of each unsettled job to the name of its subscription.
     #[prost(btree_map = "string, string", tag = 10)]
     jobs: BTreeMap<String, String>,
+    #[prost(bool, tag = 11)]
+    has_passed_messages: bool,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -99,6 +103,7 @@ impl Snapshot {
             watched: self.watched.iter().map(GroupName::to_string).collect(),
             state: self.state,
             jobs: self.jobs,
+            has_passed_messages: self.has_passed_messages,
             version: FORMAT_VERSION,
         };
         stored.encode_to_vec()
@@ -151,6 +156,7 @@ impl Snapshot {
                 .collect::<Option<_>>()?,
             jobs: stored.jobs,
             state: stored.state,
+            has_passed_messages: stored.has_passed_messages,
         })
     }
 }
@@ -183,6 +189,7 @@ mod tests {
             watched: vec![group],
             jobs: [("delivery".into(), "subscription".into())].into(),
             state: Some("state".into()),
+            has_passed_messages: true,
         }
     }
 

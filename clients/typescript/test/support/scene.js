@@ -29,8 +29,6 @@ const ROLES = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup", "oncewire.su
 /** No session may expire because the machine is slow. */
 export const CONFIG = `
 session_retention_seconds = 600
-[hubs."chat"]
-message_id_metadata = "message-id"
 [[hubs."chat".history]]
 groups = "kept.**"
 messages_max = 20
