@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
+use oncewire_protocol::log::MESSAGE_ID_KEY;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -17,8 +18,6 @@ pub const GROUP: &str = "bench";
 /// The user event of all benchmarks.
 pub const EVENT: &str = "echo";
 
-/// The metadata key of message ids.
-pub const MESSAGE_ID_KEY: &str = "message-id";
 /// The number of messages in a transaction.
 pub const TRANSACTION_MESSAGES: u32 = 10;
 

@@ -20,9 +20,7 @@ use crate::generator::events::{self, EventPlan};
 use crate::generator::fanout::{self, FanoutPlan};
 use crate::generator::inbound::{self, InboundPlan};
 use crate::generator::{Subject, Window};
-use crate::message::{
-    self, HUB, MESSAGE_ID_KEY, RELIABLE_JSON, Stamp, TRANSACTION_MESSAGES, WriteRequest,
-};
+use crate::message::{self, HUB, RELIABLE_JSON, Stamp, TRANSACTION_MESSAGES, WriteRequest};
 use crate::process::{self, RunningServer, ScratchDirectory};
 use crate::procfs::{self, Machine};
 use crate::report::{self, Figure};
@@ -30,6 +28,8 @@ use crate::stats::Summary;
 
 const SESSIONS: u16 = 64;
 const PAYLOAD_BYTES: usize = 128;
+/// The setting that turns message ids off.
+const IDS_OFF: &str = "message_id_metadata = ''";
 /// The number of message ids whose size is measured.
 const IDS: u64 = 100_000;
 /// The number of sessions whose audit counts are measured.
@@ -186,7 +186,7 @@ impl Bench<'_> {
     /// Returns the CPU time per message, event or invocation, in nanoseconds.
     fn measure(&self, load: Load) -> Result<f64> {
         let settings = match load {
-            Load::MessageIds => message_id_rule(),
+            Load::Metadata => IDS_OFF.to_owned(),
             Load::Guard => "retry_guard_seconds = 10".to_owned(),
             Load::Events | Load::Invocations => self.handler.clone(),
             _ => String::new(),
@@ -252,8 +252,8 @@ impl Bench<'_> {
                 subject,
             ))
         };
-        let (resident_without, ..) = with_ids("")?;
-        let (resident, running, subject) = with_ids(&message_id_rule())?;
+        let (resident_without, ..) = with_ids(IDS_OFF)?;
+        let (resident, running, subject) = with_ids("")?;
 
         let window = Window {
             warmup: Duration::ZERO,
@@ -284,10 +284,6 @@ impl Bench<'_> {
             .gateway
             .start_with(&file, settings, arguments, &self.args.schedule)
     }
-}
-
-fn message_id_rule() -> String {
-    format!("message_id_metadata = \"{MESSAGE_ID_KEY}\"")
 }
 
 /// Writes a publish to a group without members.

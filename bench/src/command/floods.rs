@@ -15,6 +15,7 @@ use crate::generator::clients::Clients;
 use crate::generator::flood::kind::{Kind, Limit};
 use crate::generator::flood::newcomers::{NewcomerStats, Newcomers};
 use crate::generator::flood::subscribers::Subscribers;
+use crate::generator::flood::witness::{Handler, OTHER_HUB, Witness};
 use crate::generator::flood::{Flood, FloodStats};
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
 use crate::message::{HUB, RELIABLE_JSON};
@@ -25,7 +26,7 @@ use crate::stats::Latency;
 
 /// The bystander's publishes per second.
 const RATE: u32 = 200;
-/// No bystander's connect or publish should take longer, in milliseconds.
+/// No bystander's connect, join or publish should take longer, in milliseconds.
 const TARGET_MS: f64 = 250.0;
 const MIB: f64 = 1024.0 * 1024.0;
 /// The allowance for memory that no limit covers.
@@ -40,6 +41,11 @@ const OVERHEAD_BYTES: u64 = 100 * 1024 * 1024;
 /// that it has waited so far. During the flood, a new bystander connects every 50 ms, every fifth one to a
 /// new hub, and publishes once.
 ///
+/// A "pool" flood lasts at least 15 s, against a memory budget of 512 MiB with all features on. The handler
+/// takes 2 s for each of its events. The newcomers come to the same hub and to one other. Each joins a watched
+/// room, publishes with an id, streams and invokes. In the end, each hub must still have its earlier session,
+/// history and ids, and have passed on all the newcomers' events and presence messages.
+///
 /// In the table, "idle" is the resident memory before the flood, and "peak" is its maximum (VmHWM). "limits"
 /// is the sum of the configured limits that apply to this flood. "ceiling" is twice that plus 100 MiB, and
 /// the peak must stay below it.
@@ -50,7 +56,7 @@ const OVERHEAD_BYTES: u64 = 100 * 1024 * 1024;
 /// kernel accepted from the generator. Check the response codes too, because a flood that is rejected tests a
 /// different path.
 ///
-/// The last line says whether a bystander's session ended, and compares the slowest connect and publish with
+/// The last lines say what the bystanders have lost, and compare the slowest connect, join and publish with
 /// the target of 250 ms. The JSON on standard output has all figures.
 #[derive(clap::Args)]
 pub struct FloodsArgs {
@@ -100,47 +106,62 @@ struct Row {
     /// The duration of the flood.
     seconds: f64,
     load: FloodStats,
-    bystanders: Bystanders,
+    bystanders: Vec<Bystanders>,
 }
 
-/// The effect of one flood on the other clients.
+/// The effect of one flood on a set of other clients.
 #[derive(Serialize)]
 struct Bystanders {
-    /// The error that stopped a bystander that was connected before the flood.
-    session_ended: Option<String>,
+    place: Place,
+    losses: Vec<String>,
     /// Connects during the flood, including those that failed.
     connect: Latency,
-    /// The slowest publish of any bystander during the flood.
-    publish_maximum_ms: f64,
+    /// The slowest join during the flood, if any was made.
+    join_maximum_ms: Option<f64>,
+    /// The slowest publish during the flood, if any was made.
+    publish_maximum_ms: Option<f64>,
     newcomers_failed: usize,
     first_newcomer_failure: Option<String>,
     is_within_target: bool,
 }
 
+/// Where bystanders are, relative to the flood.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Place {
+    AllHubs,
+    SameHub,
+    OtherHub,
+}
+
 impl Bystanders {
-    fn new(session_ended: Option<String>, steady: Latency, visits: NewcomerStats) -> Result<Self> {
+    fn new(place: Place, visits: NewcomerStats) -> Result<Self> {
         let connect = Latency::of(visits.connects).context("no bystander tried to connect")?;
-        let publishes_ms = visits.publishes.iter().map(|wait| wait.as_secs_f64() * 1e3);
-        let publish_maximum_ms = publishes_ms.fold(steady.maximum_ms, f64::max);
-        let is_fast = connect.maximum_ms.max(publish_maximum_ms) < TARGET_MS;
+        let maximum_ms =
+            |waits: &[Duration]| waits.iter().max().map(|wait| wait.as_secs_f64() * 1e3);
+        let join_maximum_ms = maximum_ms(&visits.joins);
+        let publish_maximum_ms = maximum_ms(&visits.publishes);
+        let maxima = [
+            Some(connect.maximum_ms),
+            join_maximum_ms,
+            publish_maximum_ms,
+        ];
+        let is_fast = maxima.into_iter().flatten().all(|ms| ms < TARGET_MS);
         Ok(Self {
-            is_within_target: is_fast && session_ended.is_none() && visits.failures.is_empty(),
-            session_ended,
+            place,
+            is_within_target: is_fast && visits.losses.is_empty() && visits.failures.is_empty(),
+            losses: visits.losses,
             connect,
+            join_maximum_ms,
             publish_maximum_ms,
             newcomers_failed: visits.failures.len(),
             first_newcomer_failure: visits.failures.into_iter().next(),
         })
     }
 
-    fn have_failed(&self) -> bool {
-        self.session_ended.is_some() || self.newcomers_failed > 0
-    }
-
     fn write(&self, out: &mut impl Write) -> Result<()> {
         let Self {
             connect,
-            publish_maximum_ms,
             newcomers_failed,
             ..
         } = self;
@@ -151,23 +172,23 @@ impl Bystanders {
             "  {} newcomers, {newcomers_failed} failed",
             connect.count
         )?;
-        for failure in self
-            .session_ended
-            .iter()
-            .chain(&self.first_newcomer_failure)
-        {
+        for failure in self.losses.iter().chain(&self.first_newcomer_failure) {
             writeln!(out, "{:<18}a bystander failed: {failure}", "")?;
         }
+        let place = match self.place {
+            Place::AllHubs => "",
+            Place::SameHub => " in the same hub",
+            Place::OtherHub => " in another hub",
+        };
+        let show = |ms: Option<f64>| ms.map_or("-".to_owned(), |ms| format!("{ms:.0} ms"));
         Ok(writeln!(
             out,
-            "{:<18}bystanders: session ended {}, connect {:.0} ms, publish {publish_maximum_ms:.0} ms, within target {}",
+            "{:<18}bystanders{place}: {} losses, connect {:.0} ms, join {}, publish {}, within target {}",
             "",
-            if self.session_ended.is_some() {
-                "YES"
-            } else {
-                "no"
-            },
+            self.losses.len(),
             connect.maximum_ms,
+            show(self.join_maximum_ms),
+            show(self.publish_maximum_ms),
             if self.is_within_target { "yes" } else { "NO" },
         )?)
     }
@@ -196,10 +217,7 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
     for row in &floods {
         row.write(&mut out)?;
     }
-    let failed = floods
-        .iter()
-        .filter(|row| row.bystanders.have_failed())
-        .count();
+    let failed = floods.iter().filter(|row| row.has_failed()).count();
     report::print_json(&Report {
         benchmark: "floods",
         command: report::command_line(),
@@ -216,7 +234,14 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let scratch = ScratchDirectory::for_run(&args.directory, "floods");
     fs::create_dir_all(scratch.path())?;
     let config = scratch.path().join("gateway.toml");
-    fs::write(&config, kind.configuration())?;
+    let mut settings = kind.configuration();
+    let mut handler = None;
+    if kind.fills_pool() {
+        let (started, features) = Handler::start()?;
+        settings += &features;
+        handler = Some(started);
+    }
+    fs::write(&config, settings)?;
     let config = config
         .into_os_string()
         .into_string()
@@ -255,21 +280,41 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let before = Latency::of(bystander.take_latencies()).context("before the flood")?;
     let idle_bytes = resident_bytes(running.pid())?;
 
+    let mut witnesses = Vec::new();
+    if let Some(handler) = &handler {
+        for (place, hub) in [(Place::SameHub, HUB), (Place::OtherHub, OTHER_HUB)] {
+            let witness = Witness::start(&running.endpoint, hub, kind, handler)?;
+            witnesses.push((place, witness));
+        }
+    }
     let started_at = Instant::now();
     let flood = Flood::start(&running.endpoint, kind);
-    let newcomers = Newcomers::start(&running.endpoint);
+    let newcomers = witnesses
+        .is_empty()
+        .then(|| Newcomers::start(&running.endpoint));
     wait_idle(&mut idle, args.during.max(kind.duration_min()))?;
-    let visits = newcomers.stop()?;
+    let mut visits = Vec::new();
+    if let Some(newcomers) = newcomers {
+        visits.push((Place::AllHubs, newcomers.stop()?));
+    }
+    for (place, witness) in witnesses {
+        visits.push((place, witness.stop()?));
+    }
     let waits = bystander.take_latencies();
     let load = flood.stop()?;
     let seconds = started_at.elapsed().as_secs_f64();
     let peak_bytes = resident_bytes_max(running.pid()).context("the gateway ended")?;
+    let (_, same_hub) = visits.first_mut().context("no bystanders")?;
+    same_hub.publishes.extend(&waits);
     let during = Latency::of(waits).context("no publish of the bystander was in flight")?;
-    let session_ended = bystander
-        .stop()
-        .and(subscribers.map_or(Ok(()), Subscribers::stop))
-        .err()
-        .map(|error| format!("{error:#}"));
+    same_hub.note_loss("the publisher's session", bystander.stop());
+    if let Some(subscribers) = subscribers {
+        same_hub.note_loss("a subscriber's session", subscribers.stop());
+    }
+    let mut bystanders = Vec::new();
+    for (place, stats) in visits {
+        bystanders.push(Bystanders::new(place, stats)?);
+    }
     let limits = kind.limits();
     let limits_bytes = limits.iter().map(|limit| limit.bytes).sum();
     Ok(Row {
@@ -283,7 +328,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
         during,
         seconds,
         load,
-        bystanders: Bystanders::new(session_ended, during, visits)?,
+        bystanders,
     })
 }
 
@@ -390,7 +435,19 @@ impl Row {
             "{:<57}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  responses {responses:?}",
             "", "ratio"
         )?;
-        self.bystanders.write(out)
+        for bystanders in &self.bystanders {
+            bystanders.write(out)?;
+        }
+        Ok(())
+    }
+
+    fn has_failed(&self) -> bool {
+        self.bystanders.iter().any(|bystanders| {
+            // Within its hub, a client that invents user names can't be told from many clients.
+            let may_suffer = self.kind == Kind::InventedUsers && bystanders.place == Place::SameHub;
+            let is_harmed = !bystanders.losses.is_empty() || bystanders.newcomers_failed > 0;
+            is_harmed && !may_suffer
+        })
     }
 
     fn ratios(&self) -> [f64; 3] {
@@ -426,35 +483,25 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_session_a_failure_or_a_long_wait_misses_the_target() {
-        let steady = Latency {
-            count: 1,
-            median_ms: 1.0,
-            p99_ms: 1.0,
-            maximum_ms: 1.0,
-        };
-        let meets = |ended, visits| {
-            Bystanders::new(ended, steady, visits)
+    fn a_loss_a_failure_or_a_long_wait_misses_the_target() {
+        let meets = |visits| {
+            Bystanders::new(Place::SameHub, visits)
                 .unwrap()
                 .is_within_target
         };
-        assert!(meets(None, visits(249)));
-        assert!(!meets(None, visits(251)));
-        assert!(!meets(Some("1008".to_owned()), visits(1)));
-        assert!(!meets(
-            None,
-            NewcomerStats {
-                failures: vec!["503".to_owned()],
-                ..visits(1)
-            }
-        ));
-        assert!(!meets(
-            None,
-            NewcomerStats {
-                publishes: vec![Duration::from_secs(1)],
-                ..visits(1)
-            }
-        ));
+        assert!(meets(visits(249)));
+        assert!(!meets(visits(251)));
+        let harms: [fn(&mut NewcomerStats); 4] = [
+            |visits| visits.losses.push("1008".to_owned()),
+            |visits| visits.failures.push("503".to_owned()),
+            |visits| visits.joins.push(Duration::from_secs(1)),
+            |visits| visits.publishes.push(Duration::from_secs(1)),
+        ];
+        for harm in harms {
+            let mut harmed = visits(1);
+            harm(&mut harmed);
+            assert!(!meets(harmed));
+        }
     }
 
     #[test]
@@ -480,7 +527,7 @@ mod tests {
                 bytes: 4_000_000,
                 ..FloodStats::default()
             },
-            bystanders: Bystanders::new(None, latency(1.0), visits(249)).unwrap(),
+            bystanders: vec![Bystanders::new(Place::AllHubs, visits(249)).unwrap()],
         };
         assert_eq!(ceiling(row.limits_bytes), 200 << 20);
         assert_eq!(row.ratios(), [2.0, 1.0, 1.0]);

@@ -216,22 +216,34 @@ impl Sessions {
 /// # Errors
 /// Fails if it can't listen.
 pub fn start_handler() -> Result<SocketAddr> {
+    start_handler_with(|_| {})
+}
+
+/// Like [`start_handler`], but calls `on_request` with each request's head before it responds.
+///
+/// # Errors
+/// Fails if it can't listen.
+pub fn start_handler_with(
+    on_request: impl Fn(&str) + Clone + Send + 'static,
+) -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for socket in listener.incoming().map_while(std::io::Result::ok) {
+            let on_request = on_request.clone();
             // Errors are ignored here, because the gateway reports a broken connection.
-            thread::spawn(move || drop(echo(socket)));
+            thread::spawn(move || drop(echo(socket, on_request)));
         }
     });
     Ok(address)
 }
 
-fn echo(mut socket: TcpStream) -> Result<()> {
+fn echo(mut socket: TcpStream, on_request: impl Fn(&str)) -> Result<()> {
     socket.set_nodelay(true)?;
     let mut answer = Vec::new();
     let mut received = Vec::new();
     while let Some((head_bytes, body_bytes)) = read_request(&mut socket, &mut received)? {
+        on_request(str::from_utf8(&received[..head_bytes])?);
         answer.clear();
         write!(
             answer,

@@ -6,13 +6,19 @@ use std::time::Duration;
 
 use anyhow::Result;
 use serde::Serialize;
+use serde_json::json;
 
 use super::swarm::{Part, Script};
+use super::witness::ID_KEY;
 use crate::endpoint::{ClientRole, Endpoint};
 use crate::frame::{self, Opcode};
 use crate::handshake;
-use crate::message::{self, HUB, RELIABLE_JSON};
+use crate::message::{self, EVENT, HUB, RELIABLE_JSON};
 
+/// The user of the floods that come from one principal.
+pub const ATTACKER: &str = "hoarder";
+/// The number of invocations that the gateway runs at once for a session.
+pub const CALLS_MAX: usize = 16;
 /// The group that floods publish to.
 const FLOOD_GROUP: &str = "flooded";
 /// The bytes sent of each partial message. The server's default limit is 1 MiB.
@@ -67,6 +73,23 @@ pub enum Kind {
     DroppedSessions,
     /// One token: 166 sockets join 9,990 groups each. Subscribers and settings as in dropped-sessions. At least 35 s.
     ManyGroups,
+    /// Pool: a client publishes 100,000 empty messages with ids.
+    MessageIds,
+    /// Pool: a client sends 68 messages of 1 MB to its own group with history.
+    LargeHistory,
+    /// Pool: a client sends 1 kB to each of 52,000 groups with history.
+    WideHistory,
+    /// Pool: one user opens 15,000 idle streams, each with 8 kB of metadata.
+    IdleStreams,
+    /// Pool: a client keeps joining and leaving a group with a name of 3 kB, which causes presence events.
+    PresenceEvents,
+    /// Pool: the same, with one watcher on a link of 1 MB/s, and one that is repeatedly away for 3 s.
+    WatchedRoom,
+    /// Pool: a client keeps sending 16 invocations, and cancels them 5 ms later. No more may run at once.
+    CancelledCalls,
+    /// Pool: sessions under invented user names drop their sockets, with `sessions_max = 200`. Only the other
+    /// hub must be unharmed.
+    InventedUsers,
 }
 
 /// A server limit that applies to a kind of flood.
@@ -88,11 +111,27 @@ impl Kind {
         matches!(self, Self::DroppedSessions | Self::ManyGroups)
     }
 
+    /// Returns true if the flood is aimed at a pool that all clients share, with a memory budget of 512 MiB.
+    pub fn fills_pool(self) -> bool {
+        matches!(
+            self,
+            Self::MessageIds
+                | Self::LargeHistory
+                | Self::WideHistory
+                | Self::IdleStreams
+                | Self::PresenceEvents
+                | Self::WatchedRoom
+                | Self::CancelledCalls
+                | Self::InventedUsers
+        )
+    }
+
     /// The time that the flood needs to reach the limit it is aimed at, and to stay there for a while.
     pub fn duration_min(self) -> Duration {
         Duration::from_secs(match self {
             Self::DroppedSessions => 15,
             Self::ManyGroups => 35,
+            _ if self.fills_pool() => 15,
             _ => 0,
         })
     }
@@ -112,18 +151,20 @@ impl Kind {
         if self.has_default_settings() {
             return String::new();
         }
-        if self.fills_budget() {
-            // The default depends on the machine, and a large one would never be filled.
-            return format!(
-                "message_memory_bytes_max = {}\n",
-                self.message_memory_bytes()
-            );
+        // The default depends on the machine, and a large one would never be filled.
+        let memory = format!(
+            "message_memory_bytes_max = {}\n",
+            self.message_memory_bytes()
+        );
+        if self == Self::InventedUsers {
+            return memory + "sessions_max = 200\n";
+        }
+        if self.fills_budget() || self.fills_pool() {
+            return memory;
         }
         format!(
-            "message_memory_bytes_max = {}\n\
-             http_connections_max = {HTTP_CONNECTIONS_MAX}\nmessage_bytes_max = {MESSAGE_BYTES_MAX}\n\
-             metrics = {}\n",
-            self.message_memory_bytes(),
+            "{memory}http_connections_max = {HTTP_CONNECTIONS_MAX}\n\
+             message_bytes_max = {MESSAGE_BYTES_MAX}\nmetrics = {}\n",
             self == Self::Metrics,
         )
     }
@@ -148,8 +189,6 @@ impl Kind {
             bytes: HTTP_CONNECTIONS_MAX * MESSAGE_BYTES_MAX,
         };
         match self {
-            Self::PartialMessages | Self::Unread | Self::Metadata | Self::Joins => vec![memory],
-            Self::DroppedSessions | Self::ManyGroups => vec![memory],
             Self::IdleTcp | Self::Refused => vec![handshakes],
             Self::UnreadResponses | Self::Metrics => vec![http],
             Self::SlowBodies => vec![http, bodies],
@@ -166,6 +205,7 @@ impl Kind {
                     bytes: INVENTED_HUBS as u64 * HUB_BYTES,
                 }]
             }
+            _ => vec![memory],
         }
     }
 
@@ -178,12 +218,16 @@ impl Kind {
     pub fn unit(self) -> &'static str {
         match self {
             Self::PartialMessages => "partial messages",
-            Self::Unread | Self::Metadata => "publishes",
+            Self::Unread | Self::Metadata | Self::MessageIds => "publishes",
+            Self::LargeHistory | Self::WideHistory => "publishes",
+            Self::IdleStreams => "streams",
+            Self::CancelledCalls => "x 16 invokes+cancels",
             Self::IdleTcp | Self::RefusedResumes | Self::InventedHubs => "parts",
+            Self::InventedUsers => "parts",
             Self::SlowBodies => "pieces",
             Self::DroppedSessions => "sessions",
             Self::ManyGroups => "x 90 joins",
-            Self::Joins => "joins+leaves",
+            Self::Joins | Self::PresenceEvents | Self::WatchedRoom => "joins+leaves",
             Self::UnreadResponses | Self::Filter | Self::Metrics | Self::Refused => "requests",
         }
     }
@@ -192,7 +236,7 @@ impl Kind {
         match self {
             // Enough for the idle sessions that the filter is evaluated for.
             Self::Filter => 256 * MIB,
-            Self::DroppedSessions | Self::ManyGroups => 512 * MIB,
+            _ if self.fills_budget() || self.fills_pool() => 512 * MIB,
             _ => 64 * MIB,
         }
     }
@@ -246,6 +290,27 @@ impl Kind {
             Self::InventedHubs => invented_hubs(endpoint)?,
             Self::DroppedSessions => dropped_sessions(endpoint)?,
             Self::ManyGroups => many_groups(endpoint)?,
+            Self::MessageIds => attacker(endpoint, 100_000, publish_with_id)?,
+            Self::LargeHistory => attacker(endpoint, 68, |number| {
+                sized_publish("room.own", 1_000_000, number + 1)
+            })?,
+            Self::WideHistory => attacker(endpoint, 52_000, |number| {
+                sized_publish(&format!("room.own{number}"), 1_000, number + 1)
+            })?,
+            // A session may have 64 open streams.
+            Self::IdleStreams => Script {
+                sockets: 250,
+                ..attacker(endpoint, 60, stream_start)?
+            },
+            Self::PresenceEvents | Self::WatchedRoom => {
+                let room = long_room();
+                attacker(endpoint, u64::MAX, move |number| {
+                    let kind = ["joinGroup", "leaveGroup"][(number % 2) as usize];
+                    message::membership(kind, &room, number + 1)
+                })?
+            }
+            Self::CancelledCalls => cancelled_calls(endpoint)?,
+            Self::InventedUsers => invented_users(endpoint),
         })
     }
 }
@@ -312,8 +377,99 @@ fn attacker_upgrade(endpoint: &Endpoint) -> Result<String> {
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
     Ok(upgrade(
         endpoint,
-        &endpoint.target_as(Some("hoarder"), &roles, &[]),
+        &endpoint.target_as(Some(ATTACKER), &roles, &[]),
     ))
+}
+
+/// Returns a script in which one socket sends `count` requests, numbered from 0.
+fn attacker(
+    endpoint: &Endpoint,
+    count: u64,
+    request: impl Fn(u64) -> String + 'static,
+) -> Result<Script> {
+    let upgrade = attacker_upgrade(endpoint)?;
+    Ok(Script {
+        sockets: 1,
+        upgrade: Box::new(move |_| Some(upgrade.clone())),
+        part: Box::new(move |_, number| {
+            (number < count).then(|| Part::now(text_frame(request(number).as_bytes())))
+        }),
+        ..http(None)
+    })
+}
+
+fn publish_with_id(number: u64) -> String {
+    let ack_id = number + 1;
+    format!(
+        r#"{{"type":"sendToGroup","group":"{FLOOD_GROUP}","ackId":{ack_id},"dataType":"text","data":"","metadata":{{"{ID_KEY}":"{number}"}}}}"#
+    )
+}
+
+fn stream_start(number: u64) -> String {
+    let mut start = json!({
+        "type": "sendToGroup",
+        "group": FLOOD_GROUP,
+        "ackId": number + 1,
+        "stream": {"streamId": number.to_string()},
+    });
+    for key in 0..8 {
+        start["metadata"][format!("k{key}")] = "x".repeat(1_020).into();
+    }
+    start.to_string()
+}
+
+/// Returns a room's name that is close to the longest in bytes, and leaves space for the presence suffix.
+pub fn long_room() -> String {
+    format!("room.{}", "€".repeat(1_000))
+}
+
+/// Returns an `invoke` request with this id.
+pub fn invocation(id: u64) -> String {
+    format!(
+        r#"{{"type":"invoke","invocationId":"{id}","target":"event","event":"{EVENT}","dataType":"text","data":"x"}}"#
+    )
+}
+
+fn cancelled_calls(endpoint: &Endpoint) -> Result<Script> {
+    let part = |number: u64| {
+        let is_cancel = number % 2 == 1;
+        let first = number / 2 * CALLS_MAX as u64;
+        let mut bytes = Vec::new();
+        for id in (first..).take(CALLS_MAX) {
+            let text = if is_cancel {
+                format!(r#"{{"type":"cancelInvocation","invocationId":"{id}"}}"#)
+            } else {
+                invocation(id)
+            };
+            frame::push_client_frame(Opcode::Text, text.as_bytes(), &mut bytes);
+        }
+        Part {
+            bytes: bytes.into(),
+            pause: Duration::from_millis(if is_cancel { 5 } else { 0 }),
+        }
+    };
+    let upgrade = attacker_upgrade(endpoint)?;
+    Ok(Script {
+        sockets: 1,
+        upgrade: Box::new(move |_| Some(upgrade.clone())),
+        part: Box::new(move |_, number| Some(part(number))),
+        ..http(None)
+    })
+}
+
+fn invented_users(endpoint: &Endpoint) -> Script {
+    let endpoint = endpoint.clone();
+    let users = Cell::new(0_u64);
+    Script {
+        sockets: 16,
+        upgrade: Box::new(move |_| {
+            let user = format!("invented{}", users.replace(users.get() + 1));
+            let target = endpoint.target_as(Some(&user), &[], &[]);
+            Some(upgrade(&endpoint, &target))
+        }),
+        lifetime: Some(Duration::from_millis(100)),
+        ..http(None)
+    }
 }
 
 fn dropped_sessions(endpoint: &Endpoint) -> Result<Script> {
@@ -411,9 +567,13 @@ fn publishers(endpoint: &Endpoint, count: usize, message: fn(u64) -> String) -> 
 }
 
 fn text_publish(ack_id: u64) -> String {
-    let data = "x".repeat(16 * 1024);
+    sized_publish(FLOOD_GROUP, 16 * 1024, ack_id)
+}
+
+fn sized_publish(group: &str, bytes: usize, ack_id: u64) -> String {
+    let data = "x".repeat(bytes);
     format!(
-        r#"{{"type":"sendToGroup","group":"{FLOOD_GROUP}","ackId":{ack_id},"dataType":"text","data":"{data}"}}"#
+        r#"{{"type":"sendToGroup","group":"{group}","ackId":{ack_id},"dataType":"text","data":"{data}"}}"#
     )
 }
 
@@ -567,6 +727,6 @@ mod tests {
             assert!(kind.script(&endpoint).unwrap().sockets > 0, "{kind:?}");
         }
         let names: BTreeSet<_> = Kind::value_variants().iter().collect();
-        assert_eq!(names.len(), 14);
+        assert_eq!(names.len(), 22);
     }
 }

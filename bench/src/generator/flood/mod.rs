@@ -5,8 +5,10 @@
 
 pub mod kind;
 pub mod newcomers;
+mod session;
 pub mod subscribers;
 pub mod swarm;
+pub mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,20 +13,34 @@ use crate::generator::clients::{Clients, STALL_TIMEOUT};
 use crate::message::{self, Downstream, HUB, RELIABLE_JSON, Stamp};
 
 /// The pause between two newcomers.
-const PAUSE: Duration = Duration::from_millis(50);
+pub const PAUSE: Duration = Duration::from_millis(50);
 /// One in this many newcomers connects to a hub that does not exist yet.
 const NEW_HUB_ONE_IN: u64 = 5;
-const NORMAL_CLOSURE: u16 = 1000;
+/// The close code that ends a session.
+pub const NORMAL_CLOSURE: u16 = 1000;
 
 /// The waits and failures of all newcomers.
 #[derive(Default)]
 pub struct NewcomerStats {
     /// From dialling to the `connected` message, or to the failure.
     pub connects: Vec<Duration>,
+    /// From a join to its ack.
+    pub joins: Vec<Duration>,
     /// From a publish to its ack.
     pub publishes: Vec<Duration>,
-    /// The errors of those that could not connect or publish.
+    /// The errors of those that could not connect, or were refused a request.
     pub failures: Vec<String>,
+    /// What bystanders have lost: sessions, history, ids or events.
+    pub losses: Vec<String>,
+}
+
+impl NewcomerStats {
+    /// Records the loss of `what` if its `check` has failed.
+    pub fn note_loss(&mut self, what: &str, check: Result<()>) {
+        if let Err(error) = check {
+            self.losses.push(format!("{what}: {error:#}"));
+        }
+    }
 }
 
 /// A thread that sends newcomers until it is stopped.

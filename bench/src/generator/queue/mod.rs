@@ -4,7 +4,7 @@
 //! once. A completion counts when the server has confirmed it.
 
 pub mod gateway;
-mod http;
+pub mod http;
 pub mod jetstream;
 
 use std::time::{Duration, Instant};
