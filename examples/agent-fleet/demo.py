@@ -119,7 +119,7 @@ def reconcile():
     print("Each task ended once, and no result was published twice.")
 
 
-with Sandbox(["--message-id-metadata", "message-id"]) as sandbox:
+with Sandbox() as sandbox:
     hub = Hub("fleet", sandbox.connection_string)
     assigned = set()
     create_subscriptions()

@@ -37,12 +37,9 @@ class Hub:
         self._key = fields["AccessKey"].encode()
 
     def publish(self, group, data, message_id):
-        """Publishes JSON. Returns False if the hub has already published a message with this id.
-
-        The hub needs the setting `message_id_metadata = "message-id"`.
-        """
+        """Publishes JSON. Returns False if the hub has already published a message with this id."""
         path = f"groups/{urllib.parse.quote(group, safe='')}/:send"
-        headers, _ = self._request("POST", path, data, {"x-webpubsub-metadata-message-id": message_id})
+        headers, _ = self._request("POST", path, data, {"x-webpubsub-metadata-oncewire-message-id": message_id})
         return headers.get("x-oncewire-duplicate") != "true"
 
     def transaction(self, messages=(), settle=()):

@@ -67,8 +67,8 @@ def wait_for_failpoint(process):
 class Sandbox:
     """Use it in a `with` statement. The gateway then runs, and `connection_string` says where."""
 
-    def __init__(self, gateway_flags=()):
-        self._gateway_command = [find_gateway(), "serve", "--listen", "127.0.0.1:0", *gateway_flags]
+    def __init__(self):
+        self._gateway_command = [find_gateway(), "serve", "--listen", "127.0.0.1:0"]
         self._key = secrets.token_hex(32)
         self._processes = []
         # Settings for a real gateway, such as ONCEWIRE_STORE, must not reach the demo's.

@@ -17,8 +17,7 @@ const [TASKS, GATEWAY_KILLS, FAULT_INTERVAL] = IS_FULL_SIZE ? [10_000, 20, 50] :
 const FAULTS = ["crash", "hang", "fail", "reject"];
 const DELIVERIES_MAX = 12;
 
-const TOML = `message_id_metadata = "message-id"
-session_retention_seconds = 600`;
+const TOML = "session_retention_seconds = 600";
 
 const isHopeless = ({ fault }) => ["fail", "reject"].includes(fault);
 
@@ -31,7 +30,7 @@ function persist(via, method, resource, options) {
 }
 
 function publish(via, group, task) {
-  const headers = { "x-webpubsub-metadata-message-id": `task-${task.number}` };
+  const headers = { "x-webpubsub-metadata-oncewire-message-id": `task-${task.number}` };
   return persist(via, "POST", `groups/${group}/:send`, { json: task, headers });
 }
 

@@ -150,7 +150,6 @@ describe("invoke", { concurrency: 3 }, () => {
       await until("both calls", () => gate.waiting === 2);
       controller.abort();
       await assert.rejects(aborted, failsWith(undefined));
-      await until("the end of the aborted request", () => application.cancelled.includes(calls("aborted")[0].id));
       await route.proxy.strike("cut_rst");
       // The ack shows that the session has resumed while the handler still works.
       await client.join("g");

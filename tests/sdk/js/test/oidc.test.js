@@ -98,7 +98,7 @@ test("with a token credential over TLS, an owner can do everything, a reader can
 
 test("a transaction needs the right of each message, and fencing and the audit have rights of their own", async () => {
   const hub = "rights";
-  const sends = { "hub/send/action": {}, "group/send/action": { group: "g" }, "user/send/action": { user: "u" }, "clientConnection/send/action": { connection: "c" } };
+  const sends = { "hub/send/action": { all: true }, "group/send/action": { group: "g" }, "user/send/action": { user: "u" }, "clientConnection/send/action": { connection: "c" } };
   const transaction = (...receivers) => ({ path: "/:transaction", json: { messages: receivers.map((receiver) => ({ ...receiver, data: 1 })) } });
   const all = [...Object.keys(sends), "producer/write", "hub/read"];
   for (const [needed, request, status] of [

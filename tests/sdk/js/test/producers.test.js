@@ -57,10 +57,10 @@ describe("producers", { concurrency: 2 }, () => {
     });
 
     test(`the server SDK publishes a message id once, also after a kill, ${where}`, async (t) => {
-      const deployment = await Deployment.start(t, gatewayCount, { toml: 'message_id_metadata = "message-id"' });
+      const deployment = await Deployment.start(t, gatewayCount);
       const { gateways } = deployment;
       const subscriber = await Client.connect(t, await deployment.route(), { token: { groups: ["g"] } });
-      const sendTask = (gateway, id, text = id) => send(gateway, text, { "x-webpubsub-metadata-message-id": id });
+      const sendTask = (gateway, id, text = id) => send(gateway, text, { "x-webpubsub-metadata-oncewire-message-id": id });
       const race = async (id) => {
         const responses = await Promise.all([...gateways, ...gateways].map((gateway) => sendTask(gateway, id)));
         return responses.filter(({ headers }) => headers.get("x-oncewire-duplicate") !== "true").length;

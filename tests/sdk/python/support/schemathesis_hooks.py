@@ -54,6 +54,7 @@ def before_call(context, case, kwargs):
 
 
 def consistent(message):
-    """A transaction's message with one receiver at most, valid metadata, and data that fits every data type."""
-    extra_receivers = [name for name in ("group", "user", "connection") if name in message][1:]
+    """A transaction's message with exactly one receiver, valid metadata, and data that fits every data type."""
+    message = message | {"all": True}
+    extra_receivers = [name for name in ("group", "user", "connection", "all") if name in message][1:]
     return {name: value for name, value in message.items() if name not in extra_receivers} | {"data": "AP8=", "metadata": {"k": "v"}}

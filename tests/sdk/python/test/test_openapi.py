@@ -101,7 +101,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         for attempt in (usual | changed for changed in attempts):
             group = attempt["group"]
             body = {
-                "sendTransaction": {"messages": [{"data": group}]},
+                "sendTransaction": {"messages": [{"all": True, "data": group}]},
                 "putSubscription": {"groups": [group], "from": "0123456789abcdef.1" if group == "c" else "new"},
                 "replayDeadLetters": {},
                 "settleDelivery": {"subscription": group, "delivery": delivery, "outcome": "renew"},

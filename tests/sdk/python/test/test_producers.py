@@ -11,13 +11,13 @@ from support.signing import Signed
 
 
 async def test_a_message_id_is_published_once_by_each_new_server(start_gateway, connect, kind):
-    gateway = start_gateway(toml='message_id_metadata = "message-id"')
+    gateway = start_gateway()
     subscriber = await connect(gateway, token={"groups": ["g"]})
 
     async def send(message_id, text):
         service = Service(kind, gateway)
         try:
-            headers = {"x-webpubsub-metadata-message-id": message_id}
+            headers = {"x-webpubsub-metadata-oncewire-message-id": message_id}
             await service.call("send_to_group", "g", text, content_type="text/plain", headers=headers)
         finally:
             await service.close()
