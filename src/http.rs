@@ -137,6 +137,10 @@ impl HttpClient {
     /// # Errors
     /// Also fails if one of the proxy URLs is invalid.
     pub fn with_env_proxies(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
+        Self::build(Self::env_proxies_builder()?, is_https, tls_ca)
+    }
+
+    fn env_proxies_builder() -> Result<ClientBuilder, ClientError> {
         let read_either_case = |name: &str| {
             let mut values = [name, &name.to_lowercase()]
                 .map(std::env::var)
@@ -169,7 +173,7 @@ impl HttpClient {
             let proxy = new_proxy(url).map_err(|_| ClientError::BadProxy(name))?;
             builder = builder.proxy(proxy.no_proxy(NoProxy::from_string(&hosts.join(","))));
         }
-        Self::build(builder, is_https, tls_ca)
+        Ok(builder)
     }
 
     fn build(
@@ -266,9 +270,20 @@ impl HttpClient {
 /// A cache of clients, keyed by `is_https` and the CA file. Callers that get the same client share its
 /// connections.
 #[derive(Default)]
-pub struct ClientCache(HashMap<(bool, Option<PathBuf>), HttpClient>);
+pub struct ClientCache {
+    clients: HashMap<(bool, Option<PathBuf>), HttpClient>,
+    idle_max: Option<usize>,
+}
 
 impl ClientCache {
+    /// Creates a cache whose clients keep at most `idle_max` idle connections to each origin.
+    pub fn with_idle_max(idle_max: usize) -> Self {
+        Self {
+            clients: HashMap::new(),
+            idle_max: Some(idle_max),
+        }
+    }
+
     /// Like [`HttpClient::with_env_proxies`], but reuses a cached client with the same arguments.
     pub fn get_or_create(
         &mut self,
@@ -276,11 +291,13 @@ impl ClientCache {
         tls_ca: Option<&Path>,
     ) -> Result<HttpClient, ClientError> {
         let key = (is_https, tls_ca.map(Path::to_owned));
-        if let Some(client) = self.0.get(&key) {
+        if let Some(client) = self.clients.get(&key) {
             return Ok(client.clone());
         }
-        let client = HttpClient::with_env_proxies(is_https, tls_ca)?;
-        self.0.insert(key, client.clone());
+        let idle_max = self.idle_max.unwrap_or(usize::MAX);
+        let builder = HttpClient::env_proxies_builder()?.pool_max_idle_per_host(idle_max);
+        let client = HttpClient::build(builder, is_https, tls_ca)?;
+        self.clients.insert(key, client.clone());
         Ok(client)
     }
 }

@@ -78,7 +78,8 @@
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
-//!   that a worker settles, or that the messages to replay are dead.
+//!   that a worker settles or writes a stream under, or that the messages to replay are dead.
+//! * It leases a message while the stream of an earlier attempt is open.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all gateways reach the same result. Hub-wide state never
@@ -178,8 +179,9 @@
 //!
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
 //! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
-//! stores the messages that groups keep for late joiners. A hub with log retention or a subscription has a
-//! log start, which only a record can raise, and its log is never trimmed past that.
+//! stores the messages that groups keep for late joiners, and those that a rewind has joined from a stream's
+//! parts, which no record contains. A hub with log retention or a subscription has a log start, which only a
+//! record can raise, and its log is never trimmed past that.
 //!
 //! The log start never passes an extent that a subscription still needs. Before a trim, the leader copies such
 //! extents into pages, so that a subscription does not block trimming either. A page replaces an extent only

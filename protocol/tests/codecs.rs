@@ -361,10 +361,11 @@ fn transaction_message() -> impl Strategy<Value = TransactionMessage> {
 
 fn upstream() -> impl Strategy<Value = Upstream> {
     prop_oneof![
-        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup {
+        (group(), ack_id(), metadata()).prop_map(|(group, ack_id, metadata)| Upstream::JoinGroup {
             group,
             ack_id,
-            rewind: None
+            rewind: None,
+            metadata,
         }),
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::LeaveGroup { group, ack_id }),
         (
@@ -488,6 +489,7 @@ fn stream_request() -> impl Strategy<Value = Upstream> {
                 ttl_seconds,
                 metadata,
                 idle_timeout_ms,
+                lease: None,
             }))
         },
     );
@@ -512,12 +514,14 @@ fn detail() -> impl Strategy<Value = MessageDetail> {
         any::<u64>(),
         any::<bool>(),
         option::of(user_error()),
+        1..3u32,
     )
-        .prop_map(|(stream_id, number, is_end, error)| StreamPart {
+        .prop_map(|(stream_id, number, is_end, error, parts)| StreamPart {
             stream_id,
             number,
             is_end,
             error,
+            parts,
         });
     let delivery = any::<(String, String, u32, u32)>().prop_map(
         |(id, subscription, attempt, wait_seconds)| Delivery {

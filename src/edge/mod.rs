@@ -20,6 +20,8 @@
 //! A session's outbox is the only queue of outgoing messages. The writer pulls from it whenever the socket
 //! accepts more data, so a slow socket only makes its own outbox grow, up to the outbox's size limit.
 //!
+//! A reader of Server-Sent Events passes steps 1 to 3 too, and counts as a socket. `sse` writes its response.
+//!
 //! # Terms
 //!
 //! A connection is a TCP connection, and a socket is a connection that has been upgraded to WebSocket.
@@ -35,6 +37,7 @@ mod proxy;
 mod query;
 mod routes;
 mod socket;
+mod sse;
 mod tls;
 mod unsupported;
 mod upgrade;
@@ -125,7 +128,9 @@ struct Shared {
 impl Shared {
     fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
         let engine = edge.engine.clone();
-        let budget = admission.socket_budget(move || engine.hub_descriptors());
+        let budget = admission.socket_budget(move || {
+            engine.hub_descriptors() + engine.event_handlers().descriptors()
+        });
         let counters = edge.engine.counters();
         let sockets = SocketRegistry::with_budget(
             edge.config.limits.sockets_max,
@@ -133,6 +138,15 @@ impl Shared {
             Arc::clone(counters),
         );
         admission.register_sockets(Arc::downgrade(&sockets));
+        let registry = Arc::downgrade(&sockets);
+        let spare = move || {
+            registry
+                .upgrade()
+                .map_or(0, |sockets| sockets.spare_descriptors())
+        };
+        edge.engine
+            .event_handlers()
+            .limit_connections(Box::new(spare));
         Arc::new(Self {
             admission,
             sockets,

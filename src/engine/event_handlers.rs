@@ -7,10 +7,21 @@ use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
+/// Returns the number of file descriptors that sockets, open hubs and event handlers may still take.
+pub type SpareDescriptors = Box<dyn Fn() -> usize + Send + Sync>;
+
 /// The application's event handlers. Each call looks up the hub's handlers in the current configuration.
 pub trait EventHandlers: Send + Sync + 'static {
     /// Returns a receiver that changes when the handler configuration is replaced.
     fn config_changes(&self) -> watch::Receiver<u64>;
+
+    /// Returns the number of file descriptors that are set aside for connections to the handlers.
+    fn descriptors(&self) -> usize {
+        0
+    }
+
+    /// Makes the limit on connections to the handlers follow the spare descriptors. Only the first call counts.
+    fn limit_connections(&self, _spare: SpareDescriptors) {}
 
     /// Returns true if the hub has a handler for `connect` events.
     fn has_connect_handler(&self, hub: &HubName) -> bool;

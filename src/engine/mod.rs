@@ -36,6 +36,7 @@ mod principal;
 mod rules;
 mod scanner;
 mod stats;
+mod streams;
 mod subscription_json;
 mod subscription_warnings;
 mod subscriptions;
@@ -47,7 +48,8 @@ pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{
-    ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers, account_of,
+    ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,
+    SpareDescriptors, account_of,
 };
 pub use fatal::FatalError;
 pub use handle::{AttachedSocket, CommandTarget, HubHandle, ScanThrottle};

@@ -32,8 +32,9 @@ const CONNECTED_IN_FLIGHT_MAX: usize = 128;
 /// The capacity of one handler's pool of `connected` notifications that are waiting or in flight.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
-/// An event's place at its handler, and its memory. Both are released on drop.
-pub(super) type EventPermit = (Charge, Charge);
+/// An event's place at its handler, its memory and, unless it is a notification, its connection. All are
+/// released on drop.
+pub(super) type EventPermit = (Charge, Charge, Option<Charge>);
 
 /// The client for one configured event handler of a hub.
 pub(super) struct Handler {
@@ -123,7 +124,8 @@ impl Handler {
     }
 
     /// Charges `account` a place and `bytes` of memory for an event that a client waits for, or for a
-    /// `connected` notification. Reports a failure and returns `None` if either is refused.
+    /// `connected` notification. The former also takes a connection. Reports a failure and returns `None` if
+    /// any of these is refused.
     ///
     /// The other notifications reserve nothing, so that a flood of events can't block them by using up the
     /// memory budget. Their memory is still bounded, because the hub limits how many are pending.
@@ -133,29 +135,36 @@ impl Handler {
         account: Account,
         bytes: usize,
     ) -> Option<EventPermit> {
-        let (places, busy_reason) = match kind {
-            EventKind::System(SystemEvent::Connected) => (
-                &self.pending_connected,
-                "too many connected events are pending",
-            ),
-            _ => (
-                &self.requests,
-                "twice http_connections_max events are in flight",
-            ),
-        };
-        let reason = match places.try_charge(account, 1) {
-            Some(place) => match self.context.memory.try_reserve_event(account, bytes) {
-                Some(memory) => return Some((place, memory)),
-                None => "the memory budget for events is exhausted",
-            },
-            None => busy_reason,
-        };
-        self.report_failure(
-            kind.name(),
-            EventFailure::Busy,
-            &format_args!("{reason}: the event is not sent"),
-        );
-        None
+        let permit = self.charge(kind, account, bytes).inspect_err(|reason| {
+            self.report_failure(
+                kind.name(),
+                EventFailure::Busy,
+                &format_args!("{reason}: the event is not sent"),
+            );
+        });
+        permit.ok()
+    }
+
+    /// Like `try_reserve`, but returns the reason for a refusal.
+    fn charge(
+        &self,
+        kind: EventKind<'_>,
+        account: Account,
+        bytes: usize,
+    ) -> Result<EventPermit, &'static str> {
+        let memory = self.context.memory.try_reserve_event(account, bytes);
+        let memory = memory.ok_or("the memory budget for events is exhausted")?;
+        if matches!(kind, EventKind::System(SystemEvent::Connected)) {
+            let place = self.pending_connected.try_charge(account, 1);
+            let place = place.ok_or("too many connected events are pending")?;
+            return Ok((place, memory, None));
+        }
+        let place = self.requests.try_charge(account, 1);
+        let place = place.ok_or("twice http_connections_max events are in flight")?;
+        let connection = self.context.connections.try_reserve(account);
+        let connection =
+            connection.ok_or("the open file limit (ulimit -n) allows no more calls")?;
+        Ok((place, memory, Some(connection)))
     }
 
     /// Sends an event that a client waits for, with the configured retries. A response with an error status
@@ -196,9 +205,11 @@ impl Handler {
         self.notify(event, &self.retry_delays).await;
     }
 
-    /// Sends a notification, with a retry after each of `retry_delays`, and reports it if it fails. Returns
-    /// false if a later attempt may succeed, and true if it succeeded or failed permanently.
+    /// Waits for a connection and sends a notification, with a retry after each of `retry_delays`. Reports it
+    /// if it fails. Returns false if a later attempt may succeed, and true if it succeeded or failed
+    /// permanently.
     pub(super) async fn notify(&self, event: &Event<'_>, retry_delays: &[Duration]) -> bool {
+        let _connection = self.context.connections.reserve(event.account()).await;
         match self.deliver(event, retry_delays).await {
             Ok(response) if response.status.is_success() => true,
             Ok(response) => {

@@ -12,6 +12,7 @@
 
 mod compression;
 mod connect;
+mod connections;
 mod cookies;
 mod exchange;
 mod handler;
@@ -44,10 +45,11 @@ use crate::auth::AccessKeys;
 use crate::config::{Config, EventHandler, SystemEvent};
 use crate::engine::{
     self, ConnectError, ConnectRequest, ConnectResponse, ConnectedEvent, EventError, EventHandlers,
-    HandlerResponse, UserEvent,
+    HandlerResponse, SpareDescriptors, UserEvent,
 };
 use crate::http::ClientError;
 use crate::telemetry::{Counters, EventFailure, KeyedLogThrottle};
+use connections::Connections;
 use cookies::CookieJars;
 use handler::Handler;
 use memory::EventMemory;
@@ -130,6 +132,7 @@ impl Webhooks {
             access_keys,
             counters,
             memory,
+            connections: Connections::new(engine::descriptor_limit()),
             jars,
             requests_max: config.handler_requests_max(),
             ca_file,
@@ -205,6 +208,17 @@ impl Webhooks {
 impl EventHandlers for Webhooks {
     fn config_changes(&self) -> watch::Receiver<u64> {
         self.0.config_changes.subscribe()
+    }
+
+    fn descriptors(&self) -> usize {
+        if self.routes().is_empty() {
+            return 0;
+        }
+        self.0.context.connections.descriptors()
+    }
+
+    fn limit_connections(&self, spare: SpareDescriptors) {
+        self.0.context.connections.spare.get_or_init(|| spare);
     }
 
     fn has_connect_handler(&self, hub: &HubName) -> bool {

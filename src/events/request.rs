@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::connections::Connections;
 use super::cookies::CookieJars;
 use super::memory::EventMemory;
 use crate::auth::AccessKeys;
@@ -87,6 +88,8 @@ pub(super) struct SenderContext {
     pub counters: Arc<Counters>,
     /// The memory budgets for events and responses.
     pub memory: EventMemory,
+    /// The budget of connections to all handlers.
+    pub connections: Connections,
     /// The cookies that handlers have set for each session.
     pub jars: CookieJars,
     /// The maximum number of events that clients may wait for at one handler.
@@ -289,6 +292,7 @@ mod tests {
             access_keys,
             counters: Arc::default(),
             memory: EventMemory::new(1 << 30),
+            connections: Connections::new(None),
             jars: CookieJars::default(),
             requests_max: 1,
             ca_file: None,

@@ -24,7 +24,8 @@ impl Routes {
         context: &Arc<SenderContext>,
         previous: &Self,
     ) -> Result<Self, WebhookConfigError> {
-        let mut clients = ClientCache::default();
+        let mut clients =
+            ClientCache::with_idle_max(context.connections.idle_per_origin_max(config));
         let mut hubs = HashMap::new();
         for (name, hub_config) in &config.hubs {
             let hub =
@@ -69,6 +70,11 @@ impl Routes {
             .iter()
             .find(|handler| is_match(&handler.settings))
             .cloned()
+    }
+
+    /// Returns true if no hub has a handler.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns true if the hub has at least one handler.

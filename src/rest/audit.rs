@@ -33,6 +33,8 @@ impl RequestAudit {
         let (action, parameters): (_, &[&str]) = match kind {
             OperationKind::Send => ("send", &["filter", "excluded"]),
             OperationKind::Transaction => ("transaction", &[]),
+            OperationKind::AppendToStream => ("append_to_stream", &[]),
+            OperationKind::CancelStream => ("cancel_stream", &[]),
             OperationKind::Pull => ("pull", &["max", "worker"]),
             OperationKind::Settle => ("settle", &[]),
             OperationKind::Audit

@@ -23,6 +23,7 @@ use oncewire_protocol::wire::{
 };
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 
 use super::error::RestError;
 use super::{query, route};
@@ -224,6 +225,21 @@ pub(super) fn parse_fields<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, 
     )
 }
 
+/// Parses each of `elements`, which come from the JSON property `name`. The error gives that name and the
+/// index of the first invalid element.
+pub(super) fn parse_each<T>(
+    name: &'static str,
+    elements: &[&RawValue],
+    parse: impl Fn(&[u8]) -> Result<T, String>,
+) -> Result<Vec<T>, RestError> {
+    let mut parsed = Vec::new();
+    for (index, json) in elements.iter().enumerate() {
+        let invalid = |reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
+        parsed.push(parse(json.get().as_bytes()).map_err(invalid)?);
+    }
+    Ok(parsed)
+}
+
 fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
     let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
     if causes.any(|cause| cause.is::<LengthLimitError>()) {
@@ -295,6 +311,12 @@ pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Meta
             .map_err(|error| invalid(&error.to_string()))?;
     }
     Ok(metadata.build())
+}
+
+/// Returns true if there is a metadata header.
+pub(super) fn has_metadata(headers: &HeaderMap) -> bool {
+    let mut names = headers.keys();
+    names.any(|name| name.as_str().starts_with(METADATA_PREFIX))
 }
 
 /// Returns true if a metadata header contains a comma. If none does, the `id_key` argument of `metadata`

@@ -21,6 +21,7 @@
 //!   outcome. A retry gets the original response, even after a crash if the store is durable.
 //! * `:replay` and `:purge` are recorded without their number of messages. A retry gets 0, and is marked as a
 //!   duplicate.
+//! * `:append` is not recorded: its stream recognizes a retry. Nor is a `:cancel` that finds no stream.
 //! * An invalid request is not recorded. A retry fails validation again.
 //! * `:generateToken` is not recorded. It uses the first-sent time as the token's time of issue, so a retry
 //!   gets the same token.
@@ -207,13 +208,14 @@ pub(super) fn idempotency_key(
         // Also deduplicate `:fence`, with which an instance of a producer starts a new producer epoch.
         // Otherwise a late retry from an old instance would start yet another epoch, and so lock out the
         // instance that has replaced it. Likewise, a late retry of a purge would drop newer messages, and
-        // that of a replay or a `PATCH` would undo what has happened since.
+        // that of a replay or a `PATCH` would undo what has happened since. That of `:cancel` would get 404,
+        // or end a newer stream.
         Idempotency::Sends | Idempotency::Strict => {
-            use OperationKind::{FenceProducer, PatchSubscription, Purge, Replay};
+            use OperationKind::{CancelStream, FenceProducer, PatchSubscription, Purge, Replay};
             call.kind.sends_or_settles()
                 || matches!(
                     call.kind,
-                    FenceProducer | PatchSubscription | Purge | Replay
+                    CancelStream | FenceProducer | PatchSubscription | Purge | Replay
                 )
         }
         Idempotency::All => true,

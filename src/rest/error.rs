@@ -10,12 +10,13 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::filter::{FilterError, FilterErrorKind};
 use oncewire_protocol::hub::{
-    BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX,
+    AppendError, BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX,
 };
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
-use oncewire_protocol::wire::SubscriptionName;
+use oncewire_protocol::wire::limits::STREAM_PARTS_MAX;
+use oncewire_protocol::wire::{ErrorName, StreamError, SubscriptionName};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
@@ -27,6 +28,8 @@ use crate::identity::Forbidden;
 
 /// The `target` of errors about a filter.
 const FILTER_TARGET: &str = "filter";
+/// The code of errors about a lease that has ended.
+const STALE_CODE: &str = "Error.Delivery.Stale";
 /// The maximum number of characters of a filter that an error quotes.
 const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 
@@ -47,9 +50,9 @@ pub(super) struct RestError {
     /// An additional response header. It is boxed to keep the error small.
     #[serde(skip)]
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// For a position that is no longer kept: the position right before the oldest message that is.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first: Option<String>,
+    /// An object with further properties, such as `first` or `expected`. It is boxed to keep the error small.
+    #[serde(flatten)]
+    properties: Option<Box<Value>>,
 }
 
 /// The parts of an error that are safe to log. The message is omitted because it may contain application
@@ -74,7 +77,7 @@ impl RestError {
             message: message.into(),
             details: [],
             header: None,
-            first: None,
+            properties: None,
         }
     }
 
@@ -84,8 +87,21 @@ impl RestError {
         self
     }
 
+    /// Adds the properties of a JSON object to the body.
+    fn with_properties(mut self, properties: Value) -> Self {
+        self.properties = Some(Box::new(properties));
+        self
+    }
+
     pub(super) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", target, message)
+    }
+
+    /// Creates the 400 response to a query parameter that the operation refuses.
+    pub(super) fn unknown_parameter(name: &str) -> Self {
+        let is_rewind = name.eq_ignore_ascii_case("rewind");
+        let target = if is_rewind { "rewind" } else { "Request" };
+        Self::bad_request(target, format!("This operation has no parameter `{name}`."))
     }
 
     /// Creates the 400 response to a body that is invalid for `reason`.
@@ -289,10 +305,28 @@ impl RestError {
     fn compacted(target: &'static str, first: Position) -> Self {
         let message =
             "The messages after this position are no longer all kept, or it is from another log.";
-        Self {
-            first: Some(first.to_string()),
-            ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message)
+        Self::new(StatusCode::GONE, "Error.History.Compacted", target, message)
+            .with_properties(json!({ "first": first.to_string() }))
+    }
+
+    /// Creates the 409 response to an append to a stream that has ended with `error`, or is complete. The
+    /// properties say so as the stream's terminal message does.
+    fn stream_ended(expected: u64, error: Option<StreamError>) -> Self {
+        let mut properties = json!({ "expected": expected, "endOfStream": true });
+        let mut code = "Error.Stream.Ended";
+        let mut message = "The stream has ended, and is complete.".to_owned();
+        if let Some(error) = error {
+            let name = error.name.as_str();
+            message = format!("The stream has ended with the error {name}.");
+            properties["error"] = json!({ "name": name, "message": error.message });
+            if let Some(user_error_code) = error.user_error_code {
+                properties["error"]["userErrorCode"] = user_error_code.into();
+            }
+            if error.name == ErrorName::Stale {
+                code = STALE_CODE;
+            }
         }
+        Self::new(StatusCode::CONFLICT, code, "Stream", message).with_properties(properties)
     }
 
     fn too_many_requests(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
@@ -394,7 +428,7 @@ impl From<SubscriptionError> for RestError {
         match error {
             SubscriptionError::Stale => Self::new(
                 StatusCode::CONFLICT,
-                "Error.Delivery.Stale",
+                STALE_CODE,
                 "Delivery",
                 "A lease has run out or was already settled, or its subscription does not exist. Nothing was \
                  settled or published.",
@@ -420,6 +454,37 @@ impl From<SubscriptionError> for RestError {
                 "from",
                 "The messages after this position are no longer all kept, or it is from another log. To start \
                  at the oldest message that is kept, set from to first.",
+            ),
+        }
+    }
+}
+
+impl From<AppendError> for RestError {
+    fn from(error: AppendError) -> Self {
+        let conflict = |code, message: &'static str, properties| {
+            Self::new(StatusCode::CONFLICT, code, "Stream", message).with_properties(properties)
+        };
+        match error {
+            AppendError::Gap { expected } => conflict(
+                "Error.Stream.Gap",
+                "Earlier parts are missing, or the stream is not open. Nothing was stored. A job's answer needs \
+                 its subscription and delivery in every request.",
+                json!({ "expected": expected }),
+            ),
+            AppendError::Conflict { expected } => conflict(
+                "Error.Stream.Conflict",
+                "The stream with this id has other content. Use a new id.",
+                json!({ "expected": expected }),
+            ),
+            AppendError::Ended { expected, error } => Self::stream_ended(expected, error),
+            AppendError::Stale => {
+                let message = "The lease has run out or was already settled.";
+                let error = json!({ "name": ErrorName::Stale.as_str(), "message": message });
+                conflict(STALE_CODE, message, json!({ "error": error }))
+            }
+            AppendError::TooLong => Self::bad_request(
+                "parts",
+                format!("A stream may have {STREAM_PARTS_MAX} parts at most."),
             ),
         }
     }

@@ -39,6 +39,10 @@ struct Page {
     /// The position at which the listing ends, as of this page. A later page may have a later end. After the
     /// last page, the caller has read all of the group's messages up to this position.
     end: String,
+    /// In a listing by `last`, the value of the parameter `before` that gives the next older messages, if any may
+    /// be kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    before: Option<String>,
     /// The URL of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_link: Option<Url>,
@@ -90,39 +94,50 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
             .collect::<Result<_, _>>()?,
         first: page.first.to_string(),
         end: page.end.to_string(),
+        before: page.before.map(Position::to_text),
         next_link: next_link.transpose()?,
     };
     page_response(api, request, &page)
 }
 
 /// Returns the start of the listing, as selected by one of the query parameters `from`, `since` and `last`.
-/// Without them, the listing starts at the oldest kept message. Fails if more than one is given, or a value
-/// is invalid.
+/// Without them, the listing starts at the oldest kept message. Fails if more than one is given, if `before`
+/// comes without `last`, or if a value is invalid.
 fn parse_start(query: &Query) -> Result<PageStart, RestError> {
-    match (
-        query.get("from")?,
-        query.get("since")?,
-        query.number("last", 1..=i32::MAX as u32)?,
-    ) {
+    let last = query.number("last", 1..=i32::MAX as u32)?;
+    let before = parse_position(query, "before")?;
+    if before.is_some() && last.is_none() {
+        return Err(RestError::bad_request("before", "before needs last."));
+    }
+    match (parse_position(query, "from")?, query.get("since")?, last) {
         (None, None, None) => Ok(PageStart::Since(Time(0))),
-        (Some(from), None, None) => Position::parse(from).map(PageStart::After).ok_or_else(|| {
-            RestError::bad_request(
-                "from",
-                "from must be a position of the form EPOCH.REVISION.",
-            )
-        }),
+        (Some(from), None, None) => Ok(PageStart::After(from)),
         (None, Some(since), None) => parse_time(since).map(PageStart::Since).ok_or_else(|| {
             RestError::bad_request(
                 "since",
                 "since must be an RFC 3339 time, such as 2026-01-31T12:00:00Z.",
             )
         }),
-        (None, None, Some(count)) => Ok(PageStart::Last(count)),
+        (None, None, Some(count)) => Ok(match before {
+            Some(position) => PageStart::Before(position, count),
+            None => PageStart::Last(count),
+        }),
         _ => Err(RestError::bad_request(
             "Request",
             "Give at most one of from, since and last.",
         )),
     }
+}
+
+/// Returns the position in the query parameter `name`, if that is given.
+fn parse_position(query: &Query, name: &'static str) -> Result<Option<Position>, RestError> {
+    let Some(text) = query.get(name)? else {
+        return Ok(None);
+    };
+    Position::parse(text).map(Some).ok_or_else(|| {
+        let message = format!("{name} must be a position of the form EPOCH.REVISION.");
+        RestError::bad_request(name, message)
+    })
 }
 
 /// Parses an RFC 3339 time, rounding down to milliseconds. A time before 1970 becomes 1970.

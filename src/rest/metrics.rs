@@ -74,6 +74,8 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::DeleteHistory => "delete_history",
         OperationKind::GenerateToken => "generate_token",
         OperationKind::Transaction => "transaction",
+        OperationKind::AppendToStream => "append_to_stream",
+        OperationKind::CancelStream => "cancel_stream",
         OperationKind::FenceProducer => "fence_producer",
         OperationKind::RemoveProducer => "remove_producer",
         OperationKind::Audit => "audit",

@@ -28,6 +28,7 @@ mod paging;
 mod producers;
 mod query;
 mod route;
+mod streams;
 mod subscriptions;
 mod tokens;
 mod transaction;
@@ -232,8 +233,8 @@ impl RouterState {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = route_match.into_call()?;
-        let is_given = |name: &&&str| query.get_all(name).next().is_some();
-        let refused_parameter = call.operation.refused_parameters().iter().find(is_given);
+        let refused_parameter = query.names().find(|name| call.operation.refuses(name));
+        let refused_parameter = refused_parameter.map(str::to_owned);
         let query = query.retain(call.operation.parameters);
         let caller = self.api.authenticate(&head, &call).await.map_err(|error| {
             self.token_refusals.report(error.as_ref(), &call.hub);
@@ -243,10 +244,7 @@ impl RouterState {
         caller.authorize(call.operation.right, call.hub.as_str())?;
         let charge = self.admit(&call.hub)?;
         if let Some(name) = refused_parameter {
-            return Err(RestError::bad_request(
-                name,
-                format!("This operation has no parameter `{name}`."),
-            ));
+            return Err(RestError::unknown_parameter(&name));
         }
         if call.kind == OperationKind::Pull {
             dedup::check_not_repeatable(&head.headers)?;

@@ -5,10 +5,10 @@ info:
   license: { name: Apache-2.0 }
   description: |
     Your server uses this API to publish and to manage connections. It is compatible with Azure Web PubSub, and adds
-    history, transactions, producers, durable subscriptions and the delivery audit.
+    history, streams, transactions, producers, durable subscriptions and the delivery audit.
 
-    A 2xx answer means that the change is in the hub's log and has taken effect. The gateway ignores query parameters that an
-    operation does not list. `x-right` names the right that the token of an OpenID Connect provider needs.
+    A 2xx answer means that the change is in the hub's log and has taken effect. A query parameter that an operation does not
+    list is ignored by Azure's operations, and refused with 400 by the others. `x-right` names the right that the token of an OpenID Connect provider needs.
 
     With `gateway_sets`, an operation on a hub of another set gets 421 `Error.Hub.OtherSet`, and has no effect. The header
     `x-oncewire-set` names that set.
@@ -590,6 +590,7 @@ paths:
         - $ref: "#/components/parameters/historyFrom"
         - $ref: "#/components/parameters/historySince"
         - $ref: "#/components/parameters/historyLast"
+        - $ref: "#/components/parameters/historyBefore"
         - $ref: "#/components/parameters/historyPageSize"
         - $ref: "#/components/parameters/historyTop"
         - $ref: "#/components/parameters/continuationToken"
@@ -662,13 +663,71 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Transaction" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
+        "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
         "412": { $ref: "#/components/responses/TooOld" }
         "413": { $ref: "#/components/responses/TooLarge" }
         "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/groups/{group}/streams/{streamId}/:append:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/streamId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: appendToStream
+      summary: Open, continue or end a stream
+      description: >
+        Parts that are stored already are not published again, so a retry needs no request id. Under a lease, it also needs
+        the right `subscription/consume/action`.
+      x-right: group/send/action
+      parameters:
+        - $ref: "#/components/parameters/producer"
+      requestBody: { $ref: "#/components/requestBodies/Append" }
+      responses:
+        "200": { $ref: "#/components/responses/Appended" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/StreamConflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/groups/{group}/streams/{streamId}/:cancel:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/streamId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: cancelStream
+      summary: End the group's open streams with this id, and complete their jobs
+      description: A retry with the same request id gets the first success.
+      x-right: group/send/action
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
@@ -1026,6 +1085,12 @@ components:
       required: true
       description: The subscription. Case matters.
       schema: { $ref: "#/components/schemas/SubscriptionName" }
+    streamId:
+      name: streamId
+      in: path
+      required: true
+      description: The stream. Up to 256 bytes. Case matters.
+      schema: { type: string, minLength: 1, maxLength: 256 }
     pullMax:
       name: max
       in: query
@@ -1136,8 +1201,13 @@ components:
     historyLast:
       name: last
       in: query
-      description: Reads the last so many messages, or all that are kept.
+      description: Reads the last so many messages, and as many older ones as keep transactions and streams whole. A stream counts as one.
       schema: { type: integer, minimum: 1, maximum: 2147483647 }
+    historyBefore:
+      name: before
+      in: query
+      description: With `last`, lists the messages before this position, such as the `before` of an earlier listing.
+      schema: { $ref: "#/components/schemas/Position" }
     historyPageSize:
       name: maxpagesize
       in: query
@@ -1182,7 +1252,7 @@ components:
       name: x-ms-client-request-id
       in: header
       description: >-
-        Up to 256 ASCII characters. A send, transaction, settlement, fence, replay, purge or `PATCH` that is retried with the same id
+        Up to 256 ASCII characters. A send, transaction, settlement, cancel, fence, replay, purge or `PATCH` that is retried with the same id
         is executed once.
       schema: { type: string }
     repeatabilityId:
@@ -1235,6 +1305,41 @@ components:
                     outcome: { $ref: "#/components/schemas/Outcome" }
                     delaySeconds: { $ref: "#/components/schemas/Delay" }
                     reason: { $ref: "#/components/schemas/Reason" }
+    Append:
+      required: true
+      content:
+        application/json:
+          schema:
+            description: Without parts and without an end, it is a keepalive.
+            type: object
+            additionalProperties: false
+            properties:
+              from: { type: integer, format: int64, nullable: true, minimum: 1, description: "The number of the first of `parts`, which need it. 1 opens the stream." }
+              parts:
+                type: array
+                nullable: true
+                maxItems: 25000
+                items:
+                  type: object
+                  required: [data]
+                  additionalProperties: false
+                  properties:
+                    dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
+                    data: { description: "By `dataType`: any JSON but `null`, a string, or base64." }
+              end: { type: boolean, nullable: true, description: Completes the stream after the parts. }
+              error:
+                description: Aborts the stream after the parts, instead of `end`. Each text is cut to 1,024 bytes.
+                type: object
+                nullable: true
+                required: [message]
+                additionalProperties: false
+                properties:
+                  message: { type: string }
+                  userErrorCode: { type: string, nullable: true }
+              idleTimeoutMs: { type: integer, nullable: true, minimum: 1000, maximum: 3600000, default: 300000, description: Set by the request that opens the stream. }
+              metadata: { type: object, nullable: true, additionalProperties: { type: string }, description: "Set likewise, for all of the stream's messages." }
+              subscription: { type: string, nullable: true, description: "With `delivery`, the lease under which the stream is written. Repeat both in every append." }
+              delivery: { type: string, nullable: true }
     Settlement:
       required: true
       content:
@@ -1363,9 +1468,10 @@ components:
                     dataType: { type: string, enum: [json, text, binary, protobuf] }
                     data: { description: "By `dataType`: any JSON, a string, or base64." }
                     metadata: { type: object, additionalProperties: { type: string } }
-                    stream: { type: object, description: "For a part of a stream, as clients receive it." }
+                    stream: { type: object, description: "For a part of a stream, as clients receive it. `parts` is the number of joined text parts, if above 1." }
               first: { type: string, description: The position right before the oldest kept message. }
               end: { type: string, description: "The position up to which the pages reach, unless `top` ends them earlier." }
+              before: { type: string, description: "With `last`: the `before` of the next older listing. The last page lacks it if nothing older is kept." }
               nextLink: { type: string, description: The URL of the next page. The last page has none. }
     NotKept:
       description: The group has no history rule, and the hub has no log retention.
@@ -1390,6 +1496,37 @@ components:
             required: [token]
             properties:
               token: { type: string }
+    Appended:
+      description: The request is stored.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [expected]
+            properties:
+              expected: { type: integer, description: The number of the stream's next part. }
+    StreamConflict:
+      description: >
+        Earlier parts are missing (`Error.Stream.Gap`), the stream has other content (`Error.Stream.Conflict`) or has ended
+        (`Error.Stream.Ended`), its lease has ended (`Error.Delivery.Stale`), or the producer is fenced.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema:
+            allOf:
+              - $ref: "#/components/schemas/Error"
+              - type: object
+                properties:
+                  expected: { type: integer, description: The number of the stream's next part. }
+                  endOfStream: { type: boolean, description: "True if the stream has ended. Without `error`, it is complete." }
+                  error:
+                    type: object
+                    required: [name, message]
+                    properties:
+                      name: { type: string, example: Cancelled }
+                      message: { type: string }
+                      userErrorCode: { type: string }
     Epoch:
       description: The producer has a new epoch.
       content:
@@ -1571,7 +1708,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     NotFound:
-      description: The connection, user or subscription does not exist.
+      description: The connection, user, subscription or open stream does not exist.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:

@@ -13,7 +13,8 @@ use super::error::RestError;
 use super::query::Query;
 use super::route::{self, Call, OperationKind};
 use super::{
-    Request, RestApi, backlog, history, list_connections, subscriptions, tokens, transaction,
+    Request, RestApi, backlog, history, list_connections, streams, subscriptions, tokens,
+    transaction,
 };
 use crate::engine::{Action, CommandError, CommandTarget, DeliveryAudit};
 use crate::identity::Right;
@@ -70,6 +71,8 @@ pub(super) async fn run(
         OperationKind::Transaction | OperationKind::Settle => {
             return transact(api, request, body).await;
         }
+        OperationKind::AppendToStream => return streams::append(api, request, body).await,
+        OperationKind::CancelStream => return streams::cancel(api, request).await,
         OperationKind::Audit => return delivery_audit(api, call, query).await,
         OperationKind::Exists => return exists(api, call).await,
         OperationKind::BulkAddToGroups | OperationKind::BulkRemoveFromGroups => {
@@ -120,11 +123,7 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     let Request {
         call, caller, head, ..
     } = request;
-    if head
-        .headers
-        .keys()
-        .any(|name| name.as_str().starts_with(body::METADATA_PREFIX))
-    {
+    if body::has_metadata(&head.headers) {
         let message =
             "A transaction has no metadata or message id of its own. Give them to its messages.";
         return Err(RestError::bad_request("metadata", message));

@@ -41,6 +41,11 @@ impl Query {
         self
     }
 
+    /// Returns the names of all parameters, in order.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+
     /// Returns all values of a parameter, in order.
     pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0

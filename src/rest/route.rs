@@ -7,7 +7,10 @@ use std::borrow::Cow;
 
 use axum::http::{Method, StatusCode};
 use oncewire_protocol::log::{Audience, Permission, ProducerName};
-use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, SubscriptionName, UserId};
+use oncewire_protocol::wire::limits::STREAM_ID_BYTES_MAX;
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, HubName, StreamId, SubscriptionName, UserId,
+};
 use percent_encoding::percent_decode_str;
 
 use super::error::RestError;
@@ -36,6 +39,9 @@ pub(super) enum OperationKind {
     DeleteHistory,
     GenerateToken,
     Transaction,
+    /// Opens, continues or ends a stream.
+    AppendToStream,
+    CancelStream,
     /// Starts a new producer epoch, which stops the producer's older instances from publishing.
     FenceProducer,
     RemoveProducer,
@@ -63,7 +69,10 @@ pub(super) enum OperationKind {
 impl OperationKind {
     /// Returns true if the operation publishes or settles messages.
     pub(super) fn sends_or_settles(self) -> bool {
-        matches!(self, Self::Send | Self::Transaction | Self::Settle)
+        matches!(
+            self,
+            Self::Send | Self::Transaction | Self::AppendToStream | Self::Settle
+        )
     }
 }
 
@@ -83,20 +92,28 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Returns the query parameters that this operation does not support, and that make a request fail with
-    /// 400. All other unsupported parameters are ignored. These are not, because similar operations support
-    /// them, so a caller may expect them to work here. Ignoring them would deliver messages that the caller
-    /// meant to withhold, omit messages that it asked for, or drop messages that it meant to keep.
-    pub(super) fn refused_parameters(&self) -> &'static [&'static str] {
+    /// Returns true if the query parameter `name` makes a request fail with 400. Oncewire's own operations
+    /// refuse every parameter that they do not read. Azure's ignore them, as Azure does, except for `rewind`
+    /// where a caller may expect it to work.
+    pub(super) fn refuses(&self, name: &str) -> bool {
+        let is_name = |candidate: &str| candidate.eq_ignore_ascii_case(name);
+        if is_name("api-version") || self.parameters.iter().copied().any(is_name) {
+            return false;
+        }
         match self.kind {
-            OperationKind::Transaction => &["excluded", "filter", "messageTtlSeconds"],
-            OperationKind::Replay | OperationKind::Purge => &["key", "keys"],
-            OperationKind::AddToGroup | OperationKind::BulkAddToGroups
-                if !self.parameters.contains(&"rewind") =>
-            {
-                &["rewind"]
-            }
-            _ => &[],
+            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => is_name("rewind"),
+            OperationKind::Send
+            | OperationKind::Close
+            | OperationKind::Exists
+            | OperationKind::RemoveFromGroup
+            | OperationKind::RemoveFromAllGroups
+            | OperationKind::BulkRemoveFromGroups
+            | OperationKind::GrantPermission
+            | OperationKind::RevokePermission
+            | OperationKind::CheckPermission
+            | OperationKind::ListConnections
+            | OperationKind::GenerateToken => false,
+            _ => true,
         }
     }
 }
@@ -140,10 +157,12 @@ const OPERATIONS: &[Operation] = &operations! {
     DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite     NO_CONTENT ["targetName"];
     HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead      OK         ["targetName"];
     GET    "groups/{group}/connections"                        ListConnections      GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
-    GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "maxpagesize", "top", "continuationToken"];
+    GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "before", "maxpagesize", "top", "continuationToken"];
     DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
     POST   ":transaction"                                      Transaction          SendOrSettle        ACCEPTED   [];
+    POST   "groups/{group}/streams/{streamId}/:append"         AppendToStream       GroupSend           OK         [];
+    POST   "groups/{group}/streams/{streamId}/:cancel"         CancelStream         GroupSend           NO_CONTENT [];
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
@@ -186,6 +205,7 @@ pub(super) struct Call {
     permission: Option<Permission>,
     producer: Option<ProducerName>,
     subscription: Option<SubscriptionName>,
+    stream_id: Option<StreamId>,
     /// The zero-based indices of the path segments that name something in the hub, such as a group. They
     /// count from the start of the path, where `api` is 0. These segments are case-sensitive when the path is
     /// compared with the URL in a token's `aud` claim.
@@ -285,6 +305,7 @@ impl RouteMatch<'_> {
             permission: None,
             producer: None,
             subscription: None,
+            stream_id: None,
             name_segments: Vec::new(),
         };
         for (index, expected) in operation.pattern.split('/').enumerate() {
@@ -304,6 +325,7 @@ impl RouteMatch<'_> {
                 "permission" => call.permission = Some(parse_permission(&text)?),
                 "name" => call.producer = Some(parse_producer_name(&text)?),
                 "subscription" => call.subscription = Some(parse_subscription_name(&text)?),
+                "streamId" => call.stream_id = Some(parse_stream_id(&text)?),
                 _ => {
                     return Err(RestError::bad_request(
                         "Request",
@@ -325,6 +347,14 @@ fn parse_subscription_name(name: &str) -> Result<SubscriptionName, RestError> {
     SubscriptionName::new(name).map_err(|error| {
         RestError::bad_request("Request", format!("Invalid subscription name: {error}."))
     })
+}
+
+fn parse_stream_id(id: &str) -> Result<StreamId, RestError> {
+    if id.len() > STREAM_ID_BYTES_MAX {
+        let message = format!("A stream id may have at most {STREAM_ID_BYTES_MAX} bytes.");
+        return Err(RestError::bad_request("Request", message));
+    }
+    Ok(StreamId::new(id))
 }
 
 fn parse_producer_name(name: &str) -> Result<ProducerName, RestError> {
@@ -385,6 +415,13 @@ impl Call {
     pub(super) fn subscription(&self) -> Result<&SubscriptionName, RestError> {
         self.subscription
             .as_ref()
+            .ok_or_else(RestError::no_such_operation)
+    }
+
+    /// Returns the stream id in the path. Fails if the operation's pattern has no `{streamId}`.
+    pub(super) fn stream_id(&self) -> Result<StreamId, RestError> {
+        self.stream_id
+            .clone()
             .ok_or_else(RestError::no_such_operation)
     }
 

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::body::{CappedList, parse_fields};
+use super::body::{CappedList, parse_each, parse_fields};
 use super::error::RestError;
 use crate::engine::Given;
 use crate::identity::Right;
@@ -97,21 +97,6 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
     Settlement::validate_all(&settlements)
         .map_err(|error| RestError::bad_request("settle", error.to_string()))?;
     Ok((items, settlements))
-}
-
-/// Parses each of `elements`, which come from the JSON property `name`. The error gives that name and the
-/// index of the first invalid element.
-fn parse_each<T>(
-    name: &'static str,
-    elements: &[&RawValue],
-    parse: impl Fn(&[u8]) -> Result<T, String>,
-) -> Result<Vec<T>, RestError> {
-    let mut parsed = Vec::new();
-    for (index, json) in elements.iter().enumerate() {
-        let invalid = |reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
-        parsed.push(parse(json.get().as_bytes()).map_err(invalid)?);
-    }
-    Ok(parsed)
 }
 
 /// Parses the body of `:settle`, whose path names `subscription`.

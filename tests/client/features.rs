@@ -16,7 +16,7 @@ scenarios!(
     content_arrives_unchanged_and_an_id_is_published_once,
     bad_requests_get_typed_errors_and_keep_the_session,
     a_new_session_continues_from_history,
-    a_rejoin_of_a_group_in_the_token_is_not_complete,
+    a_rejoin_of_a_group_in_the_token_fills_the_gap,
     a_rejoin_after_a_restart_repeats_nothing,
     a_restart_reports_the_unprocessed_messages_of_a_lost_session,
     presence_survives_a_restart_of_the_watcher,
@@ -272,12 +272,14 @@ async fn end_session_with_gap(hub: &Hub, events: &mut Events) {
     hub.cut().await;
 }
 
-async fn a_rejoin_of_a_group_in_the_token_is_not_complete(hub: &mut Hub) {
+async fn a_rejoin_of_a_group_in_the_token_fills_the_gap(hub: &mut Hub) {
     let (client, mut events) =
         Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
     with_timeout(client.join("kept.a")).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
-    assert!(!is_rejoin_complete(&mut events).await);
+    assert!(is_rejoin_complete(&mut events).await);
+    hub.publish("kept.a", ["end"]).await;
+    assert_eq!(texts_until_end(&client).await, ["gap"]);
 }
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {

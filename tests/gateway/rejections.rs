@@ -74,17 +74,38 @@ async fn wait_for_close(stream: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn clients_refused_for_lack_of_descriptors_are_logged() {
-    const REFUSED: usize = 18;
+async fn the_handler_calls_of_one_user_leave_descriptors_to_others() {
     let (handler, settings) = silent_handler().await;
     let gateway = LoggedGateway::start_with(Some(128), &settings).await;
     let address = gateway.address();
-    // Sockets alone never take the last descriptors. A client that waits for a handler takes two.
+    let open = |hub: &'static str| async move {
+        let token = Token::user("eve");
+        Connector::new(address).hub(hub).token(&token).open().await
+    };
     let mut waiting = Vec::new();
-    for (number, mut stream) in connections(&gateway, 40).await.into_iter().enumerate() {
-        waiting.push(wait_for_handler(&mut stream, &handler, &format!("waiting{number}")).await);
-        waiting.push(stream);
+    loop {
+        let mut opening = Box::pin(open("guarded"));
+        let call = tokio::select! {
+            call = handler.accept() => call.unwrap(),
+            _refused = &mut opening => break,
+        };
+        waiting.push((opening, call));
     }
+    assert!((16..=32).contains(&waiting.len()), "{}", waiting.len());
+    let mut bystander = TcpStream::connect(address).await.unwrap();
+    let _call = wait_for_handler(&mut bystander, &handler, "bob").await;
+    open("other").await.unwrap();
+}
+
+#[tokio::test]
+async fn clients_refused_for_lack_of_descriptors_are_logged() {
+    const REFUSED: usize = 18;
+    // Sockets alone never take the last descriptors.
+    let gateway = LoggedGateway::start_by("", async |arguments| {
+        GatewayProcess::start_with_open_files(128, 60, arguments).await
+    })
+    .await;
+    let address = gateway.address();
     // On some systems the gateway counts its descriptors only once a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut inside = Vec::new();
@@ -103,7 +124,7 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
         }
         assert!(inside.len() < 128, "more connections than descriptors");
     }
-    drop((inside, waiting));
+    drop(inside);
     // Until the gateway has closed them too, further requests are refused and counted.
     while HttpRequest::new(gateway.address(), "GET", "/livez")
         .send()

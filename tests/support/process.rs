@@ -36,6 +36,22 @@ impl GatewayProcess {
         Self::start_limited(&limit, store, arguments).await
     }
 
+    /// Like `start`, but the gateway inherits `count` open files, for which it has no budget.
+    pub async fn start_with_open_files(
+        descriptors_max: u32,
+        count: u32,
+        arguments: &[&str],
+    ) -> Self {
+        // `sh` can't open descriptors above 9.
+        let files: String = (20..20 + count)
+            .map(|n| format!(" {n}</dev/null"))
+            .collect();
+        let limit = format!(
+            r#"ulimit -n {descriptors_max} && exec bash -c 'exec "$0" "$@"{files}' "$0" "$@" && "#
+        );
+        Self::start_limited(&limit, "memory", arguments).await
+    }
+
     /// Starts a gateway whose files are limited to `file_kib_max` KiB each.
     pub async fn start_with_small_files(
         file_kib_max: u32,

@@ -56,35 +56,44 @@ impl Client {
         self.restored_state.as_ref()
     }
 
-    /// Joins a group. Joining it again changes nothing.
+    /// Joins a group, without metadata. Joining it again changes nothing.
     ///
     /// # Errors
     /// Fails if `group` is not a valid group name. Fails with the name `Forbidden` if the session lacks the
     /// permission to join or leave the group.
     pub async fn join(&self, group: &str) -> Result<Ack, Error> {
-        let request = Upstream::JoinGroup {
-            group: group_name(group)?,
-            ack_id: UNASSIGNED,
-            rewind: None,
-        };
-        self.handle.request(request, None).await
+        self.join_with(group, None, Metadata::default()).await
     }
 
     /// Joins a group that keeps history, and first gets earlier messages: the newest ones (`"20"`), those of
     /// a recent period (`"90s"`, `"15m"`, `"2h"`), or those after a [position](Message::position). A session
-    /// that is in the group already gets none.
+    /// that is in the group already gets them again, after the sequence id in the ack's `rewind`.
     ///
     /// # Errors
     /// Fails as [`Client::join`] does. Also fails with the name `Compacted` if the position is older than the
     /// history, and `BadRequest` if the group has no history or the rewind is invalid or too large. The
     /// session has then not joined.
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
-        let group = group_name(group)?;
-        let rewind = Some(rewind.into());
+        self.join_with(group, Some(rewind), Metadata::default())
+            .await
+    }
+
+    /// Joins a group with `metadata`, the member's state for those who [watch](Client::watch) the group. Each
+    /// join replaces it, and a new session keeps it.
+    ///
+    /// # Errors
+    /// Fails as [`Client::join_with_rewind`] does, and if the metadata has more than 1 KiB.
+    pub async fn join_with(
+        &self,
+        group: &str,
+        rewind: Option<&str>,
+        metadata: Metadata,
+    ) -> Result<Ack, Error> {
         let request = Upstream::JoinGroup {
-            group,
+            group: group_name(group)?,
             ack_id: UNASSIGNED,
-            rewind,
+            rewind: rewind.map(Into::into),
+            metadata,
         };
         self.handle.request(request, None).await
     }

@@ -98,7 +98,8 @@ impl Message {
         &self.received.watermark
     }
 
-    /// Returns the frame that carried the message, for tools that pass it on unchanged.
+    /// Returns the frame that carried the message, for tools that pass it on unchanged. After a lost session,
+    /// it can also have parts of a stream that the client has removed from the message as repeats.
     pub fn frame(&self) -> &Bytes {
         &self.received.frame
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::wire::{GroupName, Upstream};
+use oncewire_protocol::wire::{GroupName, Metadata, Upstream};
 use tokio::sync::watch;
 
 use crate::command::Command;
@@ -40,6 +40,7 @@ impl Presence {
             group,
             ack_id: UNASSIGNED,
             rewind: None,
+            metadata: Metadata::default(),
         };
         handle.request(join, None).await?;
         Ok(presence)

@@ -16,6 +16,12 @@ pub struct Member {
     pub connection_id: String,
     /// The session's user, unless it is anonymous.
     pub user_id: Option<String>,
+    /// The metadata of the session's last join.
+    #[serde(default)]
+    pub metadata: BTreeMap<String, String>,
+    /// True while the session has had no socket for 5 s or more.
+    #[serde(default, rename = "away")]
+    pub is_away: bool,
 }
 
 /// The data of a presence message. `at` is the offset in the hub's log at which the change happened, or at
@@ -26,6 +32,8 @@ pub struct Member {
 enum Notification {
     /// The full list of members.
     Present { at: u64, members: Vec<Member> },
+    /// A member's whole state, after it has joined or changed.
+    #[serde(alias = "updated", alias = "away", alias = "back")]
     Joined {
         at: u64,
         #[serde(flatten)]
@@ -151,10 +159,23 @@ mod tests {
     }
 
     #[test]
+    fn a_change_of_a_member_outlasts_an_older_list() {
+        for (event, is_away) in [("updated", false), ("away", true), ("back", false)] {
+            let mut roster = Roster::default();
+            let data = json!({"event": event, "at": 2, "connectionId": "a", "metadata": {"name": "Ann"}, "away": is_away});
+            roster.apply(data.to_string().as_bytes());
+            list(&mut roster, 1, &["a"]);
+            let member = &roster.members().unwrap()[0];
+            assert_eq!(member.metadata["name"], "Ann");
+            assert_eq!(member.is_away, is_away);
+        }
+    }
+
+    #[test]
     fn a_suspended_group_has_no_list_until_the_next_one_arrives() {
         let mut roster = Roster::default();
         list(&mut roster, 1, &["a"]);
-        assert!(roster.apply(br#"{"event":"suspended"}"#));
+        assert!(roster.apply(br#"{"event":"suspended","members":2}"#));
         assert!(!roster.apply(br#"{"event":"resumed"}"#));
         assert_eq!(roster.members(), None);
         list(&mut roster, 7, &["b"]);

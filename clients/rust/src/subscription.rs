@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oncewire_protocol::wire::limits::REASON_BYTES_MAX;
-use oncewire_protocol::wire::{Delivery, Outcome, Settle, Upstream};
+use oncewire_protocol::wire::{Delivery, Outcome, Settle, StreamLease, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use crate::command::{AckIdSource, Command, Lease};
@@ -147,6 +147,15 @@ impl Job {
             .id
             .rsplit_once('.')
             .map_or(&self.delivery.id, |(key, _lease)| key)
+    }
+
+    /// Returns the job's lease, for [`StreamOptions::lease`](crate::StreamOptions::lease). That stream's end
+    /// settles the job. Keep the job until then, because dropping it abandons it.
+    pub fn lease(&self) -> StreamLease {
+        StreamLease {
+            subscription: self.delivery.subscription.clone(),
+            delivery: self.delivery.id.clone(),
+        }
     }
 
     /// Returns true if the lease was lost, or the client stopped, before the job was settled. Another worker

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Client, ClientSettings, ClientTime, Frame, Outcome, Output};
-use crate::wire::{AckError, AckId, ErrorName, GroupName, Upstream};
+use crate::wire::{AckError, AckId, ErrorName, GroupName, Metadata, Upstream};
 
 /// A request's position in the queue. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -354,6 +354,7 @@ impl Client {
                     group: group.clone(),
                     ack_id: Some(ack_id),
                     rewind: None,
+                    metadata: Metadata::default(),
                 };
                 let frame = self.encode(&join);
                 self.requests.push(PendingRequest::new(

@@ -11,6 +11,7 @@ use std::task::Waker;
 use super::apply::messages::MessageSource;
 use super::features::history::cache::RewindCache;
 use super::features::history::check::RewindCheck;
+use super::features::history::selection::Run;
 use super::features::presence::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
@@ -24,8 +25,8 @@ use super::{
     Role, SessionKey, SessionTable, Stats, Timers, ValidatedRecord,
 };
 use crate::log::{
-    Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
-    ProducerEpoch, Proposer, Record, RewindError, Time,
+    Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
+    Proposer, Record, RewindError, Time,
 };
 use crate::session::{
     Account, MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox, UserRates,
@@ -164,11 +165,12 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Delivers a message from a history buffer to one session.
-    pub fn deliver_from_history(&mut self, kept: &HistoryMessage, key: SessionKey) {
-        let message = self.effects.rewound.share(kept, self.budget);
-        self.effects
-            .deliver(&message, self.sessions.outboxes(&[key]));
+    /// Delivers a run of messages from a history buffer to one session.
+    pub fn deliver_from_history(&mut self, run: &Run, key: SessionKey) {
+        if let Some(message) = self.effects.rewound.share(run, self.budget) {
+            self.effects
+                .deliver(&message, self.sessions.outboxes(&[key]));
+        }
     }
 
     /// Removes a session permanently.
@@ -222,6 +224,8 @@ pub enum Change {
     Rewound {
         key: SessionKey,
         outcome: RewindOutcome,
+        /// The number of kept messages that the rewind has looked at.
+        visited: usize,
         is_by_client: bool,
     },
     /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes

@@ -12,8 +12,8 @@ use crate::log::{
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
-    Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, Subprotocol, SubscriptionName,
-    WorkerName,
+    Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, StreamId, Subprotocol,
+    SubscriptionName, WorkerName,
 };
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
@@ -319,6 +319,12 @@ impl Action {
             ..Transaction::default()
         };
         Self::Append(Body::Message(MessageRecord::Transaction(transaction)))
+    }
+
+    /// Ends a group's open streams that have this id, and completes the jobs that they answer. Fails with
+    /// `CommandError::Outdated` if there is none.
+    pub fn cancel_streams(group: GroupName, id: StreamId) -> Self {
+        Self::Append(Body::Command(CommandRecord::StreamsCancelled { group, id }))
     }
 
     /// Removes sessions from `groups`, or from all their groups if that list is empty.

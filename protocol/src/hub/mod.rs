@@ -57,6 +57,7 @@ pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
 pub use features::message_ids::state::MESSAGE_ID_BYTES;
+pub use features::presence::away::{AWAY_AFTER_MS, AWAY_MEMBERSHIPS_IN_FLIGHT_MAX};
 pub use features::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
@@ -66,6 +67,8 @@ pub use features::retention::page::{
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
+pub use features::streams::append::{AppendError, AppendStep, StreamAppend};
+pub use features::streams::ends::REMEMBERED_STREAMS_BYTES_MAX;
 pub use features::subscriptions::EXTENT_BYTES;
 pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
 pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
@@ -88,6 +91,7 @@ pub use input::{
     ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};
+pub use inspect::reader::ReaderStart;
 pub use inspect::stats::{Stats, StreamStats, Traffic};
 pub use inspect::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use output::{

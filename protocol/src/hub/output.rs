@@ -283,7 +283,7 @@ pub enum CommandError {
     #[error(transparent)]
     Subscription(#[from] SubscriptionError),
     /// The command's record was ignored, because what it was to replace had changed since the command was
-    /// made: the hub's rules, a subscription's settings, or its dead letters.
+    /// made: the hub's rules, a stream, a subscription's settings, or its dead letters.
     #[error("the hub has changed in the meantime")]
     Outdated,
     /// A subscription's backlog is at a limit. The command may be retried.
@@ -313,9 +313,8 @@ impl From<Rejection> for CommandResult {
             Rejection::DuplicateMessage => Ok(CommandOutcome::Duplicate),
             Rejection::MessageIdConflict => Err(CommandError::MessageIdConflict),
             Rejection::Fenced => Err(CommandError::ProducerFenced),
-            Rejection::NoMemory | Rejection::StreamOutOfStep | Rejection::CompanionGroup => {
-                Err(CommandError::Unavailable)
-            }
+            Rejection::StreamOutOfStep => Err(CommandError::Outdated),
+            Rejection::NoMemory | Rejection::CompanionGroup => Err(CommandError::Unavailable),
             Rejection::Subscription(error) => Err(error.into()),
         }
     }

@@ -33,8 +33,12 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
+    /// A session has been without a socket for long enough to be away.
+    Away(SessionKey),
     /// A message in a group's history may have reached its maximum age, and be due for pruning.
     History,
+    /// A stream of the application may have been idle for too long.
+    IdleStreams,
     /// The log start may be due to rise.
     LogStart,
     /// An expired message id may be due for removal.

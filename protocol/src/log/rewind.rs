@@ -4,8 +4,8 @@ use std::fmt;
 
 use super::Position;
 
-/// The maximum number of messages that a rewind delivers from one group. All gateways must deliver the same
-/// messages, so changing this number needs a new record version.
+/// The maximum number of messages that a rewind delivers from one group, where a stream counts as one. All
+/// gateways must deliver the same messages, so changing this number needs a new record version.
 pub const REWIND_MESSAGES_MAX: u32 = 1_000;
 
 /// The earlier messages of a group that a joining session asks for.
@@ -18,13 +18,16 @@ pub enum Rewind {
     Since(u32),
     /// The messages after this position.
     After(Position),
+    /// The messages after one message of the record at this position. Written as `EPOCH.REVISION.PART`.
+    /// [`REWIND_MESSAGES_MAX`] does not apply.
+    AfterMessage(Position, u32),
 }
 
 impl Rewind {
     /// Parses the text of a rewind. Counts and seconds saturate at `u32::MAX`.
     ///
     /// # Errors
-    /// Returns [`RewindError::Invalid`] if the text has none of the three forms.
+    /// Returns [`RewindError::Invalid`] if the text has none of these forms.
     pub fn parse(text: &str) -> Result<Self, RewindError> {
         let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let number = (!digits.is_empty()).then(|| digits.parse().unwrap_or(u32::MAX));
@@ -35,8 +38,15 @@ impl Rewind {
             (Some(hours), "h") => Ok(Self::Since(hours.saturating_mul(3_600))),
             _ => Position::parse(text)
                 .map(Self::After)
+                .or_else(|| Self::parse_message(text))
                 .ok_or(RewindError::Invalid),
         }
+    }
+
+    fn parse_message(text: &str) -> Option<Self> {
+        let (position, index) = text.rsplit_once('.')?;
+        let rewind = Self::AfterMessage(Position::parse(position)?, index.parse().ok()?);
+        (rewind.to_string() == text).then_some(rewind)
     }
 }
 
@@ -46,6 +56,7 @@ impl fmt::Display for Rewind {
             Self::Last(count) => write!(f, "{count}"),
             Self::Since(seconds) => write!(f, "{seconds}s"),
             Self::After(position) => position.fmt(f),
+            Self::AfterMessage(position, index) => write!(f, "{position}.{index}"),
         }
     }
 }
@@ -89,6 +100,7 @@ mod tests {
             ("2h", Rewind::Since(7_200)),
             ("4000000000h", Rewind::Since(u32::MAX)),
             ("0000000000000012.7", Rewind::After(position)),
+            ("0000000000000012.7.3", Rewind::AfterMessage(position, 3)),
         ] {
             assert_eq!(Rewind::parse(text), Ok(rewind), "{text}");
             assert_eq!(Rewind::parse(&rewind.to_string()), Ok(rewind), "{text}");
@@ -101,6 +113,10 @@ mod tests {
             "", " 1", "1 ", "+1", "-1", "1.5", "s", "1d", "1S", "1ms", "1e3", "١", "12.7", "all",
         ] {
             assert_eq!(Rewind::parse(text), Err(RewindError::Invalid), "{text}");
+        }
+        for index in ["", "+3", "03", "3.4", "4294967296"] {
+            let text = format!("0000000000000012.7.{index}");
+            assert_eq!(Rewind::parse(&text), Err(RewindError::Invalid), "{text}");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! A session's group memberships and their memory use.
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
-use crate::wire::{GroupName, allocation_bytes};
+use crate::wire::{GroupName, Metadata, allocation_bytes};
 
 /// The approximate memory of a membership in bytes. It covers the overhead of the name's allocation, the
 /// entry in `Memberships`, and the session's entry in the hub's group index, but not the name's text.
@@ -13,6 +13,8 @@ use crate::wire::{GroupName, allocation_bytes};
 /// member costs about 1.5 times this, because no other member shares the cost of the group's own entry in the
 /// index.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
+/// The approximate memory of an entry in `Memberships::metadata`, in bytes, without its name and its metadata.
+const METADATA_ENTRY_BYTES: usize = allocation_bytes(128);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the
 /// cost of a join does not grow with the number of groups (R15).
@@ -23,6 +25,10 @@ pub struct Memberships {
     first: Option<GroupName>,
     others: BTreeSet<GroupName>,
     name_bytes: usize,
+    /// The session's state in the groups that it has joined with metadata.
+    metadata: BTreeMap<GroupName, Metadata>,
+    /// The memory of `metadata`, in bytes.
+    metadata_bytes: usize,
 }
 
 impl Memberships {
@@ -52,7 +58,32 @@ impl Memberships {
             return false;
         }
         self.name_bytes -= group.as_str().len();
+        if let Some(metadata) = self.metadata.remove(group) {
+            self.metadata_bytes -= member_metadata_bytes(group, &metadata);
+        }
         true
+    }
+
+    /// Replaces the session's metadata in a group that it is in. Returns true if that is a change.
+    pub fn set_metadata(&mut self, group: &GroupName, metadata: &Metadata) -> bool {
+        if !self.contains::<GroupName>(group) || self.metadata_in(group) == *metadata {
+            return false;
+        }
+        self.metadata_bytes += member_metadata_bytes(group, metadata);
+        if let Some(previous) = self.metadata.insert(group.clone(), metadata.clone()) {
+            self.metadata_bytes -= member_metadata_bytes(group, &previous);
+        }
+        true
+    }
+
+    /// Returns the session's metadata in a group, which is empty if it has none.
+    pub fn metadata_in(&self, group: &GroupName) -> Metadata {
+        self.metadata.get(group).cloned().unwrap_or_default()
+    }
+
+    /// Returns the groups in which the session has metadata, sorted by name, each with that metadata.
+    pub fn all_metadata(&self) -> Vec<(GroupName, Metadata)> {
+        self.metadata.clone().into_iter().collect()
     }
 
     /// Returns true if the session is in this group.
@@ -106,7 +137,7 @@ impl Memberships {
 
     /// Returns the approximate memory of the memberships in bytes, including the hub's group index entries.
     pub fn memory_bytes(&self) -> usize {
-        self.name_bytes + self.len() * MEMBERSHIP_BYTES
+        self.name_bytes + self.len() * MEMBERSHIP_BYTES + self.metadata_bytes
     }
 }
 
@@ -123,6 +154,14 @@ impl FromIterator<GroupName> for Memberships {
 /// Returns the approximate memory of one membership in this group, in bytes.
 pub fn membership_bytes(group: &GroupName) -> usize {
     MEMBERSHIP_BYTES + group.as_str().len()
+}
+
+/// Returns the approximate memory of a member's metadata in this group, in bytes.
+pub fn member_metadata_bytes(group: &GroupName, metadata: &Metadata) -> usize {
+    if metadata.is_empty() {
+        return 0;
+    }
+    METADATA_ENTRY_BYTES + group.as_str().len() + metadata.memory_bytes()
 }
 
 /// Returns the total length of the names in bytes.

@@ -38,7 +38,9 @@ pub use invocations::{
     RunningInvocation,
 };
 pub use limits::{OutboxLimits, RequestLimits};
-pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
+pub use memberships::{
+    Memberships, group_name_bytes, is_within_group_limits, member_metadata_bytes, membership_bytes,
+};
 pub use memory::{
     Abort, Account, Charge, EvictionCandidate, EvictionParticipant, EvictionWork, Holdings, HubId,
     MemoryBudget, MemoryCharge, PartialCharge, Pool, Principal, Ranking, SessionCharge, Usage,

@@ -17,11 +17,11 @@ use super::{
 };
 use crate::log::{
     AckKey, AckRecord, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint,
-    HandlerReply, HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch,
-    Proposer, Record, Rewind, SessionCheckpoint, SessionIdentity, SessionRecord, Time, TokenExpiry,
-    WebhookRecord, chunk_of,
+    HandlerReply, HandlerState, MemberState, MessageRef, Offset, Opened, Ownership, Permission,
+    ProducerEpoch, Proposer, Record, Rewind, SessionCheckpoint, SessionIdentity, SessionRecord,
+    Time, TokenExpiry, WebhookRecord, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, ReconnectionToken, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, ReconnectionToken, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -39,6 +39,13 @@ pub struct Session {
     pub permissions: Permissions,
     /// The groups that the session is in.
     pub groups: Memberships,
+    /// True if the session's watchers know it as away, according to its `Away` records.
+    pub is_away: bool,
+    /// The time from which the session counts as away. Set while it has no socket and is not `is_away`, if the
+    /// hub has presence rules and this boot is responsible for the session (R5).
+    pub away_at: Option<Time>,
+    /// True while this boot has an `Away` record in flight for the session.
+    pub is_reporting_away: bool,
     /// The ack ids of recently executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
     /// The offsets at which the session's joins and publishes took effect in groups with history, and the
@@ -150,6 +157,9 @@ impl Session {
             chunk: chunk_of(&opened.identity.connection_id),
             permissions: Permissions::from_roles(&opened.roles),
             groups: opened.groups.iter().cloned().collect(),
+            is_away: false,
+            away_at: None,
+            is_reporting_away: false,
             ack_window: AckWindow::new(opened.ack_window_size as usize),
             receipts: None,
             requests: RequestQueue::default(),
@@ -288,6 +298,8 @@ impl Session {
             send: self.permissions.to_checkpoint(Permission::SendToGroup),
             subscription_roles: self.permissions.subscription_roles(),
             groups: self.groups.iter().cloned().collect(),
+            member_metadata: self.groups.all_metadata(),
+            is_away: self.is_away,
             ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
             executed_acks: self.ack_window.iter().collect(),
             retention_seconds: self.retention_seconds,
@@ -336,6 +348,10 @@ impl Session {
             retention_seconds,
             ..
         } = stored;
+        let mut groups: Memberships = groups.into_iter().collect();
+        for (group, metadata) in &stored.member_metadata {
+            groups.set_metadata(group, metadata);
+        }
         let principal = Self::principal_of(&identity);
         let mut outbox = Outbox::restore(
             identity.subprotocol,
@@ -370,7 +386,10 @@ impl Session {
                 stored.send,
                 &stored.subscription_roles,
             ),
-            groups: groups.into_iter().collect(),
+            groups,
+            is_away: stored.is_away,
+            away_at: None,
+            is_reporting_away: false,
             ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
             receipts: Receipts::restore(stored.receipts),
             requests: RequestQueue::default(),
@@ -675,6 +694,7 @@ impl Session {
                         group,
                         rewind,
                         ack_id,
+                        metadata,
                     } => {
                         let is_new = !pending_groups.contains(group);
                         let rewind = rewind.as_deref().map(Rewind::parse).transpose();
@@ -695,7 +715,7 @@ impl Session {
                                 return Slot::Response(ack_id.map(|id| rewind_refusal(id, error)));
                             }
                         }
-                        if let Err(error) = pending_groups.join(group, join_limits) {
+                        if let Err(error) = pending_groups.join(group, metadata, join_limits) {
                             return Slot::Response(refusal(message, error));
                         }
                     }
@@ -780,6 +800,14 @@ impl Session {
             records,
             call,
             close,
+        }
+    }
+
+    /// Returns the state that the watchers of `group` see of the session.
+    pub fn member_state(&self, group: &GroupName) -> MemberState {
+        MemberState {
+            metadata: self.groups.metadata_in(group),
+            is_away: self.is_away,
         }
     }
 

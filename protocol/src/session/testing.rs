@@ -91,11 +91,12 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 ///   revision.
 /// * A subscription's message: `7 <subscription>/<attempt> hi`.
 /// * A message of stream `s`: `7 s#1 hi` for part 1, and `8 s#2 end` or `8 s#2 end Cancelled` for the
-///   terminal message.
+///   terminal message. `7 s#1-3 hi` for three joined parts.
 /// * A response to the publisher of stream `s`: `next s 2` for an ack that expects part 2 next, `nack s 2`,
 ///   `closed s` or `closed s Forbidden`.
 /// * An ack or a `connected` message: `ack 3`, `ack 3 Forbidden` or `connected`. If it has a position, `
 ///   @<offset>` follows. For a rewind, ` +<messages rewound>` follows too, and ` incomplete` if it was.
+///   ` after <sequence id>` comes last if `rewoundAfter` is above 0.
 /// * The response to invocation `id`: `response id hi`, `replay id hi` for a duplicate, or `response id
 ///   <error name>`.
 /// * `pong`, `disconnected <reason>`, and `ping <offset> <time>` for a WebSocket ping.
@@ -164,7 +165,11 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
                     .error
                     .map_or(String::new(), |error| format!(" {}", error.name.as_str()));
                 let end = if part.is_end { "end" } else { "" };
-                text = format!("{}#{} {text}{end}{error}", part.stream_id, part.number);
+                let mut numbers = part.number.to_string();
+                if part.parts > 1 {
+                    numbers += &format!("-{}", part.number + u64::from(part.parts) - 1);
+                }
+                text = format!("{}#{numbers} {text}{end}{error}", part.stream_id);
             }
             if let Some(delivery) = message.delivery() {
                 text = format!("{}/{} {text}", delivery.subscription, delivery.attempt);
@@ -241,18 +246,18 @@ fn summarize_position(fields: Option<&PositionFields>) -> String {
     let Some(PositionFields { position, rewind }) = fields else {
         return String::new();
     };
-    let rewind = rewind.map_or(String::new(), |rewind| {
-        format!(
-            " +{}{}",
-            rewind.rewound,
-            if rewind.is_complete {
-                ""
-            } else {
-                " incomplete"
-            }
-        )
-    });
-    format!(" @{}{rewind}", position.split_once('.').unwrap().1)
+    let mut summary = format!(" @{}", position.split_once('.').unwrap().1);
+    let Some(rewind) = rewind else {
+        return summary;
+    };
+    summary += &format!(" +{}", rewind.rewound);
+    if !rewind.is_complete {
+        summary += " incomplete";
+    }
+    if let Some(after @ 1..) = rewind.after {
+        summary += &format!(" after {after}");
+    }
+    summary
 }
 
 /// A waker that counts its wakeups.

@@ -26,8 +26,18 @@ pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
 /// The maximum length of a new stream's id, in bytes. A start request with a longer id is refused. Above
 /// `CLIENT_OPERATION_ID_BYTES_MAX`, it is a decoding error instead, which ends the session.
 pub const STREAM_ID_BYTES_MAX: usize = 256;
+/// The maximum total length of the keys and values in a join's metadata, in bytes.
+pub const MEMBER_METADATA_BYTES_MAX: usize = 1024;
 /// The maximum number of streams that one session may have open.
 pub const OPEN_STREAMS_MAX: usize = 64;
+/// The maximum number of parts of a stream that the application writes. The hub keeps a hash of each.
+pub const STREAM_PARTS_MAX: u64 = 1_000_000;
+/// The maximum number of a stream's parts that share a record, and so a revision.
+pub const STREAM_RECORD_PARTS_MAX: usize = 1_024;
+/// The maximum total payload of the parts that share a record, in bytes. A larger part gets a record of its own.
+pub const STREAM_RECORD_BYTES_MAX: usize = 256 << 10;
+/// The maximum payload of a message into which history joins the text parts of a stream, in bytes.
+pub const JOINED_BYTES_MAX: usize = 1 << 20;
 /// The idle timeouts that a stream may have, in milliseconds.
 pub const STREAM_IDLE_MS_RANGE: std::ops::RangeInclusive<u32> = 1_000..=3_600_000;
 /// The idle timeout of a stream whose start request does not set one, in milliseconds.

@@ -28,6 +28,8 @@ pub enum Upstream {
         /// It is parsed only when the request is validated, so that an invalid one does not end the session.
         /// An Oncewire extension.
         rewind: Option<Box<str>>,
+        /// The member's state, which watchers of the group's presence get. An Oncewire extension.
+        metadata: Metadata,
     },
     /// Leaves a group.
     LeaveGroup {
@@ -238,8 +240,7 @@ pub enum Downstream {
         user_id: Option<UserId>,
         /// The secret needed to resume the session. Set only on reliable subprotocols.
         reconnection_token: Option<ReconnectionToken>,
-        /// Set if the groups that the session starts in were rewound, because the client's URL asked for that
-        /// or because the hub's rules rewind them on every join.
+        /// Set if a group that the session starts in has history, or if the client's URL asked for a rewind.
         position: Option<Box<PositionFields>>,
     },
     /// Announces that the gateway is about to close the connection.
@@ -332,10 +333,12 @@ impl PositionFields {
         position: Option<String>,
         rewound: Option<u32>,
         complete: Option<bool>,
+        after: Option<SequenceId>,
     ) -> Option<Box<Self>> {
         let rewind = rewound.map(|rewound| RewindOutcome {
             rewound,
             is_complete: complete == Some(true),
+            after,
         });
         Some(Box::new(Self {
             position: position?,
@@ -353,6 +356,10 @@ pub struct RewindOutcome {
     /// False if some of the messages that the rewind asked for may be missing.
     #[n(1)]
     pub is_complete: bool,
+    /// The sequence id after which the rewind starts. From there on, the group's messages have no gap or repeat.
+    /// Set only if the `joinGroup` request of a reliable session asked for the rewind.
+    #[n(2)]
+    pub after: Option<SequenceId>,
 }
 
 /// The event handler's response to an invocation.
@@ -491,6 +498,39 @@ impl Message {
             MessageDetail::Stream(part) => Some(part),
             MessageDetail::Delivery(_) => None,
         }
+    }
+
+    /// Returns true if this message and `previous`, its neighbour in a group, are consecutive text parts of a
+    /// stream, which [`Message::join`] may join.
+    pub fn continues(&self, previous: &Self) -> bool {
+        let Some((part, before)) = self.stream().zip(previous.stream()) else {
+            return false;
+        };
+        part.stream_id == before.stream_id
+            && before.number.checked_add(before.parts.into()) == Some(part.number)
+            && !part.is_end
+            && !before.is_end
+            && self.payload.kind == PayloadKind::Text
+            && previous.payload.kind == PayloadKind::Text
+            && self.sender == previous.sender
+            && self.metadata == previous.metadata
+    }
+
+    /// Joins messages of which each [`continues`](Self::continues) the one before. The result has the first one's
+    /// number and the last one's revision. Returns `None` if `parts` is empty.
+    pub fn join(parts: &[&Self]) -> Option<Self> {
+        let mut joined = Self::clone(parts.first()?);
+        if parts.len() == 1 {
+            return Some(joined);
+        }
+        let texts: Vec<&[u8]> = parts.iter().map(|part| &*part.payload.bytes).collect();
+        joined.payload.bytes = texts.concat().into();
+        joined.revision = parts.last()?.revision;
+        if let Some(MessageDetail::Stream(stream)) = joined.detail.as_deref_mut() {
+            let counts = parts.iter().filter_map(|part| Some(part.stream()?.parts));
+            stream.parts = counts.sum();
+        }
+        Some(joined)
     }
 
     /// Returns the message's lease, if it comes from a subscription.

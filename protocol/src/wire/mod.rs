@@ -45,6 +45,6 @@ pub use names::{
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use shared_body::{SharedBody, UnwrittenBytes};
-pub use stream::{StreamAction, StreamError, StreamOptions, StreamPart};
+pub use stream::{StreamAction, StreamError, StreamLease, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};
 pub use subscription::{Delivery, Outcome, Settle};

@@ -155,11 +155,21 @@ impl Metadata {
     pub fn new<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {
-        let mut builder = MetadataBuilder::default();
-        for (key, value) in entries {
-            builder.insert(key.as_ref(), value.as_ref())?;
-        }
-        Ok(builder.build())
+        MetadataBuilder::default().build_with(entries)
+    }
+
+    /// Returns the stand-in for a join's invalid metadata, so that the join can be refused without ending the
+    /// session. It has an empty key, which no other metadata can have.
+    pub fn invalid() -> Self {
+        Self(Some(Arc::new(PackedEntries {
+            text: "".into(),
+            ends: [0, 0].into(),
+        })))
+    }
+
+    /// Returns true if this is [`Metadata::invalid`].
+    pub fn is_invalid(&self) -> bool {
+        self.iter().any(|(key, _)| key.is_empty())
     }
 
     /// Returns true if there are no entries.
@@ -226,7 +236,8 @@ impl<C> Encode<C> for Metadata {
 
 impl<'b, C> Decode<'b, C> for Metadata {
     fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
-        let mut builder = MetadataBuilder::default();
+        // Stored metadata may be a member's, whose rules are the wider ones.
+        let mut builder = MetadataBuilder::for_member();
         for entry in d.map_iter()? {
             let (key, value) = entry?;
             builder
@@ -243,9 +254,34 @@ pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
     /// The total length of the keys and values so far.
     bytes: usize,
+    allows_any_value: bool,
 }
 
 impl MetadataBuilder {
+    /// Returns a builder for a member's metadata, whose values may be any text, such as a person's name. Those of
+    /// a message must fit into HTTP headers.
+    pub fn for_member() -> Self {
+        Self {
+            allows_any_value: true,
+            ..Self::default()
+        }
+    }
+
+    /// Adds `entries`, and builds the metadata.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `insert` does for an entry.
+    pub fn build_with<K: AsRef<str>, V: AsRef<str>>(
+        mut self,
+        entries: impl IntoIterator<Item = (K, V)>,
+    ) -> Result<Metadata, MetadataError> {
+        for (key, value) in entries {
+            self.insert(key.as_ref(), value.as_ref())?;
+        }
+        Ok(self.build())
+    }
+
     /// Validates and adds one entry.
     ///
     /// # Errors
@@ -257,7 +293,8 @@ impl MetadataBuilder {
         if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_tchar) {
             return Err(MetadataError::Key);
         }
-        if value.len() > METADATA_VALUE_BYTES_MAX || !value.is_ascii() {
+        let fits_header = value.len() <= METADATA_VALUE_BYTES_MAX && value.is_ascii();
+        if !fits_header && !self.allows_any_value {
             return Err(MetadataError::Value);
         }
         let bytes = self.bytes + key.len() + value.len();

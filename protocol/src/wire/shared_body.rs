@@ -72,6 +72,11 @@ impl SharedBody {
         self.bytes.len()
     }
 
+    /// Returns the body without framing or sequence id. Nothing is copied.
+    pub fn to_bytes(&self) -> Bytes {
+        self.bytes.clone()
+    }
+
     /// Returns true if the body is empty, which happens for an empty raw payload.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()

@@ -1,9 +1,9 @@
-//! The types of streams. A stream is a series of numbered parts that one session publishes to one group,
-//! followed by one terminal message.
+//! The types of streams. A stream is a series of numbered parts that one session, or the application, publishes
+//! to one group, followed by one terminal message.
 
 use minicbor::{Decode, Encode};
 
-use super::limits::STREAM_IDLE_MS_DEFAULT;
+use super::limits::{STREAM_ERROR_BYTES_MAX, STREAM_IDLE_MS_DEFAULT};
 use super::{AckError, ErrorName, GroupName, Metadata, Payload, StreamId};
 
 /// The step of a stream that a client requests.
@@ -53,6 +53,35 @@ pub struct StreamOptions {
     /// the session validates the request.
     #[n(4)]
     pub idle_timeout_ms: u32,
+    /// Set if the stream is the answer to a job. An Oncewire extension.
+    #[n(5)]
+    pub lease: Option<StreamLease>,
+}
+
+/// The delivery from a subscription that a stream answers. The stream ends when the delivery's lease does, and
+/// settles it. Decoding does not check the texts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct StreamLease {
+    /// The subscription's name.
+    #[n(0)]
+    pub subscription: String,
+    /// The delivery's id.
+    #[n(1)]
+    pub delivery: String,
+}
+
+impl StreamLease {
+    /// Combines the fields as they are decoded from the wire. If only one is missing, it becomes empty, which
+    /// validation refuses. A decoding error would end the whole session.
+    pub(super) fn decode(subscription: Option<String>, delivery: Option<String>) -> Option<Self> {
+        if subscription.is_none() && delivery.is_none() {
+            return None;
+        }
+        Some(Self {
+            subscription: subscription.unwrap_or_default(),
+            delivery: delivery.unwrap_or_default(),
+        })
+    }
 }
 
 impl StreamOptions {
@@ -66,6 +95,7 @@ impl StreamOptions {
             ttl_seconds: 0,
             metadata,
             idle_timeout_ms,
+            lease: None,
         }
     }
 }
@@ -86,6 +116,10 @@ pub struct StreamPart {
     /// Set on the terminal message of a stream that did not end normally.
     #[n(3)]
     pub error: Option<StreamError>,
+    /// The number of parts that the message holds, from `number` on. It is above 1 only where history has joined
+    /// them. An Oncewire extension.
+    #[n(4)]
+    pub parts: u32,
 }
 
 impl StreamPart {
@@ -116,6 +150,21 @@ impl StreamError {
             name,
             message: message.into(),
             user_error_code: None,
+        }
+    }
+
+    /// Returns a publisher's error with its texts cut to `STREAM_ERROR_BYTES_MAX` bytes each, because the hub
+    /// remembers them.
+    #[must_use]
+    pub fn shortened(&self) -> Self {
+        let cut = |text: &str| {
+            let end = (0..=STREAM_ERROR_BYTES_MAX).rfind(|index| text.is_char_boundary(*index));
+            text[..end.unwrap_or_default()].to_owned()
+        };
+        Self {
+            name: self.name,
+            message: cut(&self.message),
+            user_error_code: self.user_error_code.as_deref().map(cut),
         }
     }
 

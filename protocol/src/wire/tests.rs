@@ -92,6 +92,98 @@ fn a_transaction_decodes_all_its_parts() {
     assert_eq!(decode(Encoding::Protobuf, &protobuf[..]), expected);
 }
 
+/// Checks that `request` and its frames in the two encodings convert into each other.
+#[track_caller]
+fn assert_request(request: &Upstream, json: &'static str, protobuf: &'static [u8]) {
+    for (encoding, frame) in ENCODINGS.into_iter().zip([json.as_bytes(), protobuf]) {
+        assert_eq!(encode_upstream(encoding, request), frame);
+        assert_eq!(decode(encoding, frame).as_ref(), Ok(request));
+    }
+}
+
+#[test]
+fn a_join_carries_metadata() {
+    let join = Upstream::JoinGroup {
+        group: GroupName::new("g").unwrap(),
+        ack_id: None,
+        rewind: None,
+        metadata: Metadata::new([("k", "v")]).unwrap(),
+    };
+    assert_request(
+        &join,
+        r#"{"type":"joinGroup","group":"g","metadata":{"k":"v"}}"#,
+        b"\x32\x0c\x0a\x01g\xd2\x3e\x06\x0a\x01k\x12\x01v",
+    );
+}
+
+#[test]
+fn a_stream_starts_under_a_lease_whose_missing_half_is_empty() {
+    let start = |delivery: &str| {
+        let mut options = StreamOptions::new(GroupName::new("g").unwrap());
+        options.lease = Some(StreamLease {
+            subscription: "s".into(),
+            delivery: delivery.into(),
+        });
+        Upstream::Stream {
+            stream_id: StreamId::new("i"),
+            action: StreamAction::Start(Box::new(options)),
+            ack_id: None,
+        }
+    };
+    assert_request(
+        &start("d"),
+        r#"{"type":"sendToGroup","group":"g","stream":{"streamId":"i","subscription":"s","delivery":"d"}}"#,
+        b"\x0a\x10\x0a\x01g\x3a\x0b\x0a\x01i\xca\x3e\x01s\xd2\x3e\x01d",
+    );
+    let json = r#"{"type":"sendToGroup","group":"g","stream":{"streamId":"i","subscription":"s"}}"#;
+    assert_eq!(decode(Encoding::Json, json), Ok(start("")));
+    let protobuf = b"\x0a\x0c\x0a\x01g\x3a\x07\x0a\x01i\xca\x3e\x01s";
+    assert_eq!(decode(Encoding::Protobuf, &protobuf[..]), Ok(start("")));
+}
+
+#[test]
+fn an_ack_says_where_its_rewind_starts_even_at_0() {
+    let ack = Downstream::Ack {
+        ack_id: 1,
+        error: None,
+        position: PositionFields::decode(Some("e.1".into()), Some(2), Some(true), Some(0)),
+    };
+    let cases: [(_, _, &[u8]); 2] = [
+        (Encoding::Json, FrameKind::Text, br#","rewoundAfter":0}"#),
+        (Encoding::Protobuf, FrameKind::Binary, b"\xe0\x3e\x00"),
+    ];
+    for (encoding, kind, ending) in cases {
+        let mut out = BytesMut::new();
+        encode_downstream(encoding, &ack, &mut out);
+        assert!(out.ends_with(ending), "{out:?}");
+        // A short frame has a header of two bytes.
+        let decoded = decode_downstream(encoding, kind, &out.freeze().slice(2..));
+        assert_eq!(decoded, Ok(ServerMessage::Control(ack.clone())));
+    }
+}
+
+#[test]
+fn only_a_joined_message_has_parts() {
+    for (parts, ending) in [(1, r#"Id":5}}"#), (3, r#"Id":5,"parts":3}}"#)] {
+        let part = StreamPart {
+            stream_id: StreamId::new("i"),
+            number: 5,
+            is_end: false,
+            error: None,
+            parts,
+        };
+        let message = Message {
+            sender: Sender::Server,
+            payload: Payload::empty_text(),
+            metadata: Metadata::default(),
+            revision: None,
+            detail: Some(Box::new(MessageDetail::Stream(part))),
+        };
+        let entry = json::encode_rest_message(&message, "");
+        assert!(entry.ends_with(ending.as_bytes()), "{entry:?}");
+    }
+}
+
 #[test]
 fn invalid_items_and_settlements_are_refused() {
     for (part, property) in [

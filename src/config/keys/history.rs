@@ -28,7 +28,7 @@ pub struct History {
     #[schemars(example = &"room.**")]
     pub groups: String,
 
-    /// Maximum number of messages that each group keeps. At the limit, the oldest is dropped.
+    /// Maximum number of messages that each group keeps. A stream counts as one. At the limit, the oldest is dropped.
     #[serde(default = "default_messages_max")]
     #[schemars(range(min = 1, max = 10_000))]
     pub messages_max: u32,

@@ -26,12 +26,12 @@ pub struct Presence {
     /// The text that is appended to a group's name to get the name of its companion group, 1 to 64 bytes. A
     /// group whose name ends in it has no presence and no history itself.
     ///
-    /// Danger: anyone who may join a companion group learns the user ids of the group's members.
+    /// Danger: anyone who may join a companion group learns the user ids and metadata of the group's members.
     #[serde(default = "default_suffix", deserialize_with = "deserialize_suffix")]
     pub suffix: String,
 
-    /// Maximum number of members for which a group has presence messages. Above it, they are suspended. They
-    /// are also suspended while the list of members exceeds 1 MiB, or half of `outbox_bytes_max`.
+    /// Maximum number of members for which a group has presence messages. Above it, they are suspended until
+    /// the group is down to 90 % of it. The same holds for a list of members above 1 MiB, or half of `outbox_bytes_max`.
     ///
     /// Cost: each join and leave is a message to every member of the companion group.
     #[serde(default = "default_members_max")]

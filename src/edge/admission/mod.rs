@@ -6,8 +6,8 @@
 //!
 //! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
 //! A pool closes only evictable connections: those that are waiting for their client, such as idle ones.
-//! The pool picks the address that has the most of them. The registry picks the principal that has the most
-//! sockets.
+//! The pool picks the address that has the most of them. The registry picks the hub that has the most
+//! sockets, and then its largest principal.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -16,8 +16,9 @@
 //! * From 95 % to 98 %, only clients that resume a session are admitted.
 //! * From 98 %, nobody is admitted.
 //!
-//! WebSockets and the files of open hubs share a budget of descriptors that is lower than 95 % of the limit
-//! ([`SocketBudget`]). The descriptors between that budget and 95 % are for HTTP requests, the process
+//! WebSockets, the files of open hubs and the connections to their event handlers share a budget of
+//! descriptors that is lower than 95 % of the limit ([`SocketBudget`]). The descriptors between that budget
+//! and 95 % are for HTTP requests, the process
 //! itself, and handshakes: new connections that have yet to send a request or complete their upgrade. So
 //! even if one principal's sockets fill the budget, health checks are answered, and a new client can
 //! authenticate and then replace one of those sockets.
@@ -41,7 +42,7 @@ use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
 pub(super) use crate::telemetry::Rejection;
 pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
-pub(super) use registry::{SocketRegistry, SocketSlot};
+pub(super) use registry::{SocketOwner, SocketRegistry, SocketSlot};
 use rejections::RejectionReporter;
 
 /// The number of descriptors set aside for the process itself: standard streams, listeners, the runtime, the
@@ -92,14 +93,14 @@ pub struct Admission {
     rejections: RejectionReporter,
 }
 
-/// The descriptors that sockets and open hubs may use together.
+/// The descriptors that sockets, open hubs and event handlers may use together.
 pub(super) struct SocketBudget {
     /// The number of descriptors in the budget.
     pub descriptors: usize,
     /// The number of descriptors by which a resume may take the sockets over the budget. A resuming session
     /// can briefly need two, because its previous socket may still be open.
     pub resume_reserve: usize,
-    /// Returns the number of descriptors that are set aside for the open hubs.
+    /// Returns the number of descriptors that are set aside for the open hubs and the event handlers.
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
@@ -183,7 +184,7 @@ impl Admission {
     }
 
     /// Returns the budget that sockets share with hubs, or `None` if descriptors are unlimited.
-    /// `hub_descriptors` returns the number of descriptors that are currently set aside for the open hubs.
+    /// `hub_descriptors` returns the number of descriptors that are set aside for hubs and event handlers.
     pub(super) fn socket_budget(
         &self,
         hub_descriptors: impl Fn() -> usize + Send + Sync + 'static,
@@ -254,7 +255,7 @@ impl Admission {
     /// Evicts connections until enough descriptors are free to admit new sessions. Each eviction takes:
     ///
     /// * an evictable connection from a pool, if there is one;
-    /// * otherwise a socket of the principal that has the most, provided that its sockets take more than an
+    /// * otherwise a socket of the largest holder, provided that its principal's sockets take more than an
     ///   eighth of the descriptor limit.
     ///
     /// Returns true if enough descriptors are free, or will be once the evicted connections have closed.

@@ -17,12 +17,12 @@
 //!
 //! An `Exempt` upgrade that succeeds also gets HTTP 101 and leaves the pool, which the diagram omits.
 //!
-//! There are three more stages. A connection whose resume was refused with a close frame is `Closing` until
-//! its client closes too. `Handling` becomes `ReadingBody` while it waits for the request's body, and
-//! `Stalled` while the client does not read.
+//! There are four more stages. A response of Server-Sent Events is `Streaming`. A connection whose resume was
+//! refused with a close frame is `Closing` until its client closes too. `Handling` becomes `ReadingBody` while it
+//! waits for the request's body, and `Stalled` while the client does not read.
 //!
 //! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All
-//! other stages except `Exempt` share the HTTP connection limit (`http_connections_max`). A connection that
+//! other stages except `Exempt` and `Streaming` share the HTTP connection limit (`http_connections_max`). A connection that
 //! counts against a limit occupies one of its slots.
 //!
 //! A connection is evictable while it waits for its client, but never while it waits for the gateway. At a
@@ -69,6 +69,8 @@ pub enum Stage {
     Closing,
     /// The request body has not fully arrived.
     ReadingBody,
+    /// The response carries Server-Sent Events, so the connection counts against the socket limit instead.
+    Streaming,
 }
 
 /// A set of stages that share a limit: the handshake limit or the HTTP connection limit.
@@ -79,7 +81,7 @@ enum LimitClass {
 }
 
 impl Stage {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::AwaitingRequest,
         Self::Upgrading,
         Self::Exempt,
@@ -89,12 +91,13 @@ impl Stage {
         Self::Stalled,
         Self::Closing,
         Self::ReadingBody,
+        Self::Streaming,
     ];
 
     fn class(self) -> Option<LimitClass> {
         match self {
             Self::AwaitingRequest | Self::Upgrading | Self::Closing => Some(LimitClass::Handshake),
-            Self::Exempt => None,
+            Self::Exempt | Self::Streaming => None,
             Self::Handling | Self::Idle | Self::ReadingHead | Self::Stalled | Self::ReadingBody => {
                 Some(LimitClass::Http)
             }
@@ -103,7 +106,10 @@ impl Stage {
 
     /// Returns true if a connection in this stage is waiting for its client.
     fn is_evictable(self) -> bool {
-        !matches!(self, Self::Upgrading | Self::Exempt | Self::Handling)
+        !matches!(
+            self,
+            Self::Upgrading | Self::Exempt | Self::Handling | Self::Streaming
+        )
     }
 }
 
@@ -385,12 +391,26 @@ impl PoolHandle {
     /// if the connection must be closed after the response, because it was evicted or the HTTP connection
     /// limit is reached.
     pub fn on_response_ready(&self) -> bool {
-        self.stage() == Stage::Handling || self.set_stage(Stage::Handling)
+        matches!(self.stage(), Stage::Handling | Stage::Streaming)
+            || self.set_stage(Stage::Handling)
+    }
+
+    /// Records that the response carries Server-Sent Events, which frees the connection's slot.
+    pub fn start_streaming(&self) {
+        self.set_stage(Stage::Streaming);
+    }
+
+    /// Closes the connection at once, like an eviction but without a reason to report.
+    pub fn cut(&self) {
+        self.signals.evicted.notify_one();
     }
 
     /// Marks the connection as idle after its response has been sent.
     pub fn mark_idle(&self) {
-        if matches!(self.stage(), Stage::Handling | Stage::Stalled) {
+        if matches!(
+            self.stage(),
+            Stage::Handling | Stage::Stalled | Stage::Streaming
+        ) {
             self.set_stage(Stage::Idle);
             self.signals.reader_waker.wake();
         }

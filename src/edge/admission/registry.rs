@@ -1,17 +1,21 @@
 //! The registry of all WebSockets of the process. It enforces the socket limit, and drains the sockets at
 //! shutdown: it closes them gradually.
 //!
-//! Each socket occupies a slot, which is charged to (counted against) a principal: a user or an address.
-//! A single principal may use all slots. At the limit, a new socket evicts the oldest socket of the principal
-//! that has the most. That principal must have more sockets than the new socket's principal would have, or
-//! else the new socket is refused. So a principal's only socket is never evicted.
+//! Each socket occupies a slot, which is charged to (counted against) a hub and a principal in it: a user or
+//! an address. A single principal may use all slots. At the limit, a new socket evicts the oldest socket of
+//! the largest principal in the largest hub, or else in its own hub. That hub or principal must have more
+//! sockets than the new socket's would have, or else the new socket is refused.
+//!
+//! An address is the same client in all hubs. So its sockets in all hubs together also rank like a hub.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use oncewire_protocol::cluster::EvacuationScope;
-use oncewire_protocol::session::{CloseRequest, SharedOutbox};
-use oncewire_protocol::wire::Close;
+use oncewire_protocol::session::{CloseRequest, HubId, SharedOutbox};
+use oncewire_protocol::wire::{Close, HubName, UserId};
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::task::AbortHandle;
@@ -38,12 +42,35 @@ pub struct SocketRegistry {
     eviction_throttle: LogThrottle,
 }
 
+/// The hub and principal that a socket is charged to.
+#[derive(Clone, Copy)]
+pub struct SocketOwner {
+    hub: HubId,
+    principal: Principal,
+    is_anonymous: bool,
+}
+
+impl SocketOwner {
+    /// Returns the owner of a client's socket. `peer` counts only if there is no `user`.
+    pub fn new(hub: &HubName, user: Option<&UserId>, peer: Option<SocketAddr>) -> Self {
+        Self {
+            hub: HubId::of(hub),
+            principal: Principal::new(user, peer),
+            is_anonymous: user.is_none(),
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
     /// The occupied slots, including those of sockets that are still in the handshake.
     slots: SlotMap<DefaultKey, Entry>,
-    /// The slots that are charged to each principal, oldest first.
-    by_principal: RankedGroups<Principal, DefaultKey>,
+    /// Ranks the hubs by their slots.
+    by_hub: RankedGroups<HubId, HubId>,
+    /// The slots of each principal in each hub that has any, oldest first.
+    by_principal: BTreeMap<HubId, RankedGroups<Principal, DefaultKey>>,
+    /// The slots of the clients without a user, in all hubs.
+    by_address: RankedGroups<Principal, DefaultKey>,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
     /// A counter that increases whenever a slot is charged. Its values order the slots in `by_principal` by
@@ -56,9 +83,9 @@ struct State {
 /// The state of one slot.
 #[derive(Default)]
 struct Entry {
-    /// The slot's key in [`State::by_principal`]: its principal, and the value of `last_sequence` when it was
-    /// charged. `None` if it is charged to nobody.
-    principal_key: Option<(Principal, u64)>,
+    /// The slot's owner, and the value of `last_sequence` when it was charged. `None` if it is charged to
+    /// nobody.
+    charge: Option<(SocketOwner, u64)>,
     /// True if the registry was full when `reserve` created the slot. `SocketSlot::confirm` then evicts
     /// another socket if the registry is still over its limit.
     is_over_limit: bool,
@@ -90,22 +117,62 @@ impl State {
         self.slots.len() - self.evicting_count
     }
 
-    /// Removes a slot's earlier charge, if any, and charges the slot to `principal`. The slot is left charged
-    /// to nobody if `principal` is `None` or the slot was evicted.
-    fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
+    /// Removes a slot's earlier charge, if any, and charges the slot to `owner`. The slot is left charged to
+    /// nobody if `owner` is `None` or the slot was evicted.
+    fn charge(&mut self, key: DefaultKey, owner: Option<SocketOwner>) {
         let Some(entry) = self.slots.get_mut(key) else {
             return;
         };
-        self.last_sequence += 1;
-        if let Some((previous, sequence)) = entry.principal_key.take() {
-            self.by_principal.remove(previous, sequence);
+        if let Some((previous, sequence)) = entry.charge.take() {
+            self.by_hub.remove(previous.hub, sequence);
+            self.by_address.remove(previous.principal, sequence);
+            let principals = self.by_principal.entry(previous.hub).or_default();
+            principals.remove(previous.principal, sequence);
+            if principals.len() == 0 {
+                self.by_principal.remove(&previous.hub);
+            }
         }
-        if let Some(principal) = principal
+        if let Some(owner) = owner
             && !entry.is_evicted
         {
-            entry.principal_key = Some((principal, self.last_sequence));
-            self.by_principal.insert(principal, self.last_sequence, key);
+            self.last_sequence += 1;
+            let sequence = self.last_sequence;
+            entry.charge = Some((owner, sequence));
+            self.by_hub.insert(owner.hub, sequence, owner.hub);
+            let principals = self.by_principal.entry(owner.hub).or_default();
+            principals.insert(owner.principal, sequence, key);
+            if owner.is_anonymous {
+                self.by_address.insert(owner.principal, sequence, key);
+            }
         }
+    }
+
+    /// If the largest hub or address has more than `count` slots, returns the number of slots of its largest
+    /// principal, and the oldest of them.
+    fn largest_above(&self, count: usize) -> Option<(usize, DefaultKey)> {
+        let (hub_slots, hub) = self.by_hub.largest()?;
+        if let Some((slots, key)) = self.by_address.largest()
+            && slots >= hub_slots
+        {
+            return (slots > count).then_some((slots, key));
+        }
+        if hub_slots <= count {
+            return None;
+        }
+        self.by_principal.get(&hub)?.largest()
+    }
+
+    /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like
+    /// `largest_above`.
+    fn victim_for(&self, owner: SocketOwner, extra: usize) -> Option<(usize, DefaultKey)> {
+        let hub_slots = self.by_hub.count(owner.hub);
+        let address_slots = self.by_address.count(owner.principal);
+        if let Some(victim) = self.largest_above(hub_slots.max(address_slots) + extra) {
+            return Some(victim);
+        }
+        let principals = self.by_principal.get(&owner.hub)?;
+        let own_slots = principals.count(owner.principal) + extra;
+        principals.largest().filter(|(slots, _)| *slots > own_slots)
     }
 }
 
@@ -125,31 +192,24 @@ impl SocketRegistry {
         })
     }
 
-    /// Reserves a slot for the socket of a new session, and charges it to `principal`. Returns `None` during
-    /// shutdown, or if the registry is full and no principal has more sockets than `principal` would have.
+    /// Reserves a slot for the socket of a new session, and charges it to `owner`. Returns `None` during
+    /// shutdown, or if the registry is full and no socket can be evicted for `owner`.
     ///
     /// If the registry is full, the reservation exceeds the limit for now. No socket is evicted before
     /// [`SocketSlot::confirm`], because the application's `connect` event handler may still refuse the
     /// client.
-    pub fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
+    pub fn reserve(self: &Arc<Self>, owner: SocketOwner) -> Option<SocketSlot> {
         let max = self.sockets_max.min(self.sockets_max_by_descriptors());
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
-        let own_slots = state.by_principal.count(principal) + 1;
-        let can_evict = || {
-            state
-                .by_principal
-                .largest()
-                .is_some_and(|(count, _)| count > own_slots)
-        };
-        if state.is_closing || is_over_limit && !can_evict() {
+        if state.is_closing || is_over_limit && state.victim_for(owner, 1).is_none() {
             return None;
         }
         let key = state.slots.insert(Entry {
             is_over_limit,
             ..Entry::default()
         });
-        state.charge(key, Some(principal));
+        state.charge(key, Some(owner));
         Some(SocketSlot {
             sockets: Arc::clone(self),
             key,
@@ -177,6 +237,12 @@ impl SocketRegistry {
             return usize::MAX;
         };
         budget.descriptors.saturating_sub(self.hub_descriptors())
+    }
+
+    /// Returns the number of descriptors of the budget that are neither used nor set aside.
+    pub fn spare_descriptors(&self) -> usize {
+        let max = self.sockets_max_by_descriptors();
+        max.saturating_sub(self.count())
     }
 
     /// Closes every socket with code 1001 (going away) after flushing its pending output, and refuses all
@@ -268,23 +334,28 @@ impl SocketRegistry {
         self.state.lock().slots.len()
     }
 
-    /// Returns the number of descriptors that are set aside for the open hubs.
+    /// Returns the number of descriptors that are set aside for the open hubs and the event handlers.
     pub fn hub_descriptors(&self) -> usize {
         self.budget
             .as_ref()
             .map_or(0, |budget| (budget.hub_descriptors)())
     }
 
-    /// Evicts the oldest socket of the principal that has the most, if that principal has more than `count`
-    /// sockets. Returns true if a socket was evicted. The socket's session sees the eviction as a lost
-    /// connection.
+    /// Evicts the oldest socket of the largest hub's or address's largest principal, if that principal has more
+    /// than `count` sockets. Returns true if a socket was evicted.
     pub fn evict_above(&self, count: usize) -> bool {
+        self.evict(|state| {
+            state
+                .largest_above(count)
+                .filter(|(slots, _)| *slots > count)
+        })
+    }
+
+    /// Evicts the socket that `select` returns, if any, and returns true if there was one. The socket's
+    /// session sees the eviction as a lost connection.
+    fn evict(&self, select: impl FnOnce(&State) -> Option<(usize, DefaultKey)>) -> bool {
         let mut state = self.state.lock();
-        let largest = state
-            .by_principal
-            .largest()
-            .filter(|(sockets, _)| *sockets > count);
-        let Some((sockets, key)) = largest else {
+        let Some((sockets, key)) = select(&state) else {
             return false;
         };
         state.charge(key, None);
@@ -318,7 +389,7 @@ impl SocketRegistry {
 }
 
 impl SocketSlot {
-    /// Confirms the reservation for a new session: charges the slot to `principal`, and makes room for it.
+    /// Confirms the reservation for a new session: charges the slot to `owner`, and makes room for it.
     /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open, which is
     /// 0 if the hub is already open.
     ///
@@ -327,12 +398,11 @@ impl SocketSlot {
     /// * one for this slot, if the registry was full when the slot was reserved, and
     /// * one for each of `hub_descriptors`, if the descriptor budget is exceeded.
     ///
-    /// Each eviction takes a socket from the principal that has the most. That principal must have more than
-    /// `principal` will use: its slots, including this one, plus `hub_descriptors`.
+    /// Each eviction counts `hub_descriptors` as further slots of `owner`.
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
-    pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
-        let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else {
+    pub fn confirm(&mut self, owner: SocketOwner, hub_descriptors: usize) -> bool {
+        let Some((used_slots, is_over_limit)) = self.charge(owner) else {
             return false;
         };
         let excess_descriptors = (used_slots + hub_descriptors)
@@ -344,21 +414,23 @@ impl SocketSlot {
             .min(slots_to_free + hub_descriptors)
             .max(excess_sockets.min(slots_to_free));
         for _ in 0..evictions_needed {
-            if !self.sockets.evict_above(own_slots + hub_descriptors) {
+            if !self
+                .sockets
+                .evict(|state| state.victim_for(owner, hub_descriptors))
+            {
                 return false;
             }
         }
         true
     }
 
-    /// Confirms the reservation for a resume, and charges the slot to `principal`.
+    /// Confirms the reservation for a resume, and charges the slot to `owner`.
     ///
     /// `sockets_max` does not apply. Only if the sockets exceed their descriptor budget by more than
-    /// `SocketBudget::resume_reserve` is one evicted, from a principal that has more sockets than
-    /// `principal`. Returns false if that is needed but there is no such principal, or if this slot was
-    /// evicted itself.
-    pub fn confirm_resume(&mut self, principal: Principal) -> bool {
-        let Some((own_slots, used_slots, _)) = self.charge(principal) else {
+    /// `SocketBudget::resume_reserve` is one evicted. Returns false if that is needed but none can be evicted
+    /// for `owner`, or if this slot was evicted itself.
+    pub fn confirm_resume(&mut self, owner: SocketOwner) -> bool {
+        let Some((used_slots, _)) = self.charge(owner) else {
             return false;
         };
         let resume_reserve = self
@@ -371,24 +443,20 @@ impl SocketSlot {
                 .sockets
                 .sockets_max_by_descriptors()
                 .saturating_add(resume_reserve)
-            || self.sockets.evict_above(own_slots)
+            || self.sockets.evict(|state| state.victim_for(owner, 0))
     }
 
-    /// Charges this slot to `principal`. Returns the principal's number of slots, the number of slots in use,
-    /// and [`Entry::is_over_limit`], or `None` if this slot was evicted.
-    fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
+    /// Charges this slot to `owner`. Returns the number of slots in use and [`Entry::is_over_limit`], or `None`
+    /// if this slot was evicted.
+    fn charge(&self, owner: SocketOwner) -> Option<(usize, bool)> {
         let mut state = self.sockets.state.lock();
         let is_over_limit = state
             .slots
             .get(self.key)
             .filter(|entry| !entry.is_evicted)?
             .is_over_limit;
-        state.charge(self.key, Some(principal));
-        Some((
-            state.by_principal.count(principal),
-            state.used_slots(),
-            is_over_limit,
-        ))
+        state.charge(self.key, Some(owner));
+        Some((state.used_slots(), is_over_limit))
     }
 
     /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
@@ -459,7 +527,7 @@ mod tests {
     use oncewire_protocol::session::{
         AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus,
     };
-    use oncewire_protocol::wire::{Subprotocol, UserId};
+    use oncewire_protocol::wire::Subprotocol;
 
     use super::*;
 
@@ -485,8 +553,58 @@ mod tests {
         (Arc::new(Mutex::new(outbox)), epoch)
     }
 
-    fn user(name: &str) -> Principal {
-        Principal::new(Some(&UserId::new(name)), None)
+    fn owner(hub: &str, user: Option<&str>) -> SocketOwner {
+        let hub = HubName::new(hub).unwrap();
+        SocketOwner::new(&hub, user.map(UserId::new).as_ref(), None)
+    }
+
+    fn user(name: &str) -> SocketOwner {
+        owner("chat", Some(name))
+    }
+
+    /// Admits a socket for each of `owner_of(0)`, `owner_of(1)` and so on, until one is refused.
+    fn flood(
+        sockets: &Arc<SocketRegistry>,
+        owner_of: impl Fn(usize) -> SocketOwner,
+    ) -> Vec<SocketSlot> {
+        let admit = |owner| {
+            let mut slot = sockets.reserve(owner)?;
+            slot.confirm(owner, 0).then_some(slot)
+        };
+        (0..100).map(owner_of).map_while(admit).collect()
+    }
+
+    fn is_evicted(slot: &SocketSlot) -> bool {
+        slot.sockets.state.lock().slots[slot.key].is_evicted
+    }
+
+    #[test]
+    fn invented_user_names_take_no_sockets_from_a_smaller_hub() {
+        let sockets = SocketRegistry::new(Some(10));
+        let tabs = [(); 3].map(|()| admit(&sockets, "bob", 0).unwrap());
+        let invented = flood(&sockets, |n| owner("evil", Some(&n.to_string())));
+        assert_eq!(invented.len(), 7);
+        let _newcomer = admit(&sockets, "carol", 0).unwrap();
+        assert!(is_evicted(&invented[0]) && !tabs.iter().any(is_evicted));
+    }
+
+    #[test]
+    fn the_same_user_name_in_two_hubs_is_two_accounts() {
+        let sockets = SocketRegistry::new(Some(10));
+        let bob = admit(&sockets, "bob", 0).unwrap();
+        let namesake = flood(&sockets, |_| owner("evil", Some("bob")));
+        let _second_tab = admit(&sockets, "bob", 0).unwrap();
+        assert!(is_evicted(&namesake[0]) && !is_evicted(&bob));
+    }
+
+    #[test]
+    fn an_address_in_many_hubs_gets_no_more_than_one_hub() {
+        let sockets = SocketRegistry::new(Some(10));
+        let spread = |number: usize| owner(&format!("hub{number}"), None);
+        let anonymous = flood(&sockets, spread);
+        let users = flood(&sockets, |number| user(&number.to_string()));
+        assert_eq!((anonymous.len(), users.len()), (10, 5));
+        assert!(flood(&sockets, spread).is_empty());
     }
 
     fn admit(

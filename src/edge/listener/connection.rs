@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::extract::ConnectInfo;
-use axum::http::header::{CONNECTION, HOST, RETRY_AFTER, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{CONNECTION, HOST, ORIGIN, RETRY_AFTER, TRANSFER_ENCODING, UPGRADE};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
@@ -31,7 +31,7 @@ use crate::config::Scheme;
 use crate::edge::admission::{Capacity, Permit, PoolHandle, Rejection, Stage};
 use crate::edge::query::Query;
 use crate::edge::tls::{Acceptor, ClientCertificate};
-use crate::edge::{origin, proxy};
+use crate::edge::{origin, proxy, sse};
 
 /// The maximum size of an HTTP request head. A larger one is answered with 431. The limit is generous because
 /// access tokens can list many groups.
@@ -201,16 +201,15 @@ impl Connection {
     }
 
     fn report_eviction(&self) {
-        self.report_rejection(
-            self.pool_handle
-                .close_reason()
-                .unwrap_or(Rejection::EvictedAtPoolLimit),
-        );
+        if let Some(reason) = self.pool_handle.close_reason() {
+            self.report_rejection(reason);
+        }
     }
 
     /// Checks and routes one request, and updates the connection's stage in the pool. The response gets
     /// `Connection: close` if the connection has been evicted, or finds no room under `http_connections_max`.
-    /// A 503 without a `Retry-After` gets the default one.
+    /// A 503 without a `Retry-After` gets the default one. A reader of Server-Sent Events never gets a 503,
+    /// whether it comes from here, from the client endpoint, or from a gateway that is starting.
     async fn handle_request(
         &self,
         request: Request<Incoming>,
@@ -218,6 +217,8 @@ impl Connection {
         let forwarded =
             proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
+        let is_event_source = sse::is_route(request.uri());
+        let page_origin = request.headers().get(ORIGIN).cloned();
         let permit = self
             .check_request(&request)
             .and_then(|()| self.permit_for(forwarded));
@@ -240,6 +241,9 @@ impl Connection {
                 .headers_mut()
                 .entry(RETRY_AFTER)
                 .or_insert(RETRY_SECONDS);
+            if is_event_source {
+                response = sse::retry_instead_of(&response, page_origin);
+            }
         }
         Ok(response.map(|body| ResponseBody {
             body,
@@ -284,7 +288,13 @@ impl Connection {
         // The request gets only a clone of `permit`, because a handler may drop the request early, and the
         // client must stay counted until the response is ready.
         request.extensions_mut().insert(permit.clone());
-        if request.headers().contains_key(UPGRADE) {
+        let is_event_source = sse::is_route(request.uri());
+        if is_event_source {
+            request
+                .extensions_mut()
+                .insert(Arc::clone(&self.pool_handle));
+        }
+        if is_event_source || request.headers().contains_key(UPGRADE) {
             if let Some(guard) = self.pool_handle.start_upgrade() {
                 request.extensions_mut().insert(Arc::new(guard));
             }

@@ -52,7 +52,7 @@ impl Timeouts {
                 Some((self.head, Rejection::HeaderTimeout))
             }
             Stage::Idle => Some((self.idle, Rejection::IdleTimeout)),
-            Stage::Upgrading | Stage::Exempt | Stage::Closing => None,
+            Stage::Upgrading | Stage::Exempt | Stage::Closing | Stage::Streaming => None,
             Stage::Handling | Stage::ReadingBody | Stage::Stalled => None,
         }
     }

@@ -9,6 +9,7 @@
 //! still refuse the upgrade with an HTTP error status (a [`Refusal`]).
 
 mod connect_event;
+mod event_source;
 mod new_session;
 mod refusal;
 mod request;
@@ -38,23 +39,29 @@ use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
 use super::listener::TimeoutStream;
 use super::query::Query;
 use super::unsupported::{UnsupportedProtocol, is_socket_io, offers_mqtt};
-use super::{Shared, socket, tls};
+use super::{Shared, socket, sse, tls};
 use crate::config::Config;
 use crate::engine::{self, AttachedSocket};
 pub(super) use new_session::DISCONNECT_EVENTS_MAX;
-use new_session::PendingSession;
+use new_session::{GroupReader, PendingSession};
 use refusal::RequestInfo;
 pub(super) use refusal::{Refusal, RefusalReporter};
 use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
 
-/// Returns the routes of the client endpoint: `/client/hubs/{hub}` and `/client/?hub={hub}`.
+/// Returns the routes of the client endpoint: `/client/hubs/{hub}`, `/client/?hub={hub}`, and the events of a group.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {
     let hub_in_path = any(async |State(shared), Path::<String>(hub), request| {
         respond(shared, Some(&hub), request).await
     });
     let hub_missing = any(async |State(shared), request| respond(shared, Some(""), request).await);
     let hub_in_query = any(async |State(shared), request| respond(shared, None, request).await);
+    let events = any(
+        async |State(shared), Path::<(String, String)>((hub, group)), request| {
+            event_source::respond(shared, &hub, &group, request).await
+        },
+    );
     Router::new()
+        .route(sse::ROUTE, events)
         .route("/client/hubs/{hub}", hub_in_path.clone())
         .route("/client/hubs/{hub}/", hub_in_path)
         .route("/client/hubs", hub_missing.clone())
@@ -94,15 +101,7 @@ fn describe(request: &Request, path_hub: Option<&str>) -> RequestInfo {
 async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
     let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
-    let config = shared.edge.engine.current_config().get();
-    let mut handshake = Handshake {
-        deadline: Instant::now() + config.request_timeout(),
-        pool_slot: head.extensions.remove(),
-        permit: head.extensions.remove(),
-        shared: Arc::clone(&shared),
-        config,
-        request_info,
-    };
+    let mut handshake = Handshake::new(&shared, &mut head, request_info);
     // Boxed, because the future takes kilobytes, and axum moves the handler's future several times.
     match Box::pin(handshake.accept(head, path_hub)).await {
         Ok((response, on_upgrade, outcome)) => {
@@ -143,6 +142,8 @@ struct AttachedClient {
     socket: AttachedSocket,
     /// Counts the socket against the gateway's socket limit.
     slot: SocketSlot,
+    /// True if a reader of events got a shorter rewind, because its own was refused.
+    has_gap: bool,
 }
 
 /// The state of one WebSocket upgrade (not of the TLS handshake), from its request until its socket starts.
@@ -168,6 +169,19 @@ struct Handshake {
 }
 
 impl Handshake {
+    /// Starts the timeout, and takes the connection's guards from `head`.
+    fn new(shared: &Arc<Shared>, head: &mut Parts, request_info: RequestInfo) -> Self {
+        let config = shared.edge.engine.current_config().get();
+        Self {
+            deadline: Instant::now() + config.request_timeout(),
+            pool_slot: head.extensions.remove(),
+            permit: head.extensions.remove(),
+            shared: Arc::clone(shared),
+            config,
+            request_info,
+        }
+    }
+
     /// Validates the request, and opens or resumes its session. Returns the 101 response and the arguments
     /// for [`Handshake::complete`]. A resume that can never succeed also gets a 101, with
     /// `Outcome::ResumeRefused`.
@@ -197,12 +211,10 @@ impl Handshake {
             .extensions
             .remove::<OnUpgrade>()
             .ok_or(Refusal::NotAnUpgrade)?;
-        if self.shared.sockets.is_closing() {
-            return Err(Refusal::Unavailable);
-        }
+        self.refuse_if_closing()?;
         let outcome = match kind {
             UpgradeKind::NewSession(params) => {
-                let client = self.open_session(&head, params, selection).await?;
+                let client = self.open_session(&head, params, selection, None).await?;
                 // The application's `connect` event handler may have chosen another subprotocol.
                 selection = client.selection.clone();
                 Outcome::Attached(Box::new(client))
@@ -223,12 +235,21 @@ impl Handshake {
         ))
     }
 
-    /// Opens a new session, after calling the application's `connect` event handler, if the hub has one.
+    fn refuse_if_closing(&self) -> Result<(), Refusal> {
+        if self.shared.sockets.is_closing() {
+            return Err(Refusal::Unavailable);
+        }
+        Ok(())
+    }
+
+    /// Opens a new session, after calling the application's `connect` event handler, if the hub has one. `reader`
+    /// is set for a client of Server-Sent Events.
     async fn open_session(
         &mut self,
         head: &Parts,
         params: NewSessionParams,
         selection: SubprotocolSelection,
+        reader: Option<GroupReader>,
     ) -> Result<AttachedClient, Refusal> {
         let hub = params.hub.clone();
         let session = PendingSession::new(&self.shared, params, selection, self.request_info.peer);
@@ -252,6 +273,9 @@ impl Handshake {
             && !is_anonymous(&self.shared.edge.engine.current_config().get())
         {
             return Err(Refusal::Unavailable);
+        }
+        if let Some(reader) = reader {
+            session.restrict_to(reader)?;
         }
         self.with_deadline(session.open()).await
     }
@@ -318,6 +342,7 @@ impl Handshake {
             raw_target,
             socket,
             mut slot,
+            ..
         } = *client;
         slot.mark_open(&socket.attachment().outbox, permit);
         let settings = socket::Settings {

@@ -16,10 +16,11 @@ use std::time::Duration;
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{
-    Disconnected, EventSubject, HandlerState, ProducerEpoch, SessionIdentity,
+    Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch, REWIND_MESSAGES_MAX,
+    Rewind, RewindError, SessionIdentity,
 };
-use oncewire_protocol::session::tagged_connection_id;
-use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol};
+use oncewire_protocol::session::{Permissions, tagged_connection_id};
+use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -30,8 +31,11 @@ use super::refusal::Refusal;
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
 use crate::auth::TokenError;
 use crate::edge::Shared;
-use crate::edge::admission::SocketSlot;
-use crate::engine::{self, ConnectError, ConnectResponse, NewSession, Principal, client_network};
+use crate::edge::admission::{SocketOwner, SocketSlot};
+use crate::engine::{
+    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Principal,
+    client_network,
+};
 
 /// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
 /// opened.
@@ -61,6 +65,15 @@ pub(super) struct PendingSession {
     slot: SocketSlot,
     /// Set once a `connect` handler has accepted the client.
     acceptance: Option<Acceptance>,
+    /// True if a refused rewind is replaced by a shorter one.
+    tolerates_gap: bool,
+}
+
+/// A client that reads one group as Server-Sent Events.
+pub(super) struct GroupReader {
+    pub group: GroupName,
+    /// True if its rewind continues an earlier response. It then gets a gap rather than a refusal.
+    pub is_continuing: bool,
 }
 
 /// The result of a `connect` handler accepting a session.
@@ -81,11 +94,8 @@ impl PendingSession {
         selection: SubprotocolSelection,
         peer: Option<SocketAddr>,
     ) -> Result<Self, Refusal> {
-        let principal = Principal::new(params.user_id.as_ref(), peer);
-        let slot = shared
-            .sockets
-            .reserve(principal)
-            .ok_or(Refusal::SocketLimit)?;
+        let owner = SocketOwner::new(&params.hub, params.user_id.as_ref(), peer);
+        let slot = shared.sockets.reserve(owner).ok_or(Refusal::SocketLimit)?;
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
@@ -110,6 +120,7 @@ impl PendingSession {
             peer,
             slot,
             acceptance: None,
+            tolerates_gap: false,
         })
     }
 
@@ -222,6 +233,19 @@ impl PendingSession {
         Ok(self)
     }
 
+    /// Makes the reader's group the session's only one. Fails unless it is among the groups from the token or the
+    /// `connect` handler, or the session has the right to join it.
+    pub(super) fn restrict_to(&mut self, reader: GroupReader) -> Result<(), Refusal> {
+        let permissions = Permissions::from_roles(&self.params.roles);
+        let may_join = permissions.allows(Permission::JoinLeaveGroup, &reader.group);
+        if !may_join && !self.params.groups.contains(&reader.group) {
+            return Err(Refusal::ForbiddenGroup);
+        }
+        self.params.groups = vec![reader.group];
+        self.tolerates_gap = reader.is_continuing;
+        Ok(())
+    }
+
     fn identity(&self) -> SessionIdentity {
         SessionIdentity {
             connection_id: self.connection_id.clone(),
@@ -247,6 +271,7 @@ impl PendingSession {
             peer,
             mut slot,
             acceptance,
+            tolerates_gap,
         } = self;
         let NewSessionParams {
             hub,
@@ -270,8 +295,9 @@ impl PendingSession {
         }
         // Compute the principal again, because the handler may have named another user.
         let principal = Principal::new(user_id.as_ref(), peer);
+        let owner = SocketOwner::new(&hub, user_id.as_ref(), peer);
         let reserve_descriptors = |hub_descriptors| {
-            if !slot.confirm(principal, hub_descriptors) {
+            if !slot.confirm(owner, hub_descriptors) {
                 return Err(Refusal::SocketLimit);
             }
             if hub_descriptors > 0 {
@@ -319,8 +345,9 @@ impl PendingSession {
             producer,
             token_lifetime_ms,
         };
+        let opening = open_in_hub(handle, new_session, rewind, tolerates_gap);
         let result = match acceptance {
-            None => handle.open_with_rewind(new_session, rewind).await,
+            None => opening.await,
             Some(Acceptance {
                 disconnect_guard, ..
             }) => {
@@ -328,14 +355,14 @@ impl PendingSession {
                 // caller has been cancelled. An opened session sends its own `disconnected` event, so the
                 // handler would otherwise get two.
                 let open_task = shared.tasks.spawn(async move {
-                    let socket = handle.open_with_rewind(new_session, rewind).await?;
+                    let opened = opening.await?;
                     disconnect_guard.disarm();
-                    Ok(socket)
+                    Ok(opened)
                 });
                 open_task.await.unwrap_or(Err(OpenError::Unavailable))
             }
         };
-        let socket = result.map_err(|error| match error {
+        let (socket, has_gap) = result.map_err(|error| match error {
             OpenError::TooManyGroups => too_many_groups,
             OpenError::Rewind(error) => error.into(),
             OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
@@ -354,7 +381,36 @@ impl PendingSession {
             raw_target,
             socket,
             slot,
+            has_gap,
         })
+    }
+}
+
+/// Opens `session` with the rewind `asked`. With `tolerates_gap`, a refused rewind is replaced by as many of the
+/// newest messages as fit, and the result is then paired with true.
+async fn open_in_hub(
+    hub: HubHandle,
+    session: NewSession,
+    asked: Option<Rewind>,
+    tolerates_gap: bool,
+) -> Result<(AttachedSocket, bool), OpenError> {
+    if !tolerates_gap {
+        return Ok((hub.open_with_rewind(session, asked).await?, false));
+    }
+    let mut rewind = asked;
+    loop {
+        let error = match hub.open_with_rewind(session.clone(), rewind).await {
+            Ok(socket) => return Ok((socket, rewind != asked)),
+            Err(OpenError::Rewind(error)) => error,
+            Err(error) => return Err(error),
+        };
+        rewind = match rewind {
+            None => return Err(OpenError::Rewind(error)),
+            Some(_) if error == RewindError::NoHistory => None,
+            Some(Rewind::Last(0)) => None,
+            Some(Rewind::Last(count)) => Some(Rewind::Last(count / 4)),
+            Some(_) => Some(Rewind::Last(REWIND_MESSAGES_MAX)),
+        };
     }
 }
 

@@ -54,9 +54,15 @@ pub(in crate::edge) enum Refusal {
     BadGroup,
     #[error("the access token contains too many groups")]
     TooManyGroups,
+    #[error("the group name is not valid")]
+    BadGroupInPath,
+    #[error("the client may not join this group")]
+    ForbiddenGroup,
+    #[error("Last-Event-ID or lastEventId is not the id of an event")]
+    BadEventId,
     #[error("webpubsub_mode, group or noEcho is not valid")]
     BadMode,
-    #[error("oncewire_rewind: {0}")]
+    #[error("the rewind is refused: {0}")]
     Rewind(#[from] RewindError),
     #[error(transparent)]
     Handler(#[from] ConnectError),
@@ -81,6 +87,8 @@ impl Refusal {
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
                 StatusCode::BAD_REQUEST
             }
+            Self::BadGroupInPath | Self::BadEventId => StatusCode::BAD_REQUEST,
+            Self::ForbiddenGroup => StatusCode::FORBIDDEN,
             // Not 501, which a proxy may treat as a failure of the gateway.
             Self::Unsupported(_) => StatusCode::NOT_FOUND,
             Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
@@ -308,10 +316,12 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::Unsupported(_) => UpgradeRefusal::UnsupportedProtocol,
         Refusal::ForeignOrigin => UpgradeRefusal::Origin,
         Refusal::NoHub | Refusal::BadHub => UpgradeRefusal::Hub,
-        Refusal::NoToken | Refusal::BadToken(_) => UpgradeRefusal::Token,
+        Refusal::NoToken | Refusal::BadToken(_) | Refusal::ForbiddenGroup => UpgradeRefusal::Token,
         Refusal::BadQuery
         | Refusal::BadParameter(_)
         | Refusal::BadGroup
+        | Refusal::BadGroupInPath
+        | Refusal::BadEventId
         | Refusal::TooManyGroups
         | Refusal::BadMode => UpgradeRefusal::BadRequest,
         Refusal::Rewind(RewindError::Compacted(_)) => UpgradeRefusal::Compacted,

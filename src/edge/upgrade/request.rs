@@ -221,7 +221,7 @@ fn parse_resume(
 /// and the query parameters for raw clients (`webpubsub_mode`, `group` and `noEcho`). A client without a
 /// token needs a hub that allows anonymous access, and an allowed origin. `hub_as_given` is the hub name in
 /// its original case.
-async fn authenticate(
+pub(super) async fn authenticate(
     request: &request::Parts,
     hub_as_given: &str,
     query: &Query<'_>,

@@ -14,6 +14,7 @@ use super::refusal::Refusal;
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::{AttachedClient, Handshake, Outcome};
 use crate::auth::ReconnectionError;
+use crate::edge::admission::SocketOwner;
 use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
@@ -151,7 +152,7 @@ async fn try_resume(
     {
         Ok(socket) => {
             let principal = Principal::new(socket.user_id(), request_info.peer);
-            if !slot.confirm_resume(principal) {
+            if !slot.confirm_resume(SocketOwner::new(hub, socket.user_id(), request_info.peer)) {
                 return Err(Refusal::SocketLimit);
             }
             edge.engine.charge_hub(hub, principal);
@@ -165,6 +166,7 @@ async fn try_resume(
                 raw_target: None,
                 socket,
                 slot,
+                has_gap: false,
             };
             Ok(Attempt::Attached(Box::new(client)))
         }

@@ -5,15 +5,16 @@ use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::driver::socket::submit;
-use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
+use oncewire_protocol::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
 use oncewire_protocol::session::{Ping, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::oneshot;
 
 use super::HandleState;
 use crate::engine::HubClock;
 use crate::engine::stats::SocketCountGuard;
-use crate::engine::task::{AttachReply, HubMessage, Inbox, send_from_drop};
+use crate::engine::task::{AttachReply, HubMessage, Inbox, Query, send_from_drop};
 
 /// A socket's handle to its session. Dropping it without [`AttachedSocket::close`] tells the session that the
 /// connection was lost.
@@ -56,6 +57,22 @@ impl AttachedSocket {
     /// Returns the hub's clock, against which the time-to-live of the messages in the outbox must be checked.
     pub fn clock(&self) -> &HubClock {
         &self.clock
+    }
+
+    /// Returns [`Hub::reader_start`], or `None` if the session or its hub has ended.
+    pub async fn reader_start(&self) -> Option<ReaderStart> {
+        let key = self.attachment.session.key;
+        let (reply, reply_rx) = oneshot::channel();
+        let run = Box::new(move |hub: &Hub| {
+            // This fails only if the caller has gone.
+            let _ = reply.send(hub.reader_start(key));
+        });
+        let query = Query {
+            not_before: None,
+            run,
+        };
+        self.inbox.send(HubMessage::Query(query)).await.ok()?;
+        reply_rx.await.ok()?
     }
 
     /// Sends requests to the hub, in order. They count against the socket's limits on pending requests

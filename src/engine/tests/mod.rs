@@ -499,6 +499,7 @@ async fn a_forbidden_request_can_be_retried_after_a_grant() {
         group: group("ops"),
         ack_id: Some(7),
         rewind: None,
+        metadata: Metadata::default(),
     };
     submit(&client, join()).await;
     assert_eq!(

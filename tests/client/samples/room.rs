@@ -10,8 +10,8 @@ async fn main() -> anyhow::Result<()> {
     }
     stream.end().await?;
 
-    // Join late, and get the three parts and the terminal message from the history.
-    client.join_with_rewind("room", "4").await?;
+    // Join late, and get the stream from the history, where it counts as one message.
+    client.join_with_rewind("room", "1").await?;
     loop {
         let message = client.next_message().await?;
         print!("{}", message.text().unwrap_or_default());

@@ -102,10 +102,15 @@ fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
             number,
             OUTCOMES.iter().position(|name| outcome == name).unwrap() as u64,
         ),
-        ("stream", stream) => field(
-            number,
-            &encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")]),
-        ),
+        ("stream", stream) => {
+            let mut content = encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")]);
+            for (extension, name) in [(1001, "subscription"), (1002, "delivery")] {
+                if let Value::String(text) = &stream[name] {
+                    prost::encoding::string::encode(extension, text, &mut content);
+                }
+            }
+            field(number, &content)
+        }
         ("error", error) => field(
             number,
             &encode_object(error, &[(1, "message"), (2, "userErrorCode")]),
@@ -149,6 +154,7 @@ pub fn decode(bytes: &[u8]) -> Value {
         Downstream { ack: Some(ack), .. } => json!({
             "type": "ack", "ackId": ack.ack_id, "success": ack.success, "error": error(ack.error),
             "position": ack.position, "rewound": ack.rewound, "complete": ack.complete,
+            "rewoundAfter": ack.rewound_after,
         }),
         Downstream {
             message: Some(message),
@@ -249,6 +255,8 @@ struct Ack {
     rewound: Option<u32>,
     #[prost(bool, optional, tag = "1003")]
     complete: Option<bool>,
+    #[prost(uint64, optional, tag = "1004")]
+    rewound_after: Option<u64>,
 }
 
 #[derive(Message)]

@@ -6,7 +6,7 @@ use super::client::{Client, with};
 use super::deployment::Deployment;
 use crate::support::*;
 
-fn start(id: &str) -> Value {
+pub fn start(id: &str) -> Value {
     json!({"type": "sendToGroup", "group": "g", "stream": {"streamId": id}})
 }
 
@@ -19,17 +19,17 @@ fn start_with_timeout(id: &str, ms: u32) -> Value {
 }
 
 /// Returns a part whose text is its number.
-fn part(id: &str, number: u64) -> Value {
+pub fn part(id: &str, number: u64) -> Value {
     let text = number.to_string();
     json!({"type": "streamData", "streamId": id, "streamSequenceId": number, "dataType": "text", "data": text})
 }
 
-fn end(id: &str) -> Value {
+pub fn end(id: &str) -> Value {
     json!({"type": "streamEnd", "streamId": id})
 }
 
 /// Returns the values at `pointers` that a frame has, separated by spaces.
-fn summary(frame: &Value, pointers: &[&str]) -> String {
+pub fn summary(frame: &Value, pointers: &[&str]) -> String {
     let values = pointers
         .iter()
         .filter_map(|pointer| frame.pointer(pointer))
@@ -41,7 +41,7 @@ fn summary(frame: &Value, pointers: &[&str]) -> String {
         .join(" ")
 }
 
-async fn next_response(client: &mut Client) -> String {
+pub async fn next_response(client: &mut Client) -> String {
     let pointers = [
         "/type",
         "/streamId",
@@ -53,14 +53,14 @@ async fn next_response(client: &mut Client) -> String {
     summary(&client.response().await, &pointers)
 }
 
-async fn exchange(client: &mut Client, request: Value, expected: &[&str]) {
+pub async fn exchange(client: &mut Client, request: Value, expected: &[&str]) {
     client.send(request.clone()).await;
     for expected in expected {
         assert_eq!(next_response(client).await, *expected, "{request}");
     }
 }
 
-fn message_summary(message: &Value) -> String {
+pub fn message_summary(message: &Value) -> String {
     let place = summary(
         &message["stream"],
         &[

@@ -370,7 +370,7 @@ async fn a_page_has_each_data_type_and_the_same_entries_from_buffer_and_log() {
 }
 
 #[tokio::test]
-async fn pages_have_each_part_of_a_stream_once_and_its_end() {
+async fn pages_join_the_parts_of_a_stream_from_buffer_and_log() {
     let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
     let mut client = member_at(site.address(), JSON, Token::user("model")).await;
     client
@@ -380,7 +380,6 @@ async fn pages_have_each_part_of_a_stream_once_and_its_end() {
         let data = number.to_string();
         json!({"type": "streamData", "streamId": "s", "streamSequenceId": number, "dataType": "text", "data": data})
     };
-    // Parts that arrive together share a record, in the middle of which both the buffer and pages begin.
     client
         .send_together(
             (1..=8)
@@ -389,13 +388,43 @@ async fn pages_have_each_part_of_a_stream_once_and_its_end() {
         )
         .await;
     while client.read().await["type"] != "streamClosed" {}
-    assert_eq!(site.list("maxpagesize=2&top=8").await, numbers(1..9));
-    let page = site.page("last=5").await;
+    assert_eq!(site.list("top=1").await, ["12345678"]);
+    let buffered = site.page("last=1").await["value"].take();
     assert_eq!(
-        page["value"][0]["stream"],
-        json!({"streamId": "s", "streamSequenceId": 5})
+        buffered[0]["stream"],
+        json!({"streamId": "s", "streamSequenceId": 1, "parts": 8})
     );
-    assert_eq!(page["value"][4]["stream"]["endOfStream"], true);
+    assert_eq!(buffered[1]["stream"]["endOfStream"], true);
+    for text in numbers(0..3) {
+        site.send(&text).await;
+    }
+    let before = site.page("last=3").await["before"].take();
+    let query = format!("last=1&before={}", before.as_str().unwrap());
+    assert_eq!(site.page(&query).await["value"], buffered);
+}
+
+#[tokio::test]
+async fn scrolling_back_gives_each_message_once_and_splits_no_transaction() {
+    let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
+    site.send("0").await;
+    let item = |data: &str| json!({"group": "g", "dataType": "text", "data": data});
+    let body = json!({"messages": [item("1"), item("2"), item("3")]});
+    let response = transaction_request(site.address(), &body).send().await;
+    assert_eq!(response.status, 202);
+    for text in numbers(4..7) {
+        site.send(&text).await;
+    }
+    let mut page = site.page("last=2").await;
+    for expected in [5..7, 1..5] {
+        assert_eq!(words(&page), numbers(expected.clone()));
+        let query = format!("last=2&before={}", page["before"].as_str().unwrap());
+        let paged = site.list(&format!("{query}&maxpagesize=1")).await;
+        assert_eq!(paged.last(), Some(&(expected.start - 1).to_string()));
+        page = site.page(&query).await;
+        assert_eq!(words(&page), paged);
+    }
+    assert_eq!(words(&page), ["0"]);
+    assert_eq!(page.get("before"), None);
 }
 
 #[tokio::test]
@@ -416,6 +445,9 @@ async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
         "last=x",
         "last=1&last=2",
         "last=99999999999",
+        "last=1&before=7",
+        &format!("before={position}"),
+        &format!("from={position}&before={position}"),
         "maxpagesize=0",
         "maxpagesize=1001",
         "top=0",
@@ -441,6 +473,8 @@ async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
         get(&format!("{MESSAGES}?from={position}000")).await,
         COMPACTED
     );
+    let beyond = format!("last=1&before={position}000");
+    site.expect_compacted(&beyond).await;
     let elsewhere = |method| signed_at(site.address(), method, "/api/hubs/other/groups/g/messages");
     assert_eq!(
         outcome(&elsewhere("GET")).await,

@@ -18,6 +18,7 @@ mod producers;
 mod repeatable;
 mod responses;
 mod sends;
+mod streams;
 pub mod subscriptions;
 mod tokens;
 mod transactions;

@@ -217,3 +217,30 @@ async fn hubs_are_isolated_and_their_names_case_insensitive() {
         (1, 0)
     );
 }
+
+#[tokio::test]
+async fn only_our_own_operations_refuse_unknown_query_parameters() {
+    let gateway = Gateway::start().await;
+    for (method, path) in [
+        ("GET", "groups/g/messages"),
+        ("DELETE", "groups/g/messages"),
+        ("POST", "groups/g/streams/s/:append"),
+        ("POST", "groups/g/streams/s/:cancel"),
+        ("POST", ":transaction"),
+        ("POST", "producers/p/:fence"),
+        ("DELETE", "producers/p"),
+        ("GET", "audit"),
+        ("GET", "subscriptions"),
+        ("DELETE", "subscriptions/s"),
+        ("POST", "subscriptions/s/:pull"),
+    ] {
+        let request = rest_request(&gateway, method, &format!("{path}?revision=7"));
+        let response = request.send().await;
+        assert_eq!(summary(&response), "400 Error.BadRequest", "{path}");
+        let message = response.json()["message"].to_string();
+        assert!(message.contains("`revision`"), "{path}: {message}");
+    }
+    expect(&gateway, "DELETE", "groups/g/messages", 204).await;
+    expect(&gateway, "DELETE", "users/u/groups?revision=7", 204).await;
+    send_text(&gateway, "groups/g/:send?revision=7", "x").await;
+}

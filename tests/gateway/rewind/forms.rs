@@ -42,11 +42,14 @@ async fn each_form(deployment: &mut Deployment) {
         "{ack}"
     );
 
-    // A member gets nothing again. A repeated request gets its first outcome, even from another gateway.
-    assert_eq!(
-        summary(&client.request(rewind("room.1", 2, "5")).await),
-        (0, true)
-    );
+    // A member gets the rewind that it asks for, after what it has received.
+    let (mut member, _) = Via::Join.join(deployment, "room.1", "1").await.unwrap();
+    let second = member.request(rewind("room.1", 2, "2")).await;
+    assert_eq!(summary(&second), (2, true));
+    assert_eq!(second["rewoundAfter"], 1);
+    assert_eq!(numbers(&mut member).await, [30, 29, 30]);
+
+    // A repeated request gets its first outcome, even from another gateway.
     deployment.site.crash().await;
     let mut client = deployment.resume(&client.cut()).await;
     let again = client.request(rewind("room.1", 1, "2")).await;

@@ -113,6 +113,7 @@ impl Peer {
                         group,
                         ack_id,
                         rewind: None,
+                        metadata: Default::default(),
                     }),
                     2 => ask(&mut self.connection, |group, ack_id| Upstream::LeaveGroup {
                         group,

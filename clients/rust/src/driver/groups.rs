@@ -13,8 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use oncewire_protocol::wire::{ErrorName, GroupName, SequenceId, Upstream};
+use oncewire_protocol::wire::{ErrorName, GroupName, Message, Metadata, SequenceId, Upstream};
 
+use super::repeats::{Replay, Tail, checksum};
 use super::session::{Origin, Session};
 use crate::command::Ack;
 use crate::error::Error;
@@ -36,6 +37,18 @@ struct Cursor {
     /// of the join. Otherwise an earlier process may have received the first messages of this revision, and
     /// `checksums` would lack those.
     is_exact: bool,
+    tail: Tail,
+}
+
+impl Cursor {
+    fn new(revision: u64, is_exact: bool) -> Self {
+        Self {
+            revision,
+            checksums: Vec::new(),
+            is_exact,
+            tail: Tail::at(revision),
+        }
+    }
 }
 
 /// A message that the lost session has already delivered, and that the rewind of the rejoin will deliver
@@ -85,20 +98,74 @@ pub(super) struct Group {
     /// initial group. Such a group is tracked only to drop repeated messages.
     #[prost(bool, tag = 10)]
     is_implicit: bool,
+    /// The metadata of the last successful join, which a rejoin repeats.
+    #[prost(btree_map = "string, string", tag = 13)]
+    metadata: BTreeMap<String, String>,
+    /// Like `repeats`, for the parts of a stream.
+    #[prost(message, optional, tag = 14)]
+    lost_tail: Option<Tail>,
+    /// Set if the current session has rejoined from a position.
+    #[prost(message, optional, tag = 15)]
+    replay: Option<Replay>,
+}
+
+impl Group {
+    fn clear_repeats(&mut self) {
+        self.repeats.clear();
+        self.lost_tail = None;
+    }
+
+    /// Returns true if the application has had the message. If it has had only some of its parts, removes them.
+    fn is_repeat(&mut self, revision: u64, sequence_id: SequenceId, message: &mut Message) -> bool {
+        if let Some(replay) = &mut self.replay
+            && replay.is_repeat(revision, sequence_id)
+        {
+            return true;
+        }
+        if (self.first_known_revision..self.first_new_revision).contains(&revision) {
+            return true;
+        }
+        if let Some(tail) = &mut self.lost_tail
+            && tail.trim(revision, sequence_id, message)
+        {
+            return true;
+        }
+        if message.stream().is_some() {
+            return false;
+        }
+        let Some(repeat) = self.repeats.iter_mut().find(|repeat| {
+            repeat.revision == revision
+                && repeat.sequence_id.is_none_or(|id| id == sequence_id)
+                && repeat.checksum == checksum(&message.payload.bytes)
+        }) else {
+            return false;
+        };
+        repeat.sequence_id = Some(sequence_id);
+        true
+    }
+
+    /// Submits a rejoin. `rewind` is the position after which to get the group's messages, or `NO_MESSAGES`.
+    /// With `None`, the gateway's default for the group applies.
+    fn submit_rejoin(&mut self, session: &mut Session, name: &GroupName, rewind: Option<&str>) {
+        // An earlier try in this session has noted the messages that have arrived.
+        let earlier = self.replay.take();
+        if let Some((_, base)) = rewind.and_then(parse_position) {
+            self.replay = Some(earlier.unwrap_or_else(|| Replay::new(base)));
+        }
+        let join = Upstream::JoinGroup {
+            group: name.clone(),
+            ack_id: None,
+            rewind: rewind.map(Into::into),
+            metadata: Metadata::new(&self.metadata).unwrap_or_default(),
+        };
+        session.submit(join, Origin::Rejoin);
+    }
 }
 
 /// Splits a position, `EPOCH.REVISION`, into its epoch and revision.
 fn parse_position(position: &str) -> Option<(&str, u64)> {
     let (epoch, revision) = position.split_once('.')?;
     Some((epoch, revision.parse().ok()?))
-}
-
-/// Returns the 32-bit FNV-1a hash of `data`. Checksums are saved in the client's store, so the function must
-/// not change with the compiler version, as the standard library's hasher may.
-fn checksum(data: &[u8]) -> u32 {
-    data.iter().fold(0x811c_9dc5, |hash: u32, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
 }
 
 /// The result of checking a received message against the state of its group.
@@ -176,7 +243,13 @@ impl Groups {
     /// Handles the outcome of the application's join, which the caller has removed from
     /// `session.outstanding`. If the join has failed, the group is forgotten, unless it was joined before or
     /// another join of it is outstanding.
-    pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
+    pub fn on_joined(
+        &mut self,
+        session: &Session,
+        name: &GroupName,
+        metadata: &Metadata,
+        result: &Result<Ack, Error>,
+    ) {
         let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_implicit) else {
             return;
         };
@@ -192,11 +265,16 @@ impl Groups {
         match result {
             Ok(ack) => {
                 let is_first = !group.is_joined;
+                let entries = metadata
+                    .iter()
+                    .map(|(key, value)| (key.into(), value.into()));
+                group.metadata = entries.collect();
                 if ack.rewind.is_some_and(|rewind| rewind.rewound > 0) {
                     // The application has asked for this rewind, so don't drop its messages as repeats, even
                     // if they were received before.
                     group.first_new_revision = 0;
-                    group.repeats.clear();
+                    group.replay = None;
+                    group.clear_repeats();
                 }
                 if is_first {
                     self.on_join_ack(name, ack);
@@ -225,7 +303,7 @@ impl Groups {
                 && (received.is_some_and(|range| range.end > opened_revision)
                     || cursor.is_some_and(|cursor| cursor.revision >= opened_revision));
             if is_rolled_back || !is_same_epoch {
-                group.repeats.clear();
+                group.clear_repeats();
                 self.received.remove(name);
                 if is_rolled_back || group.is_implicit {
                     group.epoch.clone_from(&self.initial_epoch);
@@ -243,14 +321,14 @@ impl Groups {
         }
     }
 
-    /// Checks whether a received message is a repeat. If it is not, advances its group's cursor. Returns
-    /// `None` if the group is not tracked.
+    /// Checks whether a received message is a repeat. If it is not, removes any parts that are, and advances
+    /// its group's cursor. Returns `None` if the group is not tracked.
     pub fn on_message(
         &mut self,
         name: &GroupName,
         revision: u64,
         sequence_id: SequenceId,
-        data: &[u8],
+        message: &mut Message,
     ) -> Option<Arrival> {
         if self.initial_epoch.is_some() && !self.groups.contains_key(name) {
             let group = Group {
@@ -261,7 +339,6 @@ impl Groups {
             self.groups.insert(name.clone(), group);
         }
         let group = self.groups.get_mut(name)?;
-        let checksum = checksum(data);
         let position = match &group.epoch {
             Some(epoch) if !group.is_implicit => Some(format!("{epoch}.{revision}")),
             _ => None,
@@ -274,37 +351,23 @@ impl Groups {
             _ => revision..end,
         };
         group.received_start = Some(received.start);
-        if (group.first_known_revision..group.first_new_revision).contains(&revision) {
+        if group.is_repeat(revision, sequence_id, message) {
             return Some(Arrival {
                 position,
                 is_repeat: true,
             });
         }
-        if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
-            repeat.revision == revision
-                && repeat.checksum == checksum
-                && repeat.sequence_id.is_none_or(|id| id == sequence_id)
-        }) {
-            repeat.sequence_id = Some(sequence_id);
-            return Some(Arrival {
-                position,
-                is_repeat: true,
-            });
+        let first = || Cursor::new(revision, false);
+        let cursor = self.cursors.entry(name.clone()).or_insert_with(first);
+        if revision < cursor.revision {
+            *cursor = first();
+        } else if revision > cursor.revision {
+            cursor.revision = revision;
+            cursor.checksums.clear();
+            cursor.is_exact = true;
         }
-        match self.cursors.get_mut(name) {
-            Some(cursor) if cursor.revision == revision => cursor.checksums.push(checksum),
-            previous => {
-                let is_exact = previous.is_some_and(|cursor| cursor.revision < revision);
-                self.cursors.insert(
-                    name.clone(),
-                    Cursor {
-                        revision,
-                        checksums: vec![checksum],
-                        is_exact,
-                    },
-                );
-            }
-        }
+        cursor.checksums.push(checksum(&message.payload.bytes));
+        cursor.tail.push(revision, message);
         Some(Arrival {
             position,
             is_repeat: false,
@@ -325,10 +388,13 @@ impl Groups {
             group.first_new_revision = 0;
             group.received_start = None;
             group.repeats.clear();
+            group.replay = None;
+            group.lost_tail = self.cursors.get(name).map(|cursor| cursor.tail.clone());
             if let Some(Cursor {
                 revision,
                 checksums,
                 is_exact: true,
+                ..
             }) = self.cursors.get(name)
             {
                 let repeat = |&checksum: &u32| Repeat {
@@ -349,12 +415,16 @@ impl Groups {
     }
 
     /// Submits a rejoin for each group that needs one and has none outstanding.
-    pub fn rejoin(&self, session: &mut Session) {
+    pub fn rejoin(&mut self, session: &mut Session) {
         let has_rejoins = session
             .outstanding
             .values()
             .any(|request| matches!(request.origin, Origin::Rejoin));
-        for (name, group) in self.groups.iter().filter(|(_, group)| group.needs_rejoin) {
+        for (name, group) in self
+            .groups
+            .iter_mut()
+            .filter(|(_, group)| group.needs_rejoin)
+        {
             let is_outstanding = has_rejoins
                 && session.outstanding.values().any(|outstanding| {
                     matches!(outstanding.origin, Origin::Rejoin)
@@ -365,15 +435,10 @@ impl Groups {
                     .epoch
                     .as_ref()
                     .map(|epoch| match self.cursors.get(name) {
-                        // Some messages of the cursor's revision may not have arrived. A rewind starts after the
-                        // revision that it names, so name the preceding one.
-                        Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
-                            format!("{epoch}.{}", cursor.revision.saturating_sub(1))
-                        }
-                        Some(cursor) => format!("{epoch}.{}", cursor.revision),
+                        Some(cursor) => format!("{epoch}.{}", cursor.tail.base),
                         None => NO_MESSAGES.to_owned(),
                     });
-                submit_rejoin(session, name, rewind.as_deref());
+                group.submit_rejoin(session, name, rewind.as_deref());
             }
         }
     }
@@ -405,12 +470,13 @@ impl Groups {
         let is_exact = self.exact_rejoins.remove(name);
         match result {
             Ok(ack) => {
-                // A session that is already in the group, for example through its access token, gets no
-                // rewind, and the ack does not say so. Only a rewound message proves that a rewind took
-                // place.
-                let has_all = ack
-                    .rewind
-                    .is_some_and(|rewind| rewind.is_complete && rewind.rewound > 0);
+                let mut has_all = false;
+                if let Some(replay) = &mut group.replay
+                    && let Some(rewind) = ack.rewind
+                    && let Some(after) = rewind.after
+                {
+                    has_all = replay.on_ack(after) && rewind.is_complete;
+                }
                 self.on_join_ack(name, &ack);
                 session.emit(Event::Rejoined {
                     group: name.clone(),
@@ -422,7 +488,7 @@ impl Groups {
                 position,
                 ..
             }) if rewind.is_some() => {
-                group.repeats.clear();
+                group.clear_repeats();
                 self.cursors.remove(name);
                 // Choose the next rewind. The first of these that applies is used:
                 //
@@ -440,7 +506,7 @@ impl Groups {
                             == group.epoch.as_deref()
                 });
                 let empty = (rewind.as_deref() != Some(NO_MESSAGES)).then_some(NO_MESSAGES);
-                submit_rejoin(session, name, oldest.or(empty));
+                group.submit_rejoin(session, name, oldest.or(empty));
             }
             Err(error @ Error::Refused { .. }) => {
                 self.remove(name);
@@ -478,11 +544,7 @@ impl Groups {
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)
         {
-            let cursor = Cursor {
-                revision,
-                checksums: Vec::new(),
-                is_exact: true,
-            };
+            let cursor = Cursor::new(revision, true);
             self.cursors.entry(name.clone()).or_insert(cursor);
         }
     }
@@ -495,26 +557,14 @@ impl Groups {
     }
 }
 
-/// Submits a rejoin. `rewind` is the position after which to get the group's messages, or `NO_MESSAGES`. With
-/// `None`, the gateway's default for the group applies.
-fn submit_rejoin(session: &mut Session, name: &GroupName, rewind: Option<&str>) {
-    let rewind = rewind.map(Into::into);
-    session.submit(
-        Upstream::JoinGroup {
-            group: name.clone(),
-            ack_id: None,
-            rewind,
-        },
-        Origin::Rejoin,
-    );
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
 
     use oncewire_protocol::client::SavedState;
-    use oncewire_protocol::wire::RewindOutcome;
+    use oncewire_protocol::wire::{
+        MessageDetail, Payload, PayloadKind, RewindOutcome, Sender, StreamId, StreamPart,
+    };
 
     use super::*;
     use crate::settings::Settings;
@@ -523,11 +573,29 @@ mod tests {
         let rewind = Some(RewindOutcome {
             rewound,
             is_complete: true,
+            after: Some(0),
         });
         Ack {
             is_duplicate: false,
             position: Some(position.into()),
             rewind,
+        }
+    }
+
+    fn member_metadata() -> Metadata {
+        Metadata::new([("name", "Ann")]).unwrap()
+    }
+
+    fn text_message(text: &str) -> Message {
+        Message {
+            sender: Sender::Server,
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: text.to_owned().into(),
+            },
+            metadata: Metadata::default(),
+            revision: None,
+            detail: None,
         }
     }
 
@@ -554,8 +622,14 @@ mod tests {
                 group: name.clone(),
                 ack_id: None,
                 rewind: None,
+                metadata: Metadata::default(),
             });
-            groups.on_joined(&session, &name, &Ok(joined_at("e.5", 0)));
+            groups.on_joined(
+                &session,
+                &name,
+                &member_metadata(),
+                &Ok(joined_at("e.5", 0)),
+            );
             Self {
                 groups,
                 session,
@@ -568,9 +642,36 @@ mod tests {
             let name = GroupName::new("g").unwrap();
             !self
                 .groups
-                .on_message(&name, revision, sequence_id, text.as_bytes())
+                .on_message(&name, revision, sequence_id, &mut text_message(text))
                 .unwrap()
                 .is_repeat
+        }
+
+        /// Receives the parts of a stream from `number` on, one for each letter. Returns those that are for
+        /// the application, as `NUMBER+PARTS TEXT`.
+        fn receive_parts(
+            &mut self,
+            revision: u64,
+            id: SequenceId,
+            number: u64,
+            text: &str,
+        ) -> String {
+            let mut message = text_message(text);
+            message.detail = Some(Box::new(MessageDetail::Stream(StreamPart {
+                stream_id: StreamId::new("s"),
+                number,
+                is_end: false,
+                error: None,
+                parts: text.len() as u32,
+            })));
+            let name = GroupName::new("g").unwrap();
+            let arrival = self.groups.on_message(&name, revision, id, &mut message);
+            if arrival.unwrap().is_repeat {
+                return String::new();
+            }
+            let part = message.stream().unwrap();
+            let text = std::str::from_utf8(&message.payload.bytes).unwrap();
+            format!("{}+{} {text}", part.number, part.parts)
         }
 
         fn restart(&mut self) {
@@ -585,9 +686,13 @@ mod tests {
         /// Answers the outstanding join, and returns its rewind.
         fn answer(&mut self, result: Result<Ack, Error>) -> Option<String> {
             let request = self.session.outstanding.pop().unwrap().1.request;
-            let Upstream::JoinGroup { rewind, .. } = request.clone() else {
+            let Upstream::JoinGroup {
+                rewind, metadata, ..
+            } = request.clone()
+            else {
                 panic!("{request:?}")
             };
+            assert_eq!(metadata, member_metadata());
             self.groups.on_rejoined(&mut self.session, request, result);
             rewind.as_deref().map(str::to_owned)
         }
@@ -608,12 +713,57 @@ mod tests {
     }
 
     #[test]
-    fn a_rejoin_is_complete_only_if_a_message_is_rewound() {
-        for (rewound, expected) in [(0, false), (1, true)] {
+    fn a_rejoin_continues_after_the_join_or_before_the_last_revision() {
+        let mut fixture = Fixture::new();
+        fixture.assert_rejoin("e.5", 0, true);
+        fixture.receive(7, 1, "a");
+        fixture.assert_rejoin("e.6", 1, true);
+    }
+
+    #[test]
+    fn a_joined_message_loses_the_parts_that_have_arrived() {
+        let mut fixture = Fixture::new();
+        fixture.receive_parts(6, 1, 1, "a");
+        fixture.receive_parts(7, 2, 2, "b");
+        fixture.assert_rejoin("e.6", 1, true);
+        assert_eq!(fixture.receive_parts(9, 1, 2, "bcd"), "3+2 cd");
+        // The client can't tell where revisions begin within a joined message.
+        fixture.assert_rejoin("e.6", 1, true);
+        assert_eq!(fixture.receive_parts(9, 1, 2, "bcd"), "");
+        fixture.lose_session();
+        fixture.groups.on_initial_rewind("e.20");
+        for _ in 0..2 {
+            fixture.restart();
+            assert_eq!(fixture.receive_parts(10, 1, 1, "abcde"), "5+1 e");
+        }
+        // Another attempt under the same id.
+        assert_eq!(fixture.receive_parts(12, 3, 1, "abcde"), "1+5 abcde");
+    }
+
+    #[test]
+    fn a_member_gets_each_message_once_and_in_order_wherever_the_ack_arrives() {
+        // Revisions 8 and 9 arrive live, and then the rewind.
+        let revisions = [8, 9, 7, 8, 9, 10];
+        for ack_index in 0..revisions.len() {
             let mut fixture = Fixture::new();
-            fixture.assert_rejoin("e.5", rewound, expected);
-            fixture.receive(7, 1, "a");
-            fixture.assert_rejoin("e.6", rewound, expected);
+            fixture.lose_session();
+            let mut received = Vec::new();
+            for (index, revision) in revisions.into_iter().enumerate() {
+                if index == ack_index {
+                    let mut ack = joined_at("e.9", 3);
+                    ack.rewind.as_mut().unwrap().after = Some(2);
+                    fixture.answer(Ok(ack));
+                }
+                if fixture.receive(revision, index as u64 + 1, "a") {
+                    received.push(revision);
+                }
+            }
+            let Ok(Event::Rejoined { is_complete, .. }) = fixture.events.try_recv() else {
+                panic!("no rejoin")
+            };
+            let first = if is_complete { 7 } else { 8 };
+            assert_eq!(received, Vec::from_iter(first..=10), "{ack_index}");
+            assert_eq!(is_complete, ack_index == 0);
         }
     }
 

@@ -16,6 +16,7 @@ mod groups;
 mod inbox;
 mod invocations;
 mod outputs;
+mod repeats;
 mod session;
 mod snapshot;
 mod store_writer;

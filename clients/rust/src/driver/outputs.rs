@@ -250,7 +250,7 @@ impl Driver {
     /// Passes a received message to a worker, a roster or the application, or drops it if a rejoin has
     /// repeated it. Unless it goes to the application as an ordinary message, it is marked as processed at
     /// once.
-    fn on_message(&mut self, message: Message, sequence_id: SequenceId, frame: Bytes) {
+    fn on_message(&mut self, mut message: Message, sequence_id: SequenceId, frame: Bytes) {
         let Some(connection_id) = self.session.protocol.connection_id().cloned() else {
             return;
         };
@@ -268,10 +268,12 @@ impl Driver {
         if let Sender::Group { group, .. } = &message.sender
             && message.delivery().is_none()
         {
-            let data = &message.payload.bytes;
-            is_presence = self.watchers.on_message(group, data);
+            is_presence = self.watchers.on_message(group, &message.payload.bytes);
             if let Some(revision) = message.revision {
-                arrival = self.groups.on_message(group, revision, sequence_id, data);
+                let group = group.clone();
+                arrival = self
+                    .groups
+                    .on_message(&group, revision, sequence_id, &mut message);
             }
         }
         let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
@@ -374,8 +376,11 @@ impl Driver {
             Origin::Renew => self.workers.on_renewed(session, &request, result),
             Origin::Cleanup => {}
             Origin::Application { reply, input, .. } => {
-                if let Upstream::JoinGroup { group, .. } = &request {
-                    self.groups.on_joined(session, group, &result);
+                if let Upstream::JoinGroup {
+                    group, metadata, ..
+                } = &request
+                {
+                    self.groups.on_joined(session, group, metadata, &result);
                 }
                 self.workers.on_outcome(session, &request, &result);
                 if result.is_ok()

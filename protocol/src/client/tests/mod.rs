@@ -236,6 +236,7 @@ fn join(name: &str, ack_id: AckId) -> Upstream {
         group: group(name),
         ack_id: Some(ack_id),
         rewind: None,
+        metadata: Metadata::default(),
     }
 }
 

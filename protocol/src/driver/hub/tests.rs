@@ -122,6 +122,7 @@ impl Fixture {
             group,
             ack_id: Some(ack_id),
             rewind: None,
+            metadata: Metadata::default(),
         };
         let session = self.attachments[client].session;
         let requests = vec![Request { message, bytes: 10 }];

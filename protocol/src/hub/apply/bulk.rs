@@ -93,7 +93,7 @@ impl BulkProgress {
                 && let Some(mut session) = ctx.sessions.get(*key)
             {
                 if self.is_join {
-                    session.join(&group)
+                    session.join(&group, None)
                 } else {
                     session.leave(&group)
                 }

@@ -62,6 +62,9 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
             attach_offset: Some(offset),
             ..
         }) => Conditional(Condition::AttachedAt(*offset)),
+        Body::Session(SessionRecord::Away { attach_offset, .. }) => {
+            Conditional(Condition::AttachedAt(*attach_offset))
+        }
         Body::Command(record) => match record {
             CommandRecord::Added {
                 selection, groups, ..
@@ -77,7 +80,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
                 let notify = *notify_disconnected;
                 Bulk(selection, BulkChange::Close { reason, notify })
             }
-            CommandRecord::Refused(_) => Plain,
+            CommandRecord::Refused(_) | CommandRecord::StreamsCancelled { .. } => Plain,
         },
         Body::Session(_)
         | Body::Cluster(_)

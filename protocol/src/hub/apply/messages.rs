@@ -184,6 +184,7 @@ fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message
         number,
         is_end,
         error,
+        parts: 1,
     });
     let message =
         Message::new(sender, payload, stream.options.metadata.clone()).with_detail(detail);

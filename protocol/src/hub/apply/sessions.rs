@@ -9,13 +9,15 @@ use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRe
 pub fn apply_session_record(ctx: &mut ApplyContext, record: &SessionRecord) {
     match record {
         SessionRecord::Opened(opened) => apply_opened(ctx, opened),
-        SessionRecord::Joined { groups, .. } => {
+        SessionRecord::Joined {
+            groups, metadata, ..
+        } => {
             if let Some(key) = ctx.session {
                 history::rewind::apply(ctx, key);
             }
             ctx.update_session(|session| {
                 for group in groups {
-                    session.join(group);
+                    session.join(group, metadata.as_ref());
                 }
             });
         }
@@ -24,6 +26,9 @@ pub fn apply_session_record(ctx: &mut ApplyContext, record: &SessionRecord) {
                 session.leave(group);
             }
         }),
+        SessionRecord::Away { is_away, .. } => {
+            ctx.update_session(|session| session.set_away(*is_away))
+        }
         SessionRecord::Granted {
             permission, group, ..
         } => ctx.update_session(|session| session.permissions.grant(*permission, group)),

@@ -70,7 +70,8 @@ impl Hub {
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
     /// sessions have not acknowledged, and their stored responses to invocations. A message that several
-    /// sessions need appears once for each. The result is empty if `up_to` is `None`.
+    /// sessions need appears once for each. Joined messages are included whatever their offset, because the log
+    /// does not have them.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
         for session in self
@@ -83,8 +84,10 @@ impl Hub {
                 .invocations
                 .iter()
                 .flat_map(|invocations| invocations.bodies());
-            let is_old =
-                |message: &&Arc<SharedMessage>| Some(message.message_ref().offset) <= up_to;
+            let is_old = |message: &&Arc<SharedMessage>| {
+                let place = message.message_ref();
+                Some(place.offset) <= up_to || place.is_joined()
+            };
             // A rewind puts old messages behind newer ones, so the whole outbox must be searched.
             needed.extend(
                 messages

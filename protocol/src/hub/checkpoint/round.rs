@@ -44,6 +44,9 @@ pub(super) struct Round {
     to_copy: VecDeque<Arc<SharedMessage>>,
     next_chunk: u16,
     buffer: WriteBuffer,
+    /// The chunks that wait until the copies of their joined messages are stored. A restore could find other
+    /// messages in the log, but not those.
+    held: WriteBuffer,
     /// The last stored message copy that was examined for deletion.
     examined_up_to: Option<MessageRef>,
 }
@@ -99,6 +102,7 @@ impl Round {
             to_copy: VecDeque::new(),
             next_chunk: 0,
             buffer: WriteBuffer::default(),
+            held: WriteBuffer::default(),
             examined_up_to: None,
         }
     }
@@ -142,7 +146,11 @@ impl Round {
     }
 
     fn has_saved_sessions(&self) -> bool {
-        self.next_chunk == CHUNKS && self.to_copy.is_empty()
+        self.next_chunk == CHUNKS && self.to_copy.is_empty() && self.held.changes.is_empty()
+    }
+
+    fn may_visit(&self, config: &CheckpointConfig) -> bool {
+        self.next_chunk < CHUNKS && self.held.bytes < config.write_bytes
     }
 
     /// Copies the messages that the visited chunks need, and visits further chunks. Returns a write once the
@@ -154,19 +162,23 @@ impl Round {
         stored: &mut Inventory,
         config: &CheckpointConfig,
     ) -> RoundStep {
+        if self.to_copy.is_empty() && self.buffer.changes.is_empty() {
+            self.buffer = std::mem::take(&mut self.held);
+        }
         let mut step_bytes = 0;
         let mut step_chunks = 0;
         while step_bytes < config.step_bytes && self.buffer.bytes < config.write_bytes {
             if let Some(message) = self.to_copy.pop_front() {
                 step_bytes += self.copy_message(&message);
-            } else if self.next_chunk < CHUNKS && step_chunks < config.step_chunks {
+            } else if self.may_visit(config) && step_chunks < config.step_chunks {
                 step_bytes += self.visit_next_chunk(hub, applied, stored);
                 step_chunks += 1;
             } else {
                 break;
             }
         }
-        let is_buffer_ready = self.buffer.bytes >= config.write_bytes || self.has_saved_sessions();
+        let has_more = self.may_visit(config) || !self.to_copy.is_empty();
+        let is_buffer_ready = self.buffer.bytes >= config.write_bytes || !has_more;
         if self.buffer.changes.is_empty() || !is_buffer_ready {
             return RoundStep::Continue;
         }
@@ -198,10 +210,12 @@ impl Round {
     fn visit_next_chunk(&mut self, hub: &Hub, applied: Offset, stored: &mut Inventory) -> usize {
         let number = self.next_chunk;
         self.next_chunk += 1;
+        let mut must_wait = false;
         for message in hub.needed_messages(number, self.copy_up_to) {
             let message_ref = message.message_ref();
             let has_copy = *stored.messages.entry(message_ref).or_insert(false);
             let is_new = self.needed_messages.insert(message_ref);
+            must_wait |= message_ref.is_joined() && !has_copy;
             if is_new && !has_copy {
                 self.to_copy.push_back(message);
             }
@@ -214,9 +228,13 @@ impl Round {
             self.hub_part.chunk_hashes.push(chunk.short_hash());
         }
         if stored.chunks[usize::from(number)].hash != chunk.hash {
-            self.buffer.chunks.push((number, chunk));
-            self.buffer
-                .save(CheckpointKey::Chunk(number), applied, encoded);
+            let buffer = if must_wait {
+                &mut self.held
+            } else {
+                &mut self.buffer
+            };
+            buffer.chunks.push((number, chunk));
+            buffer.save(CheckpointKey::Chunk(number), applied, encoded);
         }
         bytes
     }

@@ -91,6 +91,8 @@ macro_rules! features {
 // * `dedup` and `message_ids` precede `producers`. The retry of a successful publish is then a duplicate,
 //   even if its producer has been fenced since.
 // * `rules` and `subscriptions` precede `retention`, because they decide whether the log is retained.
+// * `streams` follows `history`, which looks up the stream that a record ends, and `subscriptions`, whose ended
+//   leases close streams.
 features! {
     rules { state: HubRules, }
     starts { state: Starts, }

@@ -2,5 +2,6 @@
 
 pub mod list;
 mod query;
+pub mod reader;
 pub mod stats;
 pub mod trace;

@@ -5,8 +5,9 @@ use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    Backlogs, CommandId, CommandResult, HistorySize, HistoryView, HolderCounts, Hub, PageError,
-    PageReader, Purpose, RulesStatus, SessionHandle, SubscriptionDetails, SubscriptionStatus,
+    AppendError, AppendStep, Backlogs, CommandId, CommandResult, HistorySize, HistoryView,
+    HolderCounts, Hub, PageError, PageReader, Purpose, RulesStatus, SessionHandle, StreamAppend,
+    SubscriptionDetails, SubscriptionStatus,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
@@ -31,7 +32,7 @@ impl Hub {
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers or subscriptions, or has message ids, history or retained
+    /// Returns true if the hub has producers or subscriptions, or has message ids, streams, history or retained
     /// messages that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry = self
@@ -43,6 +44,7 @@ impl Hub {
             || self.subscription_count() > 0
             || last_expiry > Some(now)
             || self.state.history.outlasts(now)
+            || self.state.streams.outlasts(now)
             || self
                 .state
                 .retained_log()
@@ -53,6 +55,14 @@ impl Hub {
     /// no history rule.
     pub fn history(&self, group: &GroupName, now: Time) -> Option<HistoryView<'_>> {
         self.state.history_view(group, now.max(self.state.time()))
+    }
+
+    /// Returns the next step of the application's request to append to a stream. `now` is the hub's time.
+    ///
+    /// # Errors
+    /// Fails if the request does not fit the stream as this gateway has read it so far.
+    pub fn plan_append(&self, append: &StreamAppend, now: Time) -> Result<AppendStep, AppendError> {
+        append.plan(&self.state, now.max(self.state.time()))
     }
 
     /// Returns the size of the hub's history.

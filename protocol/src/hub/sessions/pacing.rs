@@ -2,7 +2,7 @@
 //! limits, this is always on, and never refuses a request or ends a session.
 //!
 //! * Changes of membership are cheap to send, and costly to pass on to watchers and event handlers. So those
-//!   that are passed on have a rate for each principal.
+//!   that are passed on, or that rewind, have a rate for each principal.
 //! * The batches in flight are a pool, because a request waits in the store's queue behind all of them.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -112,7 +112,7 @@ impl Pacing {
 }
 
 /// Returns the number of changes that a request counts as, or `None` unless it is a join or leave that is passed
-/// on. `user_bytes` is the length of its user's id.
+/// on or rewinds. `user_bytes` is the length of its user's id.
 #[inline]
 pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -> Option<u64> {
     let (Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. }) = &request.message
@@ -121,9 +121,20 @@ pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -
     };
     let group = group.as_str();
     let is_join = matches!(request.message, Upstream::JoinGroup { .. });
+    let asks = matches!(
+        request.message,
+        Upstream::JoinGroup {
+            rewind: Some(_),
+            ..
+        }
+    );
+    let rewinds = is_join
+        && rules
+            .history_rule(group)
+            .is_some_and(|rule| asks || !rule.rewind_on_join.is_empty());
     let is_passed_on = rules.presence_rule(group).is_some()
         || rules.watched_by(group).is_some()
         || rules.has_presence_event(group, is_join);
     let bytes = request.bytes + user_bytes;
-    is_passed_on.then_some(1 + (bytes / MEMBERSHIP_BYTES) as u64)
+    (is_passed_on || rewinds).then_some(1 + (bytes / MEMBERSHIP_BYTES) as u64)
 }

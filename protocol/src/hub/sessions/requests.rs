@@ -166,7 +166,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         rewinds.plan(
             join.rewind,
             std::slice::from_ref(join.group),
-            |_| join.is_new,
+            |_| join.is_new || join.rewind.is_some(),
             || join.outbox.lock().free_capacity(),
         )
     };

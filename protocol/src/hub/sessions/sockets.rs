@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::user_limit;
 use super::{end, expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
-use crate::hub::features::{history, retry_guard};
+use crate::hub::features::{history, presence, retry_guard};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
     Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
@@ -48,7 +48,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         .rewind_check()
         .plan(rewind, &groups, |_| true, || ctx.config.outbox)
     {
-        Ok(plan) => plan.filter(|plan| plan.is_wanted()),
+        Ok(plan) => plan,
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),
     };
     let ack_window_size = ctx.config.ack_window_ids;
@@ -258,6 +258,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
+    presence::away::review(ctx, key);
     let attachment = Attachment {
         session: SessionHandle { key, attach_id },
         outbox,

@@ -15,13 +15,13 @@ use slotmap::SlotMap;
 use crate::hub::ownership::counts::OwnershipTracker;
 use crate::hub::{HubConfig, SessionKey};
 use crate::log::{
-    Audience, BootId, CHUNKS, EventSubject, MessageRef, Offset, Opened, Ownership, PresenceKind,
-    SessionCheckpoint, chunk_of,
+    Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
+    PresenceKind, SessionCheckpoint, chunk_of,
 };
 use crate::session::{
     MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
 };
-use crate::wire::{ConnectionId, GroupName, UserId};
+use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 
 /// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A
 /// step is the unit of work by which the hub's scheduler limits how long it applies records without a
@@ -36,8 +36,9 @@ const PREFETCH_OUTBOXES: usize = 32;
 /// outbox, so a fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
-/// A join or a leave: the session as an event describes it, the group, and `Joined` or `Left`.
-pub type MembershipChange = (EventSubject, GroupName, PresenceKind);
+/// A change of a group's member: the session as an event describes it, the group, the kind of change, and the
+/// member's state afterwards.
+pub type MembershipChange = (EventSubject, GroupName, PresenceKind, MemberState);
 
 /// A group that has members.
 #[derive(Debug, Default)]
@@ -72,7 +73,7 @@ pub struct SessionTable {
     coverage: Option<Coverage>,
     /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
-    /// The joins and leaves since the last `take_membership_changes`. The memberships that a session starts
+    /// The changes of members since the last `take_membership_changes`. The memberships that a session starts
     /// with, or still has when it ends, are not reported here.
     membership_changes: Vec<MembershipChange>,
     /// The limits and the budget that each new session's outbox is created with.
@@ -433,7 +434,7 @@ impl UncoveredSessions<'_> {
         !self.table.membership_changes.is_empty()
     }
 
-    /// Returns the joins and leaves since the last call, in order.
+    /// Returns the changes of members since the last call, in order.
     pub fn take_membership_changes(&mut self) -> Vec<MembershipChange> {
         std::mem::take(&mut self.table.membership_changes)
     }
@@ -583,13 +584,35 @@ impl SessionMut<'_> {
         self.key
     }
 
-    pub fn join(&mut self, group: &GroupName) {
-        if self.groups.insert(group.clone()) {
+    /// Adds the session to a group, unless it is a member. `metadata`, if any, becomes its state there.
+    pub fn join(&mut self, group: &GroupName, metadata: Option<&Metadata>) {
+        let is_new = self.groups.insert(group.clone());
+        let is_updated = metadata.is_some_and(|metadata| self.groups.set_metadata(group, metadata));
+        if is_new {
             self.charge_state();
             let Session { outbox, owed, .. } = &mut self.table.sessions[self.key];
             self.table.indexes.add_member(group, self.key, outbox, owed);
             self.note_change(group, PresenceKind::Joined);
-            self.table.steps_used += INDEXING_STEPS;
+        } else if is_updated {
+            self.charge_state();
+            self.note_change(group, PresenceKind::Updated);
+        }
+    }
+
+    /// Makes the session away or back, in all its groups.
+    pub fn set_away(&mut self, is_away: bool) {
+        if self.is_away == is_away {
+            return;
+        }
+        self.is_away = is_away;
+        let kind = if is_away {
+            PresenceKind::Away
+        } else {
+            PresenceKind::Back
+        };
+        let groups: Vec<GroupName> = self.groups.iter().cloned().collect();
+        for group in &groups {
+            self.note_change(group, kind);
         }
     }
 
@@ -602,13 +625,14 @@ impl SessionMut<'_> {
                 &mut self.table.sessions[self.key].owed,
             );
             self.note_change(group, PresenceKind::Left);
-            self.table.steps_used += INDEXING_STEPS;
         }
     }
 
     fn note_change(&mut self, group: &GroupName, kind: PresenceKind) {
-        let change = (self.event_subject(), group.clone(), kind);
+        let member = self.member_state(group);
+        let change = (self.event_subject(), group.clone(), kind, member);
         self.table.membership_changes.push(change);
+        self.table.steps_used += INDEXING_STEPS;
     }
 
     /// Changes the session's ownership. All changes must go through here to keep the table's

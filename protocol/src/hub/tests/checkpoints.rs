@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::super::*;
-use super::harness::{audit_of, settings};
+use super::harness::{audit_of, record_summary, settings};
 use super::random_log::{CommandKind, LogWriter, SESSIONS, SelectionSpec, Step, offset_of, step};
 use crate::hub::timer::{FeatureTimer, Timer};
 use crate::log::{
@@ -290,7 +290,12 @@ impl World {
         }
         while let Some(output) = self.hub.poll_output() {
             let is_notified = matches!(output, Output::Disconnected(_) | Output::Ended(_));
-            assert!(is_notified, "there is nothing to decide");
+            let ends_stream = matches!(&output, Output::Append { records, .. }
+                if record_summary(&records[0]) == "streamed s 1");
+            assert!(
+                is_notified || ends_stream,
+                "only cancelled streams are left to end"
+            );
         }
     }
 
@@ -409,11 +414,9 @@ fn state(hub: &Hub) -> SessionStates {
         );
     }
     // One timer per session, plus at most one that ends the allowance for restored state.
-    // At most one more removes expired message ids.
-    let sweeps = hub
-        .timers
-        .count_of(Timer::Feature(FeatureTimer::MessageIds))
-        .min(1);
+    // At most one more removes expired message ids, and one ends idle streams.
+    let count = |timer| hub.timers.count_of(Timer::Feature(timer)).min(1);
+    let sweeps = count(FeatureTimer::MessageIds) + count(FeatureTimer::IdleStreams);
     assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps)));
     let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
     assert_eq!(

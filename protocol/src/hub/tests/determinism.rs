@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::super::*;
-use super::harness::{audit_of, group, settings};
+use super::harness::{audit_of, group, settings, text_payload, to_group};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
     AckRecord, AppendKey, Audience, Body, CHUNKS, ClusterRecord, CommandRecord, Configured,
     HandlerState, HistoryRecord, Key, MessageRecord, Permission, RequestDigest, Rules, Selection,
-    Sent, SessionRecord, WebhookRecord,
+    Sent, SessionRecord, StreamChange, Streamed, WebhookRecord,
 };
 use crate::session::testing::read_until_idle;
 use crate::session::{InvocationStatus, Principal};
@@ -234,6 +234,14 @@ struct ModelHub {
     published: u64,
     suppressed: u64,
     owed: u64,
+    /// The stream of each group that has had one.
+    streams: BTreeMap<GroupName, ModelStream>,
+}
+
+#[derive(Clone, Copy)]
+enum ModelStream {
+    Open { next: u64, is_cancelled: bool },
+    Ended { until: Time },
 }
 
 /// A message with an id. In random logs, all of them are sent to the same group.
@@ -248,6 +256,35 @@ struct ModelId {
 }
 
 impl ModelHub {
+    /// Applies a stream's record, and returns true if it takes effect.
+    fn step_stream(&mut self, streamed: &Streamed) -> bool {
+        let group = &streamed.stream.options.group;
+        let open = |next| ModelStream::Open {
+            next,
+            is_cancelled: false,
+        };
+        let stream = match (self.streams.get(group).copied(), &streamed.change) {
+            (None, StreamChange::Start) => open(1),
+            (Some(ModelStream::Ended { until }), StreamChange::Start) if until <= self.time => {
+                open(1)
+            }
+            (Some(ModelStream::Open { next, is_cancelled }), StreamChange::Parts(parts))
+                if next == streamed.number && !is_cancelled =>
+            {
+                open(next + parts.len() as u64)
+            }
+            (Some(ModelStream::Open { next, is_cancelled }), StreamChange::End { error, .. })
+                if next == streamed.number && (!is_cancelled || error.is_some()) =>
+            {
+                let until = self.time.plus_seconds(ID_WINDOW_SECONDS.into());
+                ModelStream::Ended { until }
+            }
+            _ => return false,
+        };
+        self.streams.insert(group.clone(), stream);
+        true
+    }
+
     /// Returns the messages of a record that have an id, each with its index in the record.
     fn messages_with_ids(&self, record: &Record) -> Vec<(usize, ModelId)> {
         let (holder, messages) = match &record.body {
@@ -417,6 +454,11 @@ fn model_fold(log: &Log) -> Outcome {
             hub.suppressed += u64::from(!refused.contains(&request.digest));
             continue;
         }
+        if let Body::Message(MessageRecord::Streamed(streamed)) = body
+            && !hub.step_stream(streamed)
+        {
+            continue;
+        }
         let Some(left_out) = hub.admit(record) else {
             continue;
         };
@@ -540,6 +582,8 @@ fn model_fold(log: &Log) -> Outcome {
                     }
                 });
             }
+            // Only watchers see its effect.
+            Body::Session(SessionRecord::Away { .. }) => {}
             // Shared logs have their own tests.
             Body::Cluster(
                 ClusterRecord::NodeStarted(_)
@@ -586,8 +630,24 @@ fn model_fold(log: &Log) -> Outcome {
                     session.unconfirmed.retain(|offset| *offset != original.0)
                 });
             }
-            Body::Message(MessageRecord::Streamed(_)) => {
-                unreachable!("the random logs have no streams")
+            Body::Message(MessageRecord::Streamed(streamed)) => {
+                let mut texts: Vec<_> = streamed.parts().iter().map(text).collect();
+                if streamed.is_end() {
+                    let error = streamed.error().map_or("", |_| " Cancelled");
+                    texts.push(format!("end{error}"));
+                }
+                let members = to_group(streamed.stream.options.group.as_str());
+                for (text, number) in texts.iter().zip(streamed.number..) {
+                    let payload = text_payload(&format!("s#{number} {text}"));
+                    for_each_selected(&mut sessions, &members, |session| {
+                        session.deliver(&payload, &mut hub.owed)
+                    });
+                }
+            }
+            Body::Command(CommandRecord::StreamsCancelled { group, .. }) => {
+                if let Some(ModelStream::Open { is_cancelled, .. }) = hub.streams.get_mut(group) {
+                    *is_cancelled = true;
+                }
             }
             Body::Webhook(WebhookRecord::Invoked(invoked)) => {
                 let Some(session) = sessions.get_mut(&name) else {

@@ -120,6 +120,24 @@ fn a_principal_cannot_avoid_eviction_by_sharing_messages() {
 }
 
 #[test]
+fn absent_members_of_a_flooded_group_are_evicted_before_a_smaller_bystander() {
+    let (budget, [mut world]) = hubs();
+    world.open_with(member("b", "bystander", "own"));
+    world.send_from_app(to_group("own"), &"x".repeat(BUDGET_BYTES / 100));
+    for n in 0..30 {
+        let absent = member(&format!("m{n}"), &format!("member{n}"), "lobby");
+        open_detached_with_backlog(&mut world, absent, 1);
+    }
+    for _ in 0..30 {
+        world.send_from_app(to_group("lobby"), &"x".repeat(BUDGET_BYTES / 20));
+        run_until_idle(&mut [&mut world]);
+    }
+    assert!(budget.used_bytes() <= BUDGET_BYTES);
+    let evicted = evicted_users(&world);
+    assert!(!evicted.is_empty() && !evicted.contains(&"bystander"));
+}
+
+#[test]
 fn many_small_principals_of_an_idle_hub_are_evicted_before_a_busy_hubs_session() {
     let (budget, [mut idle, mut busy]) = hubs();
     (0..90).for_each(|n| {

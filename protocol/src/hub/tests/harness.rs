@@ -740,6 +740,7 @@ pub(super) fn join(ack_id: impl Into<Option<u64>>, name: &str) -> Upstream {
         group: group(name),
         ack_id: ack_id.into(),
         rewind: None,
+        metadata: Metadata::default(),
     }
 }
 
@@ -931,6 +932,7 @@ pub(super) fn record_summary(record: &Record) -> String {
                 String::from_utf8_lossy(&published.payload.bytes)
             )
         }
+        Body::Session(SessionRecord::Away { is_away, .. }) => format!("away {is_away}"),
         Body::Session(SessionRecord::Granted { group, .. }) => format!("granted {group}"),
         Body::Session(SessionRecord::Revoked { group, .. }) => format!("revoked {group}"),
         Body::Session(SessionRecord::Ended { reason, .. }) => format!("ended {reason:?}"),
@@ -958,6 +960,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Cluster(ClusterRecord::Released { releases }) => {
             format!("released {}", releases[0].connection_id)
         }
+        Body::Command(CommandRecord::StreamsCancelled { id, .. }) => format!("cancelled {id}"),
         Body::Command(CommandRecord::Refused(refusal)) => format!("refused {refusal:?}"),
         Body::Configured(_) => "configured".to_owned(),
         Body::History(HistoryRecord::LogStart(start)) => format!("log start {}", start.0),

@@ -247,6 +247,23 @@ fn an_idle_hub_is_kept_until_its_ids_expire_and_then_frees_their_memory() {
 }
 
 #[test]
+fn new_rules_move_the_sweep_forward_or_cancel_it() {
+    let without_ids = Rules {
+        message_ids: None,
+        ..Rules::default()
+    };
+    for rules in [id_rules(2, 1_000), without_ids] {
+        let mut world = World::with_rules(id_rules(300, 1_000));
+        world.execute(send_with_id("m")).unwrap();
+        world.configure(rules);
+        world.wait_ms(7_000);
+        world.commit_all();
+        assert_eq!(world.hub.message_id_count(), 0);
+        assert_eq!(world.hub.poll_timeout(), None);
+    }
+}
+
+#[test]
 fn the_count_limit_may_be_passed_many_times_between_checkpoints() {
     let mut world = World::with_rules(id_rules(60, 10));
     for round in 0..4 {

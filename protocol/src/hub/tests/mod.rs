@@ -24,6 +24,7 @@ mod pauses;
 mod pools;
 mod presence;
 mod presence_events;
+mod presence_states;
 mod producers;
 mod prompt_leave;
 mod random_log;

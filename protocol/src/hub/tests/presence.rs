@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Action, CommandError, HubConfig, NewSession};
+use crate::hub::{AWAY_AFTER_MS, Action, CommandError, HubConfig, NewSession};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
 use crate::session::Principal;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
@@ -38,7 +38,7 @@ pub(super) fn read_messages(world: &World, client: &Client) -> Vec<Value> {
         .collect()
 }
 
-/// Describes a message as in `joined alice 1`, `present alice bob` or `suspended`.
+/// Describes a message as in `joined alice 1`, `present alice bob` or `suspended 3`.
 fn summary(message: &Value) -> String {
     let ids = message["members"]
         .as_array()
@@ -54,12 +54,12 @@ fn summary(message: &Value) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-fn read(world: &World, client: &Client) -> Vec<String> {
+pub(super) fn read(world: &World, client: &Client) -> Vec<String> {
     read_messages(world, client).iter().map(summary).collect()
 }
 
 /// Returns the summaries of all presence messages that a session has not acknowledged.
-fn outbox(world: &World, id: &str) -> Vec<String> {
+pub(super) fn outbox(world: &World, id: &str) -> Vec<String> {
     world
         .outbox_of(id)
         .iter()
@@ -67,7 +67,7 @@ fn outbox(world: &World, id: &str) -> Vec<String> {
         .collect()
 }
 
-fn session_in(id: &str, name: &str) -> NewSession {
+pub(super) fn session_in(id: &str, name: &str) -> NewSession {
     NewSession {
         groups: vec![group(name)],
         ..new_session(id)
@@ -75,7 +75,7 @@ fn session_in(id: &str, name: &str) -> NewSession {
 }
 
 /// Returns a world with presence, and a session `w` that watches the empty group `g`.
-fn watched_world(members_max: u32) -> (World, Client) {
+pub(super) fn watched_world(members_max: u32) -> (World, Client) {
     let mut world = configured(World::new(), presence_rules(members_max));
     let watcher = world.open_with(session_in("w", "g!"));
     assert_eq!(read(&world, &watcher), ["present"]);
@@ -192,6 +192,8 @@ fn every_way_into_and_out_of_a_group_is_reported() {
         .unwrap();
     world.close_normally(&a);
     world.lose_socket(&b);
+    world.wait_ms(AWAY_AFTER_MS);
+    world.commit_all();
     world.wait_ms(RETENTION_MS);
     world.commit_all();
     let selection =
@@ -206,7 +208,9 @@ fn every_way_into_and_out_of_a_group_is_reported() {
     world.commit_all();
     assert_eq!(
         outbox(&world, "w")[6..],
-        ["left w 4", "left a 3", "left b 2", "left c 1", "left d 0"]
+        [
+            "left w 4", "left a 3", "away b 3", "left b 2", "left c 1", "left d 0"
+        ]
     );
 }
 
@@ -280,17 +284,17 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
 }
 
 #[test]
-fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_at_the_limit() {
+fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_below_it() {
     let (mut world, watcher) = watched_world(2);
-    let [a, b, _, _] = ["a", "b", "c", "d"].map(|id| world.open_in(id, &["g"]));
+    let [a, b, c, _] = ["a", "b", "c", "d"].map(|id| world.open_in(id, &["g"]));
     assert_eq!(
         read(&world, &watcher),
-        ["joined a 1", "joined b 2", "suspended"]
+        ["joined a 1", "joined b 2", "suspended 3"]
     );
     let late = world.open_with(session_in("late", "g!"));
     assert_eq!(
         read_messages(&world, &late),
-        [json!({"event": "suspended"})]
+        [json!({"event": "suspended", "members": 4})]
     );
     let records = world.log.len();
     world.close_normally(&a);
@@ -302,15 +306,17 @@ fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_at_the_limi
 
     world.restart_from_checkpoint();
     world.commit_all();
-    let b = world.resume(&b);
-    world.close_normally(&b);
+    for member in [b, c] {
+        let member = world.resume(&member);
+        world.close_normally(&member);
+    }
     assert_eq!(
         outbox(&world, "w")[3..],
-        ["suspended", "resumed", "present c d"]
+        ["suspended 3", "resumed", "present d"]
     );
     assert_eq!(
         outbox(&world, "late"),
-        ["suspended", "resumed", "present c d"]
+        ["suspended 4", "resumed", "present d"]
     );
     assert_eq!(
         world.record_summaries().last().unwrap(),
@@ -329,7 +335,7 @@ fn a_group_that_shrinks_just_before_a_crash_is_resumed_by_the_next_boot() {
     world.commit_all();
     assert_eq!(
         outbox(&world, "w")[2..],
-        ["suspended", "resumed", "present b"]
+        ["suspended 2", "resumed", "present b"]
     );
 }
 
@@ -354,7 +360,10 @@ fn a_group_whose_list_would_not_fit_a_message_is_suspended() {
     assert_eq!(read(&world, &watcher), ["present"]);
     world.round_trip(&large, join(3, "g"));
     world.round_trip(&large, leave(4, "g"));
-    assert_eq!(read(&world, &watcher), ["suspended", "resumed", "present"]);
+    assert_eq!(
+        read(&world, &watcher),
+        ["suspended 1", "resumed", "present"]
+    );
 }
 
 #[test]
@@ -372,9 +381,9 @@ fn new_rules_give_existing_watchers_a_list_and_removed_rules_leave_nothing_behin
     let [a, _] = ["a", "b"].map(|id| world.open_in(id, &["g"]));
     for (members_max, expected) in [
         (2, "present a b"),
-        (1, "suspended"),
-        (2, "resumed"),
-        (1, "suspended"),
+        (1, "suspended 2"),
+        (3, "resumed"),
+        (1, "suspended 2"),
     ] {
         world.configure(presence_rules(members_max));
         assert_eq!(read(&world, &watcher)[0], expected);

@@ -14,10 +14,13 @@ use crate::log::{
     AckFloor, AckKey, AckRecord, Audience, Body, CommandRecord, Configured, Confirmation,
     EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, Invoked, Key,
     MessageRecord, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report,
-    RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, Transaction,
-    TransactionItem, WebhookRecord,
+    RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, Stream, StreamChange,
+    Streamed, Transaction, TransactionItem, WebhookRecord,
 };
-use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
+use crate::wire::{
+    ConnectionId, ErrorName, Metadata, Payload, PayloadKind, StreamError, StreamId, StreamOptions,
+    Subprotocol, Upstream, UserId,
+};
 
 pub(super) const SESSIONS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 pub(super) const GROUPS: [&str; 3] = ["g", "h", "i"];
@@ -53,6 +56,18 @@ pub(super) enum Step {
     UnresolvedProposal,
     /// A record of one of the exactly-once features.
     ExactlyOnce(ExactlyOnceStep),
+    /// A record for the application's stream `s` to a group.
+    Stream(&'static str, StreamStep),
+}
+
+/// The numbers are guesses, so many records are out of step.
+#[derive(Debug, Clone)]
+pub(super) enum StreamStep {
+    Start,
+    /// The first part's number, and the one after the last.
+    Parts(u64, u64),
+    End(u64, Option<ErrorName>),
+    Cancel,
 }
 
 #[derive(Debug, Clone)]
@@ -182,6 +197,52 @@ fn exactly_once_step() -> impl Strategy<Value = ExactlyOnceStep> {
     ]
 }
 
+fn stream_step() -> impl Strategy<Value = StreamStep> {
+    let number = || 1u64..4;
+    prop_oneof![
+        2 => Just(StreamStep::Start),
+        6 => (number(), number()).prop_map(|(a, b)| StreamStep::Parts(a.min(b), a.max(b))),
+        4 => (number(), option::of(Just(ErrorName::Cancelled)))
+            .prop_map(|(number, error)| StreamStep::End(number, error)),
+        1 => Just(StreamStep::Cancel),
+    ]
+}
+
+/// Returns the body of the record of step number `n`.
+fn stream_body(name: &str, step: &StreamStep, n: u64) -> Body {
+    let id = StreamId::new("s");
+    let (number, change) = match *step {
+        StreamStep::Start => (1, StreamChange::Start),
+        StreamStep::Parts(from, next) => {
+            let parts = (from..next).map(|number| text_payload(&format!("m{n}.{number}")));
+            (from, StreamChange::Parts(parts.collect()))
+        }
+        StreamStep::End(number, name) => {
+            let end = StreamChange::End {
+                error: name.map(|name| StreamError::new(name, "")),
+                start_offset: None,
+            };
+            (number, end)
+        }
+        StreamStep::Cancel => {
+            let group = group(name);
+            return Body::Command(CommandRecord::StreamsCancelled { group, id });
+        }
+    };
+    let stream = Arc::new(Stream {
+        connection_id: None,
+        user_id: None,
+        id,
+        options: StreamOptions::new(group(name)),
+        remember_seconds: ID_WINDOW_SECONDS,
+    });
+    Body::Message(MessageRecord::Streamed(Streamed {
+        stream,
+        number,
+        change,
+    }))
+}
+
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let session = || select(SESSIONS.to_vec());
     let groups = || prop::sample::subsequence(GROUPS.to_vec(), 1..=3);
@@ -210,6 +271,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         4 => any::<Index>().prop_map(Step::DuplicateAppend),
         1 => Just(Step::UnresolvedProposal),
         20 => exactly_once_step().prop_map(Step::ExactlyOnce),
+        12 => (select(&GROUPS[..2]), stream_step()).prop_map(|(name, step)| Step::Stream(name, step)),
     ]
 }
 
@@ -311,6 +373,7 @@ impl LogWriter {
                     connection_id: id(name),
                     groups: groups(names),
                     rewind: None,
+                    metadata: None,
                 }),
             ),
             Step::Leave(name, names) => (
@@ -495,6 +558,7 @@ impl LogWriter {
                     body,
                 )
             }
+            Step::Stream(name, step) => (false, stream_body(name, step, n)),
             Step::UnresolvedProposal => {
                 self.proposer.next_key(Time(n * STEP_MS), None);
                 return;
@@ -504,6 +568,7 @@ impl LogWriter {
             group: group("g"),
             ack_id: Some(n),
             rewind: None,
+            metadata: Metadata::default(),
         });
         let ack = ack.then_some(AckKey {
             ack_id: n,

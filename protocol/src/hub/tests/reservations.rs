@@ -23,6 +23,7 @@ fn joins(set: usize) -> impl Iterator<Item = Upstream> {
         group,
         ack_id: None,
         rewind: None,
+        metadata: Default::default(),
     })
 }
 

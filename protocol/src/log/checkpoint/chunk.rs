@@ -11,7 +11,7 @@ use crate::log::{
     AckKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset, Ownership,
     PresenceNotification, ProducerEpoch, SessionIdentity, TokenExpiry,
 };
-use crate::wire::{GroupName, SequenceId};
+use crate::wire::{GroupName, Metadata, SequenceId};
 
 /// The sessions of a chunk.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
@@ -118,6 +118,12 @@ pub struct SessionCheckpoint {
     /// reported again after a resume.
     #[n(23)]
     pub ended_streams: Vec<EndedStream>,
+    /// The session's metadata in each of its groups in which it has any, sorted by group.
+    #[n(24)]
+    pub member_metadata: Vec<(GroupName, Metadata)>,
+    /// True if the session is away.
+    #[n(25)]
+    pub is_away: bool,
 }
 
 impl SessionCheckpoint {

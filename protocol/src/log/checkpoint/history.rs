@@ -4,6 +4,7 @@
 //! The messages of all groups are stored in order of publication, in parts called history pages. A stored
 //! page never changes. The hub part lists the pages in use, and the items that have been removed from each.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,9 +15,9 @@ use crate::cbor;
 use crate::log::{Offset, Time};
 use crate::wire::{GroupName, Message};
 
-/// The offset of a message's record, and the fold's time at that record. A group's history buffer keeps the
+/// The place of a message in the log, and the fold's time at its record. A group's history buffer keeps the
 /// mark of the last message that it has pruned, to tell whether a rewind is complete.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Mark {
     /// The offset of the message's record. It is 0 in the default mark, which stands for no message.
     #[n(0)]
@@ -24,6 +25,19 @@ pub struct Mark {
     /// The fold's time at that record.
     #[n(1)]
     pub time: Time,
+    /// The message's index in the record, or `u32::MAX` for all of the record's messages.
+    #[n(2)]
+    pub part: u32,
+}
+
+impl Mark {
+    /// Returns the message's place.
+    pub fn place(self) -> MessageRef {
+        MessageRef {
+            offset: self.offset,
+            part: self.part,
+        }
+    }
 }
 
 /// A message in a group's history buffer.
@@ -44,21 +58,30 @@ pub struct HistoryMessage {
     /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     #[n(4)]
     pub time: Time,
-    /// The mark of the group's previous message. For the oldest message of a buffer, this is the mark of the
-    /// last pruned message, so a checkpoint need not store that mark separately.
+    /// The mark of the group's previous message. For the oldest message of a buffer without a hole, this is
+    /// the mark of the last pruned message, so a checkpoint need not store that mark separately.
     #[n(5)]
     pub previous: Mark,
     /// The hash of the principal that published the message.
     #[n(6)]
     pub holder: u64,
+    /// For a message of a stream, the offset of the stream's first message.
+    #[n(7)]
+    pub stream: Option<Offset>,
 }
 
 impl HistoryMessage {
+    /// Returns true if the message counts towards a number of messages. Of a stream, only the first does.
+    pub fn is_counted(&self) -> bool {
+        self.message.stream().is_none_or(|part| part.number == 1)
+    }
+
     /// Returns the message's own mark.
     pub fn mark(&self) -> Mark {
         Mark {
             offset: self.message_ref.offset,
             time: self.time,
+            part: self.message_ref.part,
         }
     }
 }
@@ -79,8 +102,7 @@ pub enum HistoryItem {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HistoryCheckpoint {
     /// The mark that is assumed as that of the last pruned message for every group without a history buffer.
-    /// Messages of such a group up to this mark may have been pruned, or never kept. The group has had no
-    /// message after it.
+    /// Messages of such a group up to this mark may have been pruned.
     #[n(0)]
     pub default_pruned_mark: Mark,
     /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
@@ -94,6 +116,13 @@ pub struct HistoryCheckpoint {
     /// Item `i` is bit `i % 8` of byte `i / 8`, and missing bytes are 0.
     #[n(3)]
     pub pages: Vec<(u64, Vec<u8>)>,
+    /// For each group that has pruned a part of a stream which is newer than its oldest message, the last such
+    /// part.
+    #[n(4)]
+    pub holes: BTreeMap<GroupName, Mark>,
+    /// For the pattern of each history rule, the hub's last message before the rule's groups were kept.
+    #[n(5)]
+    pub kept_after: BTreeMap<String, Mark>,
 }
 
 /// Encodes a history page. `None` holds the place of an item that has been removed.

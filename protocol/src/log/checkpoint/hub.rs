@@ -9,7 +9,9 @@ use super::{
 };
 use crate::cbor;
 use crate::log::records::decode_record_version;
-use crate::log::{BootId, NodeName, Offset, OpenStream, ProducerEpoch, Rules, Time};
+use crate::log::{
+    BootId, NodeName, Offset, OpenStream, ProducerEpoch, RememberedStream, Rules, Time,
+};
 use crate::wire::GroupName;
 
 /// The hub part of a checkpoint: the state that belongs to no session.
@@ -58,7 +60,7 @@ pub struct HubCheckpoint {
     /// The groups' history. Its messages are in other parts of the checkpoint.
     #[n(11)]
     pub history: HistoryCheckpoint,
-    /// The open streams, sorted by session and id.
+    /// The open streams, sorted by owner and id.
     #[n(12)]
     pub open_streams: Vec<OpenStream>,
     /// The subscriptions. `None` if the hub has never had one.
@@ -67,6 +69,9 @@ pub struct HubCheckpoint {
     /// The latest starts of gateways, oldest first.
     #[n(14)]
     pub starts: Vec<Start>,
+    /// The application's streams that have ended and are remembered, oldest first.
+    #[n(15)]
+    pub stream_ends: Vec<RememberedStream>,
 }
 
 impl HubCheckpoint {

@@ -60,6 +60,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Offset;
 use crate::cbor;
 use crate::wire::ConnectionId;
+use crate::wire::limits::STREAM_RECORD_PARTS_MAX;
 
 /// The version of the checkpoint parts that this build reads and writes.
 pub const CHECKPOINT_VERSION: u8 = 1;
@@ -85,7 +86,44 @@ pub struct MessageRef {
     pub part: u32,
 }
 
+/// Marks the `part` of a reference to joined parts of a stream. Its lowest `INDEX_BITS` are the last part's index
+/// in its record, and the bits in between are the number of parts before that one.
+const JOINED_FLAG: u32 = 1 << 31;
+const INDEX_BITS: u32 = STREAM_RECORD_PARTS_MAX.ilog2();
+
 impl MessageRef {
+    /// The maximum number of parts that can be joined to a later one.
+    pub const JOINED_MAX: u32 = (JOINED_FLAG >> INDEX_BITS) - 1;
+
+    /// Returns the reference to the message that joins this part of a stream and the `earlier` ones before it. No
+    /// record contains that message, so a checkpoint always copies it.
+    pub fn joined_with(self, earlier: u32) -> Self {
+        if earlier == 0 {
+            return self;
+        }
+        Self {
+            part: JOINED_FLAG | earlier << INDEX_BITS | self.part,
+            ..self
+        }
+    }
+
+    /// Returns true if this reference to a delivered message is from [`joined_with`](Self::joined_with). Don't ask
+    /// this of a mere place, whose `part` may be `u32::MAX`.
+    pub fn is_joined(self) -> bool {
+        self.part >= JOINED_FLAG
+    }
+
+    /// Returns the place in the log of a delivered message, or of its last part if it is joined.
+    pub fn last_part(self) -> Self {
+        if !self.is_joined() {
+            return self;
+        }
+        Self {
+            part: self.part % (1 << INDEX_BITS),
+            ..self
+        }
+    }
+
     /// Returns a reference to the first message of the record at `offset`.
     pub fn at(offset: Offset) -> Self {
         Self { offset, part: 0 }

@@ -6,7 +6,7 @@ use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
 use super::{BodyInfo, Refusal, RewindPlan, Selection};
 use crate::cbor;
-use crate::wire::GroupName;
+use crate::wire::{GroupName, StreamId};
 
 /// A record with which the application changes the sessions that it selects, or is refused.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -51,6 +51,17 @@ pub enum CommandRecord {
     /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
     #[n(3)]
     Refused(#[n(0)] Refusal),
+    /// The application cancels a group's open streams that have an id, and completes the jobs that they answer.
+    /// The record is ignored if there is no such stream.
+    #[n(4)]
+    StreamsCancelled {
+        /// The group.
+        #[n(0)]
+        group: GroupName,
+        /// The streams' id.
+        #[n(1)]
+        id: StreamId,
+    },
 }
 
 impl CommandRecord {
@@ -60,6 +71,7 @@ impl CommandRecord {
             Self::Added { .. } => BodyInfo::new("additions to groups", Ordinary),
             Self::Removed { .. } => BodyInfo::new("removals from groups", Ordinary),
             Self::Closed { .. } => BodyInfo::new("closes by the application", Essential),
+            Self::StreamsCancelled { .. } => BodyInfo::new("cancelled streams", Essential),
             Self::Refused(_) => BodyInfo::new("refused requests", Ordinary),
         }
     }
@@ -73,6 +85,7 @@ impl CommandRecord {
             Self::Closed {
                 selection, reason, ..
             } => selection.size().add_text(reason),
+            Self::StreamsCancelled { group, id } => Size::of(group.as_str()).add_text(id.as_str()),
             Self::Refused(_) => Size::default(),
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! request  tag     fields
-//! join     1       group, and the rewind if there is one
+//! join     1       group, the rewind if there is one, and 2^64 - 1 and the metadata if that is not empty
 //! leave    2       group
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
 //! event    4       event name, metadata, payload kind (one byte)
@@ -13,7 +13,8 @@
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
 //!                  number of settlements, each one's fields as in a settle
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
-//! start    10      the stream's id and idle timeout, and the head of a send without the payload kind
+//! start    10      the stream's id and idle timeout, the head of a send without the payload kind,
+//!                  and the lease's subscription and delivery id if there is one
 //! settle   11      subscription, delivery id, the outcome's name in JSON, has delay, delay or 0,
 //!                  has reason, reason or the empty string
 //! worker   12      subscription, then for a subscribe the credit, and the worker's name if there is one
@@ -51,11 +52,16 @@ impl Fingerprint {
             Upstream::JoinGroup {
                 group,
                 rewind,
+                metadata,
                 ack_id: _,
             } => {
                 head.tag(1).text(group.as_str());
                 if let Some(rewind) = rewind {
                     head.text(rewind);
+                }
+                if !metadata.is_empty() {
+                    // No rewind has this length, so the metadata can't be mistaken for one.
+                    head.number(u64::MAX).metadata(metadata);
                 }
                 head.finish(&[])
             }
@@ -147,12 +153,16 @@ impl Fingerprint {
                     ttl_seconds,
                     metadata,
                     idle_timeout_ms,
+                    lease,
                 } = &**options;
                 head.tag(10)
                     .text(stream_id.as_str())
                     .number((*idle_timeout_ms).into());
-                head.send(group, *no_echo, *ttl_seconds, metadata)
-                    .finish(&[])
+                head.send(group, *no_echo, *ttl_seconds, metadata);
+                if let Some(lease) = lease {
+                    head.text(&lease.subscription).text(&lease.delivery);
+                }
+                head.finish(&[])
             }
             Upstream::Stream { .. } => head.tag(6).finish(&[]),
             Upstream::GroupState { group, ack_id: _ } => {
@@ -484,6 +494,7 @@ mod tests {
                 group: GroupName::new("a").unwrap(),
                 ack_id: Some(1),
                 rewind: None,
+                metadata: Metadata::default(),
             },
             Upstream::LeaveGroup {
                 group: GroupName::new("a").unwrap(),
@@ -556,6 +567,7 @@ mod tests {
                     group: group(),
                     ack_id: Some(1),
                     rewind: None,
+                    metadata: Metadata::default(),
                 },
                 5_303_627_302_998_628_397,
             ),

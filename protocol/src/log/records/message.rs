@@ -24,7 +24,7 @@ pub enum MessageRecord {
     /// * It settles leases.
     #[n(2)]
     Transaction(#[n(0)] Transaction),
-    /// A session's stream starts, gets parts, or ends.
+    /// A stream starts, gets parts, or ends.
     #[n(3)]
     Streamed(#[n(0)] Streamed),
 }
@@ -48,6 +48,9 @@ impl MessageRecord {
             | Self::Transaction(Transaction {
                 publisher: None, ..
             }) => return Publisher::Application,
+            Self::Streamed(streamed) if streamed.stream.connection_id.is_none() => {
+                return Publisher::Application;
+            }
             Self::Published(Published { user_id, .. })
             | Self::Transaction(Transaction { user_id, .. }) => user_id,
             Self::Streamed(streamed) => &streamed.stream.user_id,
@@ -89,6 +92,9 @@ impl MessageRecord {
             Self::Streamed(streamed) => {
                 let info = if streamed.is_end() {
                     BodyInfo::new("stream ends", Essential)
+                } else if streamed.stream.options.lease.is_some() {
+                    // Jobs are still delivered while the log is full, and would die if they could not be answered.
+                    BodyInfo::new("answers to jobs", Worker)
                 } else {
                     BodyInfo::new("stream starts and parts", Ordinary)
                 };

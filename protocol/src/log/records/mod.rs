@@ -56,7 +56,8 @@ pub use identity::SessionIdentity;
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{MessageRecord, Publisher};
 pub use presence::{
-    NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification,
+    MemberState, NotificationKey, NotificationsSent, PresenceKind, PresenceMessage,
+    PresenceNotification,
 };
 pub use producer::{Producer, ProducerEpoch, ProducerName};
 pub(super) use queued_message::ITEM_BYTES;
@@ -70,7 +71,10 @@ pub use rules::{
 pub use selection::{Audience, Selection};
 pub use send::{Published, Sent};
 pub use session::{EndReason, Opened, Permission, SessionRecord, TokenExpiry};
-pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
+pub use stream::{
+    EndedStream, OpenStream, OpenStreamsById, RememberedStream, Stream, StreamChange, StreamOwner,
+    Streamed,
+};
 pub use subscription::{
     Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, Settlement, SettlementError,
     SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,

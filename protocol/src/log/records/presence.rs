@@ -46,6 +46,15 @@ pub enum PresenceKind {
     /// handlers.
     #[n(3)]
     Suspended,
+    /// The member has joined again with other metadata. Never sent to handlers.
+    #[n(4)]
+    Updated,
+    /// The member has been without a socket for a while. Never sent to handlers.
+    #[n(5)]
+    Away,
+    /// The member was away, and has a socket again. Never sent to handlers.
+    #[n(6)]
+    Back,
 }
 
 impl PresenceKind {
@@ -56,8 +65,22 @@ impl PresenceKind {
             Self::Left => "left",
             Self::Present => "present",
             Self::Suspended => "suspended",
+            Self::Updated => "updated",
+            Self::Away => "away",
+            Self::Back => "back",
         }
     }
+}
+
+/// What watchers know about a group's member, apart from its identity.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct MemberState {
+    /// The metadata of the member's latest join that had any.
+    #[n(0)]
+    pub metadata: Metadata,
+    /// True if the session is away.
+    #[n(1)]
+    pub is_away: bool,
 }
 
 /// A presence notification that has yet to be sent.
@@ -83,6 +106,9 @@ pub struct PresenceNotification {
     /// The watched group, never its companion group.
     #[n(5)]
     pub group: GroupName,
+    /// The member's state after the change, if watchers are told of it.
+    #[n(6)]
+    pub member: MemberState,
 }
 
 impl PresenceNotification {

@@ -4,7 +4,7 @@
 use minicbor::{Decode, Encode};
 
 use crate::cbor;
-use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
+use crate::log::{MessageRef, Offset, REWIND_MESSAGES_MAX, Rewind};
 
 /// A rewind that has passed the checks before the append, with limits on how much it may deliver.
 ///
@@ -24,7 +24,7 @@ pub struct RewindPlan {
     /// incomplete.
     #[n(1)]
     pub group_count: u32,
-    /// The maximum number of messages for one session, from all groups together.
+    /// The maximum number of messages for one session, from all groups together. Joined parts count as one.
     #[n(2)]
     pub messages_max: u32,
     /// The maximum total size of the payloads and metadata of the messages for one session, in bytes.
@@ -57,16 +57,31 @@ pub enum RewindStart {
     /// because the client then asked for a position that the log had not reached.
     #[n(2)]
     After(#[n(0)] Offset),
+    /// Like `After`, but from within a record: the messages after this one.
+    #[n(3)]
+    AfterMessage(#[n(0)] MessageRef),
 }
 
 impl RewindStart {
+    /// Returns the place after which the rewind starts, unless it is a count or a time.
+    pub fn position(self) -> Option<MessageRef> {
+        match self {
+            Self::Last(_) | Self::Since(_) => None,
+            Self::After(offset) => Some(MessageRef {
+                offset,
+                part: u32::MAX,
+            }),
+            Self::AfterMessage(place) => Some(place),
+        }
+    }
+
     /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a duration. A
     /// count is capped at `REWIND_MESSAGES_MAX`.
     pub fn of_rule(text: &str) -> Option<Self> {
         match Rewind::parse(text).ok()? {
             Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
             Rewind::Since(seconds) => Some(Self::Since(seconds)),
-            Rewind::After(_) => None,
+            Rewind::After(_) | Rewind::AfterMessage(..) => None,
         }
     }
 }

@@ -9,7 +9,7 @@ use super::size::Size;
 use super::{BodyInfo, HandlerState, RewindPlan, SessionIdentity};
 use crate::cbor;
 use crate::log::{Offset, Time};
-use crate::wire::{ConnectionId, GroupName, UserId};
+use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 
 /// A record that starts, changes or ends one session.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -30,6 +30,9 @@ pub enum SessionRecord {
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
+        /// The session's new state as a member of the groups. `None` leaves that as it is.
+        #[n(3)]
+        metadata: Option<Metadata>,
     },
     /// A session leaves groups.
     #[n(2)]
@@ -86,6 +89,19 @@ pub enum SessionRecord {
         #[n(3)]
         attach_offset: Option<Offset>,
     },
+    /// A member of a watched group has been without a socket for a while, or has one again.
+    #[n(6)]
+    Away {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// True if the session is away, and false if it is back.
+        #[n(1)]
+        is_away: bool,
+        /// The record takes effect only if the session's latest attachment is still at this offset.
+        #[n(2)]
+        attach_offset: Offset,
+    },
 }
 
 impl SessionRecord {
@@ -108,12 +124,23 @@ impl SessionRecord {
             Self::Ended { connection_id, .. } => {
                 BodyInfo::new("sessions ended", Essential).of(connection_id)
             }
+            Self::Away { connection_id, .. } => {
+                BodyInfo::new("sessions away or back", Ordinary).of(connection_id)
+            }
         }
     }
 
     pub(super) fn size(&self) -> Size {
         match self {
             Self::Opened(opened) => opened.size(),
+            Self::Joined {
+                connection_id,
+                groups,
+                metadata: Some(metadata),
+                ..
+            } => Size::of(connection_id.as_str())
+                .add_groups(groups)
+                .add_metadata(metadata),
             Self::Joined {
                 connection_id,
                 groups,
@@ -133,7 +160,9 @@ impl SessionRecord {
                 group,
                 ..
             } => Size::of(connection_id.as_str()).add_text(group.as_str()),
-            Self::Ended { connection_id, .. } => Size::of(connection_id.as_str()),
+            Self::Ended { connection_id, .. } | Self::Away { connection_id, .. } => {
+                Size::of(connection_id.as_str())
+            }
         }
     }
 }

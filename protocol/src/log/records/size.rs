@@ -60,7 +60,11 @@ impl Size {
     }
 
     pub fn add_message(self, payload: &Payload, metadata: &Metadata) -> Self {
-        let Self { encoded, memory } = self.add_field(payload.bytes.len());
+        self.add_field(payload.bytes.len()).add_metadata(metadata)
+    }
+
+    pub fn add_metadata(self, metadata: &Metadata) -> Self {
+        let Self { encoded, memory } = self;
         Self {
             encoded: encoded + metadata.bytes() + metadata.len() * ENCODED_ENTRY_BYTES,
             memory: memory + metadata.memory_bytes(),

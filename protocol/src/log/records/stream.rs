@@ -5,18 +5,22 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
 
+use super::DeliveryId;
 use super::size::Size;
 use crate::cbor;
 use crate::log::{Offset, Time};
-use crate::wire::{ConnectionId, Payload, StreamError, StreamId, StreamOptions, UserId};
+use crate::wire::{
+    ConnectionId, ErrorName, GroupName, Outcome, Payload, StreamError, StreamId, StreamOptions,
+    SubscriptionName, UserId,
+};
 
 /// The properties of a stream that never change. Each of its records repeats them, so that its messages can
 /// be built from that record alone.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Stream {
-    /// The publishing session.
+    /// The publishing session, or `None` for the application.
     #[n(0)]
-    pub connection_id: ConnectionId,
+    pub connection_id: Option<ConnectionId>,
     /// The publisher's user.
     #[n(1)]
     pub user_id: Option<UserId>,
@@ -26,6 +30,29 @@ pub struct Stream {
     /// The stream's group and settings.
     #[n(3)]
     pub options: StreamOptions,
+    /// The time for which the hub remembers the application's stream after its end, in seconds. It is 0 for a
+    /// session's stream, which the session remembers.
+    #[n(4)]
+    pub remember_seconds: u32,
+}
+
+/// The scope within which a stream's id is unique.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StreamOwner {
+    /// The application, for one group and at most one lease. These owners sort first.
+    Application(GroupName, Option<DeliveryId>),
+    /// A session.
+    Session(ConnectionId),
+}
+
+impl StreamOwner {
+    /// Returns the session, if the owner is one.
+    pub fn session(&self) -> Option<&ConnectionId> {
+        match self {
+            Self::Application(..) => None,
+            Self::Session(connection_id) => Some(connection_id),
+        }
+    }
 }
 
 /// The record of one step of a stream: its start, some of its parts, or its end. A start is ignored if the
@@ -53,8 +80,8 @@ pub enum StreamChange {
     Start,
     /// Publishes consecutive parts.
     ///
-    /// The list is empty in one case: the stream is open, and the client has sent its start request again
-    /// under a new ack id. The record then only makes the session remember that ack id as executed.
+    /// The list is empty in a keepalive that must be stored: one of the application, or under a lease. It is
+    /// also empty if a client repeats its start under a new ack id, which the session must remember.
     #[n(1)]
     Parts(#[n(0)] Vec<Payload>),
     /// Publishes the terminal message, and closes the stream.
@@ -85,9 +112,63 @@ pub struct OpenStream {
     /// The number that the stream's next message will get, starting at 1.
     #[n(2)]
     pub next_number: u64,
+    /// The offset of the record that has the first part, once there is one.
+    #[n(3)]
+    pub first_part: Option<Offset>,
+    /// The fold's time at the stream's last record.
+    #[n(4)]
+    pub active_at: Time,
+    /// Set once the stream has been cancelled (`Cancelled`) or has lost its lease (`Stale`). It then accepts
+    /// only an end with that error.
+    #[cbor(n(5), decode_with = "cbor::strict")]
+    pub closing: Option<ErrorName>,
+    /// For the application's stream, a hash of each part.
+    #[n(6)]
+    pub part_hashes: Vec<u32>,
 }
 
-/// The open streams of one session.
+impl OpenStream {
+    /// Returns the time at which the stream times out if it is idle from `since` on.
+    pub fn idle_deadline(&self, since: Time) -> Time {
+        since.plus_ms(self.stream.options.idle_timeout_ms.into())
+    }
+
+    /// Returns the error with which the stream is about to end, if it is closing.
+    pub fn closing_error(&self) -> Option<StreamError> {
+        let name = self.closing?;
+        let message = if name == ErrorName::Stale {
+            "The lease under which the stream was written has ended."
+        } else {
+            "The application has cancelled the stream."
+        };
+        Some(StreamError::new(name, message))
+    }
+}
+
+/// A stream of the application that has ended, as the hub remembers it.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct RememberedStream {
+    /// A hash of the stream's group, id and lease.
+    #[n(0)]
+    pub key: [u64; 2],
+    /// The fold's time at which the stream is forgotten.
+    #[n(1)]
+    pub expires_at: Time,
+    /// The stream's idle timeout, in milliseconds.
+    #[n(2)]
+    pub idle_timeout_ms: u32,
+    /// A hash of the stream's metadata.
+    #[n(3)]
+    pub metadata_hash: u64,
+    /// A hash of each part.
+    #[n(4)]
+    pub part_hashes: Vec<u32>,
+    /// The error that ended the stream, or `None` if it is complete.
+    #[n(5)]
+    pub error: Option<StreamError>,
+}
+
+/// The open streams of one owner.
 pub type OpenStreamsById = BTreeMap<StreamId, OpenStream>;
 
 /// A stream that has ended, as its session remembers it.
@@ -102,16 +183,53 @@ pub struct EndedStream {
     /// The fold's time when the stream ended.
     #[n(2)]
     pub time: Time,
+    /// The lease under which the stream was written, if any.
+    #[n(3)]
+    pub delivery: Option<DeliveryId>,
+}
+
+impl EndedStream {
+    /// Returns true if `options` name the lease under which the stream was written, or neither has a lease.
+    pub fn has_lease_of(&self, options: &StreamOptions) -> bool {
+        self.delivery == delivery_of(options)
+    }
+}
+
+fn delivery_of(options: &StreamOptions) -> Option<DeliveryId> {
+    DeliveryId::parse(&options.lease.as_ref()?.delivery)
 }
 
 impl Stream {
+    /// Returns the scope of the stream's id.
+    pub fn owner(&self) -> StreamOwner {
+        match &self.connection_id {
+            Some(connection_id) => StreamOwner::Session(connection_id.clone()),
+            None => StreamOwner::Application(self.options.group.clone(), self.delivery()),
+        }
+    }
+
+    /// Returns the lease under which the stream is written. Returns `None` if it has none, or a malformed one,
+    /// which is refused before the append.
+    pub fn lease(&self) -> Option<(SubscriptionName, DeliveryId)> {
+        let name = &self.options.lease.as_ref()?.subscription;
+        Some((SubscriptionName::new(name).ok()?, self.delivery()?))
+    }
+
+    /// Returns the delivery id of the stream's lease.
+    pub fn delivery(&self) -> Option<DeliveryId> {
+        delivery_of(&self.options)
+    }
+
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.size().memory
     }
 
     fn size(&self) -> Size {
-        Size::of(self.connection_id.as_str())
+        let lease = self.options.lease.as_ref();
+        Size::of(self.connection_id.as_ref().map_or("", ConnectionId::as_str))
+            .add_text(lease.map_or("", |lease| &lease.subscription))
+            .add_text(lease.map_or("", |lease| &lease.delivery))
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
             .add_text(self.id.as_str())
             .add_text(self.options.group.as_str())
@@ -141,6 +259,15 @@ impl Streamed {
             error.as_ref()
         } else {
             None
+        }
+    }
+
+    /// Returns the way in which the record settles its stream's lease, if that is current.
+    pub fn outcome(&self) -> Outcome {
+        match &self.change {
+            StreamChange::Start | StreamChange::Parts(_) => Outcome::Renew,
+            StreamChange::End { error: None, .. } => Outcome::Complete,
+            StreamChange::End { error: Some(_), .. } => Outcome::Abandon,
         }
     }
 

@@ -74,7 +74,8 @@ const REQUEST_BYTES: usize = 256;
 ///
 /// If N outboxes hold a message of B bytes, it adds B / N to each one's `Usage::bytes`, but only B / N /
 /// min(N, `SHARED_DISCOUNT_MAX`) to its weight, because evicting one of the sessions does not free the
-/// message. Without the cap, sessions could avoid eviction by sharing their messages widely.
+/// message. Without the cap, sessions could avoid eviction by sharing their messages widely. A session without
+/// a socket gets no discount, because it is not about to release its messages.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -523,12 +524,17 @@ impl Outbox {
     /// It visits every message, so call it only when the memory budget is exceeded.
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::exclusive(self.charge.bytes());
+        let discount_max = if self.is_attached {
+            SHARED_DISCOUNT_MAX
+        } else {
+            1
+        };
         for (_, message) in self.unacknowledged() {
             let holders = Arc::strong_count(message);
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
             usage += Usage {
                 bytes,
-                weight: bytes.div_ceil(holders.min(SHARED_DISCOUNT_MAX)),
+                weight: bytes.div_ceil(holders.min(discount_max)),
             };
         }
         usage

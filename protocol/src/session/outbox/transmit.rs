@@ -7,11 +7,12 @@
 //! transmit.
 
 use std::collections::VecDeque;
-use std::task::Waker;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
 
 use bytes::BytesMut;
 
-use super::{AttachId, CloseRequest, Outbox, ReplyContent};
+use super::{AttachId, CloseRequest, Outbox, ReplyContent, SharedMessage};
 use crate::log::{CurrentTime, Time};
 use crate::wire::{Close, Encoding, Opcode, UnwrittenBytes, encode_downstream, write_frame_header};
 
@@ -166,6 +167,34 @@ impl Outbox {
         } else {
             TransmitStatus::LastFrames
         }
+    }
+
+    /// Removes and returns an unreliable session's next message, for a writer that does not send frames. Replies are
+    /// dropped. Returns `None` when the socket is to be closed. After `Pending`, `waker` is woken when there is more
+    /// to do.
+    pub fn poll_message(
+        &mut self,
+        attach_id: AttachId,
+        waker: &Waker,
+    ) -> Poll<Option<Arc<SharedMessage>>> {
+        if self.should_abort_write(attach_id, waker) {
+            return Poll::Ready(None);
+        }
+        let message = self.entries.front().and_then(|entry| entry.message.clone());
+        if message.is_some() {
+            self.cursor = 1;
+        }
+        if self.observers.is_some() {
+            let end = self.cursor_position();
+            self.notify_transmitted(|position| position < end);
+        }
+        self.replies_sent = self.replies.len();
+        self.drop_written();
+        if message.is_some() || self.closing.is_some() {
+            return Poll::Ready(message);
+        }
+        self.writer_waker = Some(waker.clone());
+        Poll::Pending
     }
 
     /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer

@@ -246,6 +246,7 @@ mod tests {
             group,
             ack_id: None,
             rewind: None,
+            metadata: Default::default(),
         })
     }
 

@@ -198,6 +198,7 @@ fn join(ack_id: Option<AckId>) -> Upstream {
         group: GroupName::new("g").unwrap(),
         ack_id,
         rewind: None,
+        metadata: Default::default(),
     }
 }
 
@@ -231,6 +232,7 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests
             connection_id: ConnectionId::new("c"),
             groups: vec![],
             rewind: None,
+            metadata: None,
         });
         let record = Record {
             key: Key {
@@ -255,6 +257,7 @@ fn fingerprint(variant: u8) -> Fingerprint {
         group: GroupName::new(&format!("g{variant}")).unwrap(),
         ack_id: None,
         rewind: None,
+        metadata: Default::default(),
     })
 }
 

@@ -11,11 +11,14 @@ use crate::log::{
     SubscriptionError, Transaction, TransactionItem,
 };
 use crate::session::{
-    Charge, Memberships, MemoryBudget, Permissions, Principal, SharedOutbox, membership_bytes,
+    Charge, Memberships, MemoryBudget, Permissions, Principal, SharedOutbox, member_metadata_bytes,
+    membership_bytes,
 };
-use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, TRANSACTION_MESSAGES_MAX};
+use crate::wire::limits::{
+    GROUP_NAMES_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, TRANSACTION_MESSAGES_MAX,
+};
 use crate::wire::{
-    AckError, AckId, Close, Downstream, ErrorName, GroupName, PositionFields, SequenceId,
+    AckError, AckId, Close, Downstream, ErrorName, GroupName, Metadata, PositionFields, SequenceId,
     TransactionMessage, Upstream,
 };
 
@@ -186,15 +189,17 @@ impl<'a> PendingGroups<'a> {
     }
 
     /// Adds a group and reserves its memory. Fails if the groups would be too many, their names too long in
-    /// total, or if memory is short. Joining a group again always succeeds.
-    pub fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
-        let JoinLimits {
-            groups_max,
-            budget,
-            principal,
-        } = join_limits;
+    /// total, or if memory is short. Joining a group again needs only the memory for `metadata`.
+    pub fn join(
+        &mut self,
+        group: &GroupName,
+        metadata: &Metadata,
+        join_limits: JoinLimits<'_>,
+    ) -> Result<(), AckError> {
+        let groups_max = join_limits.groups_max;
+        let metadata_bytes = member_metadata_bytes(group, metadata);
         if self.contains(group) {
-            return Ok(());
+            return self.reserve(metadata_bytes, join_limits);
         }
         if self.len >= groups_max {
             return Err(too_many_groups_error(groups_max));
@@ -203,17 +208,25 @@ impl<'a> PendingGroups<'a> {
         if bytes > GROUP_NAMES_BYTES_MAX {
             return Err(group_names_too_long_error());
         }
-        let account = budget.account(principal);
+        self.reserve(membership_bytes(group) + metadata_bytes, join_limits)?;
+        self.changes.insert(group.clone(), true);
+        self.len += 1;
+        self.name_bytes = bytes;
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let budget = join_limits.budget;
         let added = budget
-            .reserve(account, membership_bytes(group))
+            .reserve(budget.account(join_limits.principal), bytes)
             .ok_or_else(low_memory_error)?;
         match &mut self.reservation {
             Some(reservation) => reservation.set(reservation.amount() + added.amount()),
             None => self.reservation = Some(added),
         }
-        self.changes.insert(group.clone(), true);
-        self.len += 1;
-        self.name_bytes = bytes;
         Ok(())
     }
 
@@ -283,12 +296,18 @@ impl RequestValidator<'_> {
         };
         let refuse = |error| refusal(message, error);
         match message {
-            Upstream::JoinGroup { group, .. } => {
+            Upstream::JoinGroup {
+                group, metadata, ..
+            } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
+                if metadata.is_invalid() || metadata.bytes() > MEMBER_METADATA_BYTES_MAX {
+                    return Err(refuse(member_metadata_error()));
+                }
                 Ok(Body::Session(SessionRecord::Joined {
                     connection_id: connection_id(),
                     groups: vec![group.clone()],
                     rewind: None,
+                    metadata: (!metadata.is_empty()).then(|| metadata.clone()),
                 }))
             }
             Upstream::LeaveGroup { group, .. } => {
@@ -467,6 +486,14 @@ fn unsupported_error(feature: &str) -> AckError {
 fn low_memory_error() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.";
     AckError::new(ErrorName::InternalServerError, message)
+}
+
+fn member_metadata_error() -> AckError {
+    let message = format!(
+        "A join's metadata must be an object of strings, with keys like HTTP header names, and may take \
+         {MEMBER_METADATA_BYTES_MAX} bytes at most."
+    );
+    AckError::new(ErrorName::BadRequest, message)
 }
 
 fn too_many_groups_error(groups_max: usize) -> AckError {

@@ -10,21 +10,18 @@ use std::sync::Arc;
 
 use super::{SessionStreams, stream_closed};
 use crate::log::{
-    Body, MessageRecord, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange,
-    Streamed, Time,
+    Body, MessageRecord, OpenStream, OpenStreamsById, Permission, SessionIdentity, Stream,
+    StreamChange, Streamed, Time,
 };
 use crate::session::{Arrival, AttachId, Permissions, Rejection, Slot};
 use crate::wire::limits::{
-    OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_RANGE,
+    OPEN_STREAMS_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_RANGE, STREAM_RECORD_BYTES_MAX,
+    STREAM_RECORD_PARTS_MAX,
 };
 use crate::wire::{
     AckError, AckId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamError,
     StreamId, StreamOptions, Upstream,
 };
-
-/// The maximum total payload of consecutive parts that share a record, in bytes. A larger part gets a record
-/// of its own.
-const RECORD_PAYLOAD_BYTES_MAX: usize = 256 << 10;
 
 /// The result of validating a stream request.
 pub enum StreamStep {
@@ -89,8 +86,11 @@ impl<'a> StreamBatch<'a> {
             let error = match (action, ended) {
                 (StreamAction::End(_), Some(ended)) => ended.stream.error.clone(),
                 // An ack id tells a retry from a new stream, and `answer_reused_ack_id` has the retries.
-                (StreamAction::Start(_), Some(ended))
-                    if ack_id.is_none() && ended.is_repeated_by(start) =>
+                // A new attempt at a job is a new stream too.
+                (StreamAction::Start(options), Some(ended))
+                    if ack_id.is_none()
+                        && ended.is_repeated_by(start)
+                        && ended.stream.has_lease_of(options) =>
                 {
                     ended.stream.error.clone()
                 }
@@ -111,6 +111,9 @@ impl<'a> StreamBatch<'a> {
         };
         let progress = streams.progress(id);
         progress.socket = Some(self.socket);
+        if let Some(error) = self.open.get(id).and_then(OpenStream::closing_error) {
+            progress.failure = Some(error);
+        }
         if let Some(failure) = &progress.failure {
             progress.reported_to = Some(self.socket);
             return respond_closed(id, Some(failure), ack(ack_id, Some(failure.to_ack_error())));
@@ -148,6 +151,11 @@ impl<'a> StreamBatch<'a> {
                 let parts = collect_parts(id, *number, payload, later);
                 Ok(StreamChange::Parts(parts))
             }
+            // Only a record can renew the lease.
+            StreamAction::KeepAlive if stream.options.lease.is_some() => {
+                progress.active_at = Some(self.now);
+                Ok(StreamChange::Parts(Vec::new()))
+            }
             StreamAction::KeepAlive => {
                 progress.active_at = Some(self.now);
                 return StreamStep::Respond(Slot::Response(None));
@@ -156,7 +164,7 @@ impl<'a> StreamBatch<'a> {
                 format!("The stream was ended while its part {next_number} was missing."),
             )),
             StreamAction::End(error) => Ok(StreamChange::End {
-                error: error.as_deref().map(shorten),
+                error: error.as_deref().map(StreamError::shortened),
                 start_offset: None,
             }),
             // A start with a new ack id expects an empty stream. Its parts must not pass for duplicates.
@@ -269,11 +277,21 @@ impl<'a> StreamBatch<'a> {
             ..
         } = self.identity.clone();
         let stream = Arc::new(Stream {
-            connection_id,
+            connection_id: Some(connection_id),
             user_id,
             id: id.clone(),
             options: options.clone(),
+            remember_seconds: 0,
         });
+        if options.lease.is_some() {
+            let (subscription, _) = stream.lease().ok_or_else(|| bad_request(INVALID_LEASE))?;
+            if !self.permissions.allows_subscription(&subscription) {
+                let message = format!(
+                    "The client does not have the role 'oncewire.subscribe.{subscription}'."
+                );
+                return Err(StreamError::new(ErrorName::Forbidden, message));
+            }
+        }
         let start = Streamed {
             stream,
             number: 1,
@@ -313,7 +331,7 @@ impl<'a> StreamBatch<'a> {
 
 /// Returns the payloads for one record of stream `id`. The first is `first`, the payload of part `number`.
 /// The others come from the requests at the front of `later`, as long as each is the stream's next part and
-/// the total stays within `RECORD_PAYLOAD_BYTES_MAX`.
+/// the total stays within `STREAM_RECORD_BYTES_MAX`.
 ///
 /// Those requests stay in the queue. When their turn comes, their parts are already in the batch, so they
 /// count as duplicates and get no record.
@@ -334,25 +352,11 @@ fn collect_parts<'a>(
             return None;
         };
         bytes += payload.bytes.len();
-        (stream_id == id && *number == next_number && bytes <= RECORD_PAYLOAD_BYTES_MAX)
+        (stream_id == id && *number == next_number && bytes <= STREAM_RECORD_BYTES_MAX)
             .then(|| payload.clone())
     });
-    std::iter::once(first.clone()).chain(following).collect()
-}
-
-/// Cuts the texts of a publisher's error to `STREAM_ERROR_BYTES_MAX` bytes each, because the session
-/// remembers them.
-fn shorten(error: &StreamError) -> StreamError {
-    let cut = |text: &str| {
-        let end = (0..=STREAM_ERROR_BYTES_MAX).rfind(|index| text.is_char_boundary(*index));
-        text[..end.unwrap_or_default()].to_owned()
-    };
-    let user_error_code = error.user_error_code.as_deref().map(cut);
-    StreamError {
-        name: error.name,
-        message: cut(&error.message),
-        user_error_code,
-    }
+    let parts = std::iter::once(first.clone()).chain(following);
+    parts.take(STREAM_RECORD_PARTS_MAX).collect()
 }
 
 fn respond_closed(
@@ -375,6 +379,7 @@ fn ack(ack_id: Option<AckId>, error: Option<AckError>) -> Option<Downstream> {
 }
 
 const UNSUPPORTED: &str = "A stream is started by a sendToGroup request without data.";
+const INVALID_LEASE: &str = "A lease needs the 'subscription' and the 'delivery' of a job.";
 const CONFLICT: &str = "Another stream was started with the same id.";
 
 fn bad_request(message: impl Into<String>) -> StreamError {

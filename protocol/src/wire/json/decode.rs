@@ -15,9 +15,10 @@ use crate::wire::limits::{
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
-    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind,
-    PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
-    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
+    InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
+    PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
+    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, TransactionMessage, Upstream,
+    UserId,
 };
 
 /// Decodes a message from a client.
@@ -38,6 +39,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
                 group: group(&object)?,
                 ack_id: ack_id(&object)?,
                 rewind,
+                metadata: object
+                    .metadata_with(Property::Metadata, MetadataBuilder::for_member())
+                    .map_or_else(|_| Metadata::invalid(), Option::unwrap_or_default),
             })
         }
         RequestKind::LeaveGroup => Ok(Upstream::LeaveGroup {
@@ -364,6 +368,10 @@ fn stream_start(
         ttl_seconds: ttl_seconds(object)?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         idle_timeout_ms,
+        lease: StreamLease::decode(
+            stream.string(Property::Subscription)?.map(Cow::into_owned),
+            stream.string(Property::Delivery)?.map(Cow::into_owned),
+        ),
     };
     let has_data = object
         .non_null_text(Property::Data)
@@ -400,6 +408,7 @@ fn stream_part(object: &Object<'_>) -> Result<Option<StreamPart>, DecodeError> {
         number: stream.required_integer(Property::StreamSequenceId)?,
         is_end: stream.boolean(Property::EndOfStream)?.unwrap_or(false),
         error: error.transpose()?,
+        parts: stream.saturating_u32(Property::Parts)?.unwrap_or(1).max(1),
     }))
 }
 
@@ -512,6 +521,7 @@ fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeEr
         object.string(Property::Position)?.map(Cow::into_owned),
         rewound.map_err(|_| Property::Rewound.invalid())?,
         object.boolean(Property::Complete)?,
+        object.integer(Property::RewoundAfter)?,
     ))
 }
 

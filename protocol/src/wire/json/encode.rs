@@ -217,9 +217,11 @@ impl Properties for Upstream {
                 group,
                 ack_id,
                 rewind,
+                metadata,
             } => {
                 group_request(object, "joinGroup", group, *ack_id)?;
-                optional(object, "rewind", rewind.as_ref())
+                optional(object, "rewind", rewind.as_ref())?;
+                metadata_field(object, metadata)
             }
             Self::LeaveGroup { group, ack_id } => {
                 group_request(object, "leaveGroup", group, *ack_id)
@@ -438,6 +440,10 @@ impl Properties for StreamStart<'_> {
         if options.idle_timeout_ms != STREAM_IDLE_MS_DEFAULT {
             object.serialize_entry("idleTimeoutMs", &options.idle_timeout_ms)?;
         }
+        if let Some(lease) = &options.lease {
+            object.serialize_entry("subscription", &lease.subscription)?;
+            object.serialize_entry("delivery", &lease.delivery)?;
+        }
         Ok(())
     }
 }
@@ -446,6 +452,9 @@ impl Properties for StreamPart {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
         self.stream_id.write(object)?;
         object.serialize_entry("streamSequenceId", &self.number)?;
+        if self.parts > 1 {
+            object.serialize_entry("parts", &self.parts)?;
+        }
         flag(object, "endOfStream", self.is_end)?;
         optional(object, "error", self.error.as_ref().map(Object))
     }
@@ -521,6 +530,7 @@ fn position_fields<M: SerializeMap>(
     if let Some(rewind) = rewind {
         object.serialize_entry("rewound", &rewind.rewound)?;
         object.serialize_entry("complete", &rewind.is_complete)?;
+        optional(object, "rewoundAfter", rewind.after)?;
     }
     Ok(())
 }

@@ -69,12 +69,14 @@ properties! {
     Name = "name",
     NoEcho = "noEcho",
     Outcome = "outcome",
+    Parts = "parts",
     Position = "position",
     Reason = "reason",
     ReconnectionToken = "reconnectionToken",
     Revision = "revision",
     Rewind = "rewind",
     Rewound = "rewound",
+    RewoundAfter = "rewoundAfter",
     SequenceId = "sequenceId",
     Settle = "settle",
     Stream = "stream",
@@ -210,12 +212,21 @@ impl<'a> Object<'a> {
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
+        self.metadata_with(property, MetadataBuilder::default())
+    }
+
+    /// Like `metadata`, with the rules of `builder`.
+    pub(super) fn metadata_with(
+        &self,
+        property: Property,
+        builder: MetadataBuilder,
+    ) -> Result<Option<Metadata>, DecodeError> {
         let Some(text) = self.non_null_text(property) else {
             return Ok(None);
         };
         let mut deserializer = serde_json::Deserializer::from_str(text);
         let metadata = deserializer
-            .deserialize_map(MetadataVisitor(MetadataBuilder::default()))
+            .deserialize_map(MetadataVisitor(builder))
             .map_err(|_| property.invalid())?;
         Ok(Some(metadata?))
     }

@@ -17,9 +17,10 @@ use crate::wire::limits::{
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
-    GroupName, InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind,
-    PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
-    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, json,
+    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
+    PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
+    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, TransactionMessage, Upstream,
+    UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -87,6 +88,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             group: GroupName::new(&join.group)?,
             ack_id: join.ack_id,
             rewind: join.rewind.map(Into::into),
+            metadata: MetadataBuilder::for_member()
+                .build_with(&join.metadata)
+                .unwrap_or_else(|_| Metadata::invalid()),
         }),
         Request::LeaveGroup(leave) => Ok(Upstream::LeaveGroup {
             group: GroupName::new(&leave.group)?,
@@ -273,6 +277,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                     connected.position,
                     connected.rewound,
                     connected.complete,
+                    None,
                 ),
             }
         }
@@ -294,7 +299,12 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             } else {
                 Some(required_error(ack.error)?)
             },
-            position: PositionFields::decode(ack.position, ack.rewound, ack.complete),
+            position: PositionFields::decode(
+                ack.position,
+                ack.rewound,
+                ack.complete,
+                ack.rewound_after,
+            ),
         },
         Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,
         Some(DownstreamKind::InvokeResponse(response)) if !response.success => {
@@ -342,6 +352,7 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
             ttl_seconds: ttl_seconds(send.ttl_seconds)?,
             metadata: Metadata::new(&send.metadata)?,
             idle_timeout_ms: stream.idle_timeout_ms.unwrap_or(STREAM_IDLE_MS_DEFAULT),
+            lease: StreamLease::decode(stream.subscription, stream.delivery),
         };
         let has_data = payload(frame, send.data)?.is_some_and(|payload| !payload.bytes.is_empty());
         let action = if has_data {
@@ -389,6 +400,7 @@ fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeErr
         number: position.stream_sequence_id,
         is_end: position.end_of_stream.unwrap_or(false),
         error,
+        parts: position.parts.unwrap_or(1).max(1),
     })
 }
 

@@ -81,6 +81,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             error: ack_error,
             position,
         } => {
+            let rewound_after = position.as_ref().and_then(|fields| fields.rewind?.after);
             let (position, rewound, complete) = position_fields(position.as_deref());
             let success = ack_error.is_none();
             let error = ack_error.as_ref().map(error);
@@ -91,6 +92,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 position,
                 rewound,
                 complete,
+                rewound_after,
             })
         }
         Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
@@ -154,10 +156,12 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             group,
             ack_id,
             rewind,
+            metadata: entries,
         } => Request::JoinGroup(schema::JoinGroup {
             group: group.to_string(),
             ack_id: *ack_id,
             rewind: rewind.as_deref().map(Into::into),
+            metadata: metadata(entries),
         }),
         Upstream::LeaveGroup { group, ack_id } => Request::LeaveGroup(schema::LeaveGroup {
             group: group.to_string(),
@@ -292,6 +296,7 @@ fn stream_request(
                 STREAM_IDLE_MS_DEFAULT => None,
                 ms => Some(ms),
             };
+            let lease = options.lease.as_ref();
             Request::SendToGroup(schema::SendToGroup {
                 group: options.group.to_string(),
                 ack_id,
@@ -302,6 +307,8 @@ fn stream_request(
                 stream: Some(schema::StreamStart {
                     stream_id,
                     idle_timeout_ms,
+                    subscription: lease.map(|lease| lease.subscription.clone()),
+                    delivery: lease.map(|lease| lease.delivery.clone()),
                 }),
             })
         }
@@ -324,7 +331,7 @@ fn stream_request(
         StreamAction::UnsupportedStart => {
             let stream = Some(schema::StreamStart {
                 stream_id,
-                idle_timeout_ms: None,
+                ..Default::default()
             });
             Request::Event(schema::Event {
                 event: "stream".into(),
@@ -351,6 +358,7 @@ fn stream_position(part: &StreamPart) -> schema::StreamPosition {
                 message: error.message.clone(),
                 user_error_code: error.user_error_code.clone(),
             }),
+        parts: (part.parts > 1).then_some(part.parts),
     }
 }
 

@@ -86,7 +86,7 @@ pub struct Event {
     #[prost(message, optional, tag = "5")]
     pub stream: ::core::option::Option<StreamStart>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinGroup {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
@@ -95,6 +95,12 @@ pub struct JoinGroup {
     /// The earlier messages to deliver first: a count, a time or a position. An Oncewire extension.
     #[prost(string, optional, tag = "1001")]
     pub rewind: ::core::option::Option<::prost::alloc::string::String>,
+    /// The member's state, for watchers of the group's presence. An Oncewire extension.
+    #[prost(btree_map = "string, string", tag = "1002")]
+    pub metadata: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveGroup {
@@ -137,6 +143,11 @@ pub struct StreamStart {
     pub stream_id: ::prost::alloc::string::String,
     #[prost(uint32, optional, tag = "2")]
     pub idle_timeout_ms: ::core::option::Option<u32>,
+    /// The job that the stream answers: both or neither. Oncewire extensions.
+    #[prost(string, optional, tag = "1001")]
+    pub subscription: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "1002")]
+    pub delivery: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamData {
@@ -356,13 +367,16 @@ pub struct Ack {
     pub success: bool,
     #[prost(message, optional, tag = "3")]
     pub error: ::core::option::Option<Error>,
-    /// Oncewire extensions for groups with history. Only the ack of a join has the last two.
+    /// Oncewire extensions for groups with history. Only the ack of a join has the last three.
     #[prost(string, optional, tag = "1001")]
     pub position: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(uint32, optional, tag = "1002")]
     pub rewound: ::core::option::Option<u32>,
     #[prost(bool, optional, tag = "1003")]
     pub complete: ::core::option::Option<bool>,
+    /// The sequence id after which the rewind starts, if the request asked for one.
+    #[prost(uint64, optional, tag = "1004")]
+    pub rewound_after: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DataMessage {
@@ -546,6 +560,9 @@ pub struct StreamPosition {
     pub end_of_stream: ::core::option::Option<bool>,
     #[prost(message, optional, tag = "4")]
     pub error: ::core::option::Option<stream_position::Error>,
+    /// The number of parts that history has joined into the message, if above 1. An Oncewire extension.
+    #[prost(uint32, optional, tag = "1001")]
+    pub parts: ::core::option::Option<u32>,
 }
 /// Nested message and enum types in `StreamPosition`.
 pub mod stream_position {

@@ -1,6 +1,9 @@
 //! The history buffers of a hub: the last messages of each group that has a history rule.
 //!
-//! To prune is to remove a buffer's oldest message. A buffer that already has its rule's `messages_max`
+//! A stream counts as one message, at the place of its first part. It is pruned whole, also with the parts that
+//! come later. Where other messages lie between its parts, that leaves a hole in the buffer.
+//!
+//! To prune is to remove a buffer's oldest message or stream. A buffer that already has its rule's `messages_max`
 //! messages is pruned as soon as another is added. Other pruning, by age, by size or after a change of rules,
 //! may take long. So the hub does it in batches between two records (R15). The next record and the next
 //! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
@@ -62,9 +65,12 @@ pub struct History {
     pages: Pages,
     usage: Usage,
     /// Stands in for the last pruned message of every group that has no buffer, not even an empty one. Such a
-    /// group may have had messages that the history no longer knows of: its empty buffer was forgotten, or it
-    /// had no history rule at the time. None of those messages is after this mark.
+    /// group may have had an empty buffer that was forgotten.
     default_pruned_mark: Mark,
+    /// See [`HistoryCheckpoint::kept_after`].
+    kept_after: BTreeMap<String, Mark>,
+    /// See [`HistoryCheckpoint::holes`].
+    holes: BTreeMap<GroupName, Mark>,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
     /// The highest offset of a message that was pruned to stay within `history_bytes_max`.
@@ -88,6 +94,8 @@ pub struct History {
 struct Buffer {
     /// The messages, oldest first.
     entries: VecDeque<Entry>,
+    /// The number of messages, where a stream counts as one.
+    count: usize,
     /// The buffer's time in `History::expiry_queue`. No message expires before it. When a new message pushes
     /// the oldest out of a full buffer, this time is not updated, which saves work on each publish. The cost
     /// is one check that finds nothing expired.
@@ -129,7 +137,7 @@ impl Usage {
 pub struct HistorySize {
     /// The number of groups that have messages.
     pub groups: usize,
-    /// The number of messages.
+    /// The number of messages, where each part of a stream counts as one.
     pub messages: usize,
     /// The size of the messages as counted against `history_bytes_max`, in bytes.
     pub bytes: usize,
@@ -139,24 +147,28 @@ pub struct HistorySize {
 #[derive(Debug, Clone)]
 pub struct HistoryView<'a> {
     entries: vec_deque::Iter<'a, Entry>,
+    /// Streams that begin before this offset have expired, although some of their parts are in `entries`.
+    streams_from: Offset,
     /// The mark of the newest message that may be missing.
     pub(super) pruned: Mark,
     /// True if the hub's byte limit may have pruned a message that the group's rule would have kept.
     pub(super) has_evicted: bool,
     pub(super) rule: &'a HistoryRule,
+    /// The offsets of the first parts of the group's open streams. Only a rewind fills this in.
+    pub(super) open_streams: Vec<Offset>,
 }
 
 impl<'a> HistoryView<'a> {
     /// Iterates over the messages, oldest first. Those past their time-to-live are included.
-    pub fn messages(
-        &self,
-    ) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + ExactSizeIterator + use<'a>
-    {
-        self.entries.clone().map(|(_, message)| message)
+    pub fn messages(&self) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + use<'a> {
+        let from = self.streams_from;
+        let messages = self.entries.clone().map(|(_, message)| message);
+        messages.filter(move |message| message.stream.is_none_or(|first| first >= from))
     }
 
     /// Returns the offset of the last pruned message. No message of a later record is missing. A record may
-    /// have several messages, so the view may still have some at this offset.
+    /// have several messages, so the view may still have some at this offset. It has older ones too if the
+    /// pruned message belongs to a stream that began before them.
     pub fn pruned(&self) -> Offset {
         self.pruned.offset
     }
@@ -190,6 +202,8 @@ impl History {
             default_pruned_mark,
             last_message,
             evicted_through,
+            kept_after: stored.kept_after.clone(),
+            holes: stored.holes.clone(),
             ..Self::default()
         };
         for (id, removed) in &stored.pages {
@@ -232,6 +246,8 @@ impl History {
             last_message,
             evicted_through,
             pages: self.pages.to_checkpoint(),
+            holes: self.holes.clone(),
+            kept_after: self.kept_after.clone(),
         }
     }
 
@@ -244,6 +260,7 @@ impl History {
     /// does not depend on the division into pages, which may differ.
     pub fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
+        self.holes.hash(&mut hasher);
         for (group, (_, mark)) in &self.empty {
             (group, mark).hash(&mut hasher);
         }
@@ -303,37 +320,84 @@ impl History {
         time: Time,
     ) -> Option<HistoryView<'a>> {
         let rule = rules.history_rule(group.as_str())?;
-        let (entries, pruned) = match self.buffers.get(group) {
-            Some(Buffer { entries, .. }) => {
-                let expired =
-                    entries.partition_point(|(_, message)| expiry(message.time, rule) <= time);
-                let pruned = entries.get(expired).map(|(_, oldest)| oldest.previous);
-                (
-                    entries.range(expired..),
-                    pruned.or(entries.back().map(|(_, last)| last.mark()))?,
-                )
-            }
-            None => (
-                vec_deque::Iter::default(),
-                self.empty
-                    .get(group)
-                    .map_or(self.default_pruned_mark, |(_, mark)| *mark),
-            ),
-        };
-        let has_evicted = (Offset(1)..=self.evicted_through).contains(&pruned.offset)
-            && expiry(pruned.time, rule) > time
-            && entries.len() < rule.messages_max as usize;
-        Some(HistoryView {
-            entries,
-            pruned,
-            has_evicted,
+        let mut view = HistoryView {
+            entries: vec_deque::Iter::default(),
+            streams_from: Offset(0),
+            pruned: Mark::default(),
+            has_evicted: false,
+            open_streams: Vec::new(),
             rule,
-        })
+        };
+        let mut count = 0;
+        if let Some(buffer) = self.buffers.get(group) {
+            let entries = &buffer.entries;
+            let expired = entries.partition_point(|(_, kept)| expiry(kept.time, rule) <= time);
+            view.entries = entries.range(expired..);
+            view.pruned = entries.front()?.1.previous;
+            view.pruned = view.pruned.max(self.hole_of(group));
+            count = buffer.count;
+            if let Some((_, last_expired)) = entries.range(..expired).next_back() {
+                // A stream expires with its first part, so the newest missing message may be a later part.
+                let from = MessageRef::after(last_expired.message_ref.offset).offset;
+                view.streams_from = from;
+                let mut later = view.entries.clone().map(|(_, kept)| kept);
+                let hidden = later.rfind(|kept| kept.stream.is_some_and(|first| first < from));
+                let last_missing = hidden.unwrap_or(last_expired);
+                view.pruned = view.pruned.max(last_missing.mark());
+                // What the byte limit has pruned was older, and would have expired too.
+                return Some(view);
+            }
+        } else {
+            let empty = self.empty.get(group);
+            view.pruned = empty.map_or_else(|| self.unknown_mark(rule), |(_, mark)| *mark);
+        }
+        view.has_evicted = self.may_have_evicted(view.pruned)
+            && view.pruned != self.kept_after(rule)
+            && expiry(view.pruned.time, rule) > time
+            && count < rule.messages_max as usize;
+        Some(view)
+    }
+
+    /// Returns true if it may be the byte limit that has pruned the message at `mark`.
+    fn may_have_evicted(&self, mark: Mark) -> bool {
+        (Offset(1)..=self.evicted_through).contains(&mark.offset)
+    }
+
+    /// Returns the mark of the newest message that is missing from a group's buffer, if it has one.
+    fn last_lost(&self, group: &GroupName) -> Mark {
+        let buffer = self.buffers.get(group);
+        if let Some((_, oldest)) = buffer.and_then(|buffer| buffer.entries.front()) {
+            return oldest.previous.max(self.hole_of(group));
+        }
+        let empty = self.empty.get(group);
+        empty.map(|(_, mark)| *mark).unwrap_or_default()
+    }
+
+    fn hole_of(&self, group: &GroupName) -> Mark {
+        self.holes.get(group).copied().unwrap_or_default()
+    }
+
+    fn kept_after(&self, rule: &HistoryRule) -> Mark {
+        self.kept_after
+            .get(&rule.groups)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Returns the mark up to which a group that has no buffer, not even an empty one, may have had messages.
+    fn unknown_mark(&self, rule: &HistoryRule) -> Mark {
+        self.default_pruned_mark.max(self.kept_after(rule))
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
-    /// the record's offset and the fold's time.
-    pub fn insert(&mut self, record: &Record, mark: Mark, rules: &HubRules) {
+    /// the record's offset and the fold's time. `stream` is as [`HistoryMessage::stream`].
+    pub fn insert(
+        &mut self,
+        record: &Record,
+        mark: Mark,
+        stream: Option<Offset>,
+        rules: &HubRules,
+    ) {
         let Some(source) = MessageSource::published_by(&record.body) else {
             return;
         };
@@ -359,7 +423,6 @@ impl History {
                 part,
             };
             let time = mark.time;
-            let previous = self.default_pruned_mark;
             self.push(
                 group,
                 HistoryMessage {
@@ -368,8 +431,9 @@ impl History {
                     published_at,
                     expires_at,
                     time,
-                    previous,
+                    previous: Mark::default(),
                     holder,
+                    stream,
                 },
                 rule,
             );
@@ -377,14 +441,23 @@ impl History {
         }
     }
 
-    /// Appends a message to its group's buffer, and prunes the buffer to `rule.messages_max`. The common
-    /// case, a full buffer, takes only one lookup.
-    ///
-    /// The caller sets `message.previous` to `default_pruned_mark`. If the group has a buffer, even an empty
-    /// one, that value is replaced with the mark of the buffer's last message.
+    /// Appends a message to its group's buffer, sets its `previous`, and prunes the buffer to
+    /// `rule.messages_max`. The common case, a full buffer without streams, takes only one lookup.
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
-        let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
-            message.previous = self.remove_empty(group).unwrap_or(message.previous);
+        let buffer = self.buffers.get_mut(group);
+        if !message.is_counted() {
+            let oldest = buffer.as_ref().and_then(|buffer| buffer.entries.front());
+            if oldest.is_none_or(|(_, oldest)| Some(oldest.message_ref.offset) > message.stream) {
+                // The stream has been pruned, or began before the group had a rule.
+                if self.may_have_evicted(self.last_lost(group)) {
+                    self.evicted_through = message.message_ref.offset;
+                }
+                return self.set_pruned(group, message.mark());
+            }
+        }
+        let Some(Buffer { entries, count, .. }) = buffer else {
+            let empty = self.remove_empty(group);
+            message.previous = empty.unwrap_or_else(|| self.unknown_mark(rule));
             let (entry, bytes) = push_to_pages(&mut self.pages, message);
             self.index_message(group, entry, bytes, rule);
             if rule.messages_max == 0 {
@@ -403,43 +476,63 @@ impl History {
         }
         self.last_expiry = self.last_expiry.max(expiry(message.time, rule));
         let holder = message.holder;
+        let messages_max = rule.messages_max as usize;
+        *count += usize::from(message.is_counted());
         let mut replaced_bytes = 0;
-        if entries.len() >= rule.messages_max as usize
-            && let Some((number, oldest)) = entries.pop_front()
+        if *count > messages_max
+            && self.holes.is_empty()
+            && let Some((number, _)) =
+                entries.pop_front_if(|(_, kept)| kept.stream.is_none() && kept.holder == holder)
         {
-            let bytes = self.pages.remove(number, false);
-            if oldest.holder == holder {
-                replaced_bytes = bytes;
-            } else {
-                self.usage.update(oldest.holder, group, bytes, 0);
-            }
+            *count -= 1;
+            replaced_bytes = self.pages.remove(number, false);
         }
         let (entry, bytes) = push_to_pages(&mut self.pages, message);
         entries.push_back(entry);
         self.usage.update(holder, group, replaced_bytes, bytes);
+        if *count > messages_max {
+            self.prune_oldest(group, false);
+        }
+    }
+
+    /// Notes that a group does not keep the message at `mark`, although it may keep older ones.
+    fn set_pruned(&mut self, group: &GroupName, mark: Mark) {
+        let mark = mark.max(self.holes.remove(group).unwrap_or_default());
+        let buffer = self.buffers.get(group);
+        if let Some((_, oldest)) = buffer.and_then(|buffer| buffer.entries.front()) {
+            if mark > oldest.previous {
+                self.holes.insert(group.clone(), mark);
+            }
+            return;
+        }
+        self.remove_empty(group);
+        let item = HistoryItem::EmptyBuffer(Arc::new((group.clone(), mark)));
+        let bytes = item_bytes(&item);
+        let number = self.pages.push(item, bytes);
+        self.index_empty(group.clone(), (number, mark), bytes);
     }
 
     /// Prunes all messages of a group whose history is deleted. The next checkpoint also erases them
     /// from its stored pages.
     pub fn delete(&mut self, group: &GroupName) {
-        while self.prune_oldest(group, true) {}
+        while self.buffers.contains_key(group) {
+            self.prune_oldest(group, true);
+        }
     }
 
     /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
     pub fn adapt_to_rules(&mut self, old: &Rules, new: &Rules) {
-        fn patterns(rules: &Rules) -> (Vec<&String>, Vec<&String>) {
-            let history = rules.history.iter().map(|rule| &rule.groups).collect();
-            (
-                history,
-                rules.presence.iter().map(|rule| &rule.suffix).collect(),
-            )
+        // Companion groups keep no history, so any rule may get new groups when a presence suffix goes.
+        let has_suffix = |suffix: &String| new.presence.iter().any(|rule| rule.suffix == *suffix);
+        if !old.presence.iter().all(|rule| has_suffix(&rule.suffix)) {
+            self.kept_after.clear();
         }
-        if patterns(old) != patterns(new) {
-            // A group may have just got its first history rule. A change of presence suffixes can cause that
-            // too, because companion groups keep no history. None of the group's earlier messages were kept,
-            // so they count as pruned.
-            self.default_pruned_mark = self.last_message;
+        let mut kept_after = BTreeMap::new();
+        for rule in &new.history {
+            let mark = self.kept_after.get(&rule.groups);
+            kept_after.insert(rule.groups.clone(), *mark.unwrap_or(&self.last_message));
         }
+        self.kept_after = kept_after;
         if !self.buffers.is_empty() || !self.empty.is_empty() {
             self.adapt_from = Some(Bound::Unbounded);
             self.last_expiry = Time(0);
@@ -458,7 +551,7 @@ impl History {
     /// Does one piece of the pruning that is due. Call it only while `needs_pruning` returns true.
     ///
     /// It does the first of these that is needed: adapts one buffer to new rules, prunes one buffer's expired
-    /// messages, prunes one message to meet `history_bytes_max`, or forgets one empty buffer.
+    /// messages, prunes one message or stream to meet `history_bytes_max`, or forgets one empty buffer.
     /// This order is fixed, so the result does not depend on where a batch ends.
     pub fn prune(&mut self, rules: &HubRules, time: Time) {
         self.steps_used += MESSAGE_STEPS;
@@ -489,20 +582,13 @@ impl History {
             let Some(group) = self.usage.largest_group() else {
                 return;
             };
-            if let Some(buffer) = self.buffers.get(&group)
-                && let Some((_, oldest)) = buffer.entries.front()
-            {
-                self.evicted_through = self.evicted_through.max(oldest.message_ref.offset);
-            }
             self.evicted_count += 1;
             self.prune_oldest(&group, false);
+            self.evicted_through = self.evicted_through.max(self.last_lost(&group).offset);
         } else if let Some((_, group)) = self.empty_queue.first().cloned()
-            && let Some(Mark { offset, time }) = self.remove_empty(&group)
+            && let Some(mark) = self.remove_empty(&group)
         {
-            self.default_pruned_mark = Mark {
-                offset: self.default_pruned_mark.offset.max(offset),
-                time: self.default_pruned_mark.time.max(time),
-            };
+            self.default_pruned_mark = self.default_pruned_mark.max(mark);
         }
     }
 
@@ -514,10 +600,14 @@ impl History {
             self.remove_empty(group);
             return;
         };
-        while let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group)
+        while let Some(Buffer {
+            entries,
+            count,
+            due_at,
+        }) = self.buffers.get_mut(group)
             && let Some(((_, oldest), (_, newest))) = entries.front().zip(entries.back())
         {
-            if entries.len() <= rule.messages_max as usize && expiry(oldest.time, rule) > time {
+            if *count <= rule.messages_max as usize && expiry(oldest.time, rule) > time {
                 self.expiry_queue.remove(&(*due_at, group.clone()));
                 *due_at = expiry(oldest.time, rule);
                 self.expiry_queue.insert((*due_at, group.clone()));
@@ -528,29 +618,43 @@ impl History {
         }
     }
 
-    /// Prunes a group's oldest message. Returns false if it has none. With `must_erase`, the next checkpoint
-    /// also removes the message's bytes from the store.
-    fn prune_oldest(&mut self, group: &GroupName, must_erase: bool) -> bool {
-        let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group) else {
-            return false;
+    /// Prunes a group's oldest message, or its whole stream. With `must_erase`, the next checkpoint also
+    /// removes the bytes from the store.
+    fn prune_oldest(&mut self, group: &GroupName, must_erase: bool) {
+        let Some(buffer) = self.buffers.get_mut(group) else {
+            return;
         };
-        let Some((number, oldest)) = entries.pop_front() else {
-            return false;
+        let entries = &mut buffer.entries;
+        let stream = entries.front().and_then(|(_, oldest)| oldest.stream);
+        // Look no further than the stream's end, so that a short stream is cheap to prune from a long buffer.
+        let is_last = |kept: &HistoryMessage| {
+            kept.stream == stream && kept.message.stream().is_none_or(|part| part.is_end)
         };
-        self.steps_used += MESSAGE_STEPS;
-        let bytes = self.pages.remove(number, must_erase);
-        self.usage.update(oldest.holder, group, bytes, 0);
+        let last = entries.iter().position(|(_, kept)| is_last(kept));
+        let len = last.map_or(entries.len(), |last| last + 1);
+        let mut mark = Mark::default();
+        let mut others = Vec::new();
+        for (number, kept) in entries.drain(..len) {
+            if kept.stream != stream {
+                others.push((number, kept));
+                continue;
+            }
+            mark = kept.mark();
+            self.steps_used += MESSAGE_STEPS;
+            let bytes = self.pages.remove(number, must_erase);
+            self.usage.update(kept.holder, group, bytes, 0);
+        }
+        for entry in others.into_iter().rev() {
+            entries.push_front(entry);
+        }
+        buffer.count = buffer.count.saturating_sub(1);
         if entries.is_empty() {
-            self.expiry_queue.remove(&(*due_at, group.clone()));
+            self.expiry_queue.remove(&(buffer.due_at, group.clone()));
             self.buffers.remove(group);
-            let item = HistoryItem::EmptyBuffer(Arc::new((group.clone(), oldest.mark())));
-            let bytes = item_bytes(&item);
-            let number = self.pages.push(item, bytes);
-            self.index_empty(group.clone(), (number, oldest.mark()), bytes);
         } else if entries.len() < entries.capacity() / 4 {
             entries.shrink_to(2 * entries.len());
         }
-        true
+        self.set_pruned(group, mark);
     }
 
     /// Adds a message that is in `pages` to its group's buffer.
@@ -558,7 +662,9 @@ impl History {
         let expires_at = expiry(entry.1.time, rule);
         self.last_expiry = self.last_expiry.max(expires_at);
         self.usage.update(entry.1.holder, group, 0, bytes);
+        let count = usize::from(entry.1.is_counted());
         if let Some(buffer) = self.buffers.get_mut(group) {
+            buffer.count += count;
             return buffer.entries.push_back(entry);
         }
         self.expiry_queue.insert((expires_at, group.clone()));
@@ -566,6 +672,7 @@ impl History {
             group.clone(),
             Buffer {
                 entries: [entry].into(),
+                count,
                 due_at: expires_at,
             },
         );

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use crate::log::{HistoryMessage, MessageRef};
+use super::selection::Run;
+use crate::log::MessageRef;
 use crate::session::{MemoryBudget, SharedMessage};
+use crate::wire::Message;
 
 /// A cleanup removes the cache entries of freed messages. It runs once the cache has at least this many
 /// entries, and at least twice as many as the last cleanup left. Until then, the entry of a freed message
@@ -21,23 +23,23 @@ pub struct RewindCache {
 }
 
 impl RewindCache {
-    /// Returns `kept`, a message from a history buffer, in the form that outboxes hold. Reuses the cached
+    /// Returns a run of messages from a history buffer as the one message that outboxes hold. Reuses the cached
     /// copy if it is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
-    pub fn share(
-        &mut self,
-        kept: &HistoryMessage,
-        budget: &Arc<MemoryBudget>,
-    ) -> Arc<SharedMessage> {
+    pub fn share(&mut self, run: &Run, budget: &Arc<MemoryBudget>) -> Option<Arc<SharedMessage>> {
         if self.messages.len() >= CLEANUP_ENTRIES_MIN.max(2 * self.remaining) {
             self.messages
                 .retain(|_, message| message.strong_count() > 0);
             self.remaining = self.messages.len();
         }
-        let entry = self.messages.entry(kept.message_ref).or_default();
-        entry.upgrade().unwrap_or_else(|| {
-            let message = SharedMessage::from_history(kept, budget);
-            *entry = Arc::downgrade(&message);
-            message
-        })
+        let entry = self.messages.entry(run.message_ref()).or_default();
+        if let Some(message) = entry.upgrade() {
+            return Some(message);
+        }
+        let all = run.earlier.iter().chain([&run.last]);
+        let parts: Vec<&Message> = all.map(|kept| &kept.message).collect();
+        let joined = Message::join(&parts)?;
+        let message = SharedMessage::new(run.message_ref(), joined, run.last.expires_at, budget);
+        *entry = Arc::downgrade(&message);
+        Some(message)
     }
 }

@@ -6,8 +6,8 @@ use super::buffers::HistoryView;
 use super::selection::select;
 use crate::hub::HubState;
 use crate::log::{
-    LogEpoch, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan, RewindStart,
-    Time,
+    LogEpoch, MessageRef, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan,
+    RewindStart, Time,
 };
 use crate::session::OutboxLimits;
 use crate::wire::GroupName;
@@ -27,7 +27,8 @@ impl RewindCheck<'_> {
     /// * `asked` is the rewind that the join requests. If it is `None`, each group gets the default rewind of
     ///   its history rule, if the rule has one.
     /// * `groups` are the groups to join. A new session may have none.
-    /// * `is_new` returns true for a group that the session is not in yet. Only such groups are rewound.
+    /// * `is_rewound` returns true for a group to rewind: one that the session is not in yet, or any for which
+    ///   its client asks.
     /// * `free` returns the free space in the session's outbox.
     ///
     /// Returns `None` if `asked` is `None` and none of `groups` has a history rule.
@@ -37,9 +38,10 @@ impl RewindCheck<'_> {
     /// * `NoHistory`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
     ///   hub has no history rule at all.
     /// * `TooMany`: the rewind asks for a count above `REWIND_MESSAGES_MAX`.
-    /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a newly
-    ///   joined group may have pruned messages.
-    /// * `TooLarge`: the messages would fill more than half of the outbox's free space.
+    /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a
+    ///   rewound group may have pruned messages.
+    /// * `TooLarge`: the messages would fill more than half of the outbox's free space, unless a count or a
+    ///   time selects a stream.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -48,11 +50,11 @@ impl RewindCheck<'_> {
         self,
         asked: Option<Rewind>,
         groups: &[GroupName],
-        is_new: impl Fn(&GroupName) -> bool,
+        is_rewound: impl Fn(&GroupName) -> bool,
         free: impl FnOnce() -> OutboxLimits,
     ) -> Result<Option<Box<RewindPlan>>, RewindError> {
         let time = self.now.max(self.state.time());
-        let views = views(self.state, groups, time, is_new);
+        let views = views(self.state, groups, time, is_rewound);
         if views.is_empty() && asked.is_none() {
             return Ok(None);
         }
@@ -60,19 +62,7 @@ impl RewindCheck<'_> {
         {
             return Err(RewindError::NoHistory);
         }
-        let start = asked.map(|asked| match asked {
-            Rewind::Last(count) if count > REWIND_MESSAGES_MAX => Err(RewindError::TooMany),
-            Rewind::Last(count) => Ok(RewindStart::Last(count)),
-            Rewind::Since(seconds) => Ok(RewindStart::Since(seconds)),
-            Rewind::After(position) => (position.offset_in(*self.epoch))
-                .filter(|after| {
-                    views
-                        .iter()
-                        .all(|(view, is_new)| !is_new || view.pruned() <= *after)
-                })
-                .map(RewindStart::After)
-                .ok_or_else(|| self.compacted(groups)),
-        });
+        let start = asked.map(|asked| self.start_of(asked, groups, &views));
         let is_wanted = asked.is_some()
             || views
                 .iter()
@@ -92,10 +82,47 @@ impl RewindCheck<'_> {
             messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
             bytes_max: free.bytes_max as u64 / 2,
         };
-        if asked.is_some() && select(&plan, &views, time).is_clipped {
+        // A client can't know how large streams are, so a count or a time leaves out those that don't fit.
+        if let Some(start) = plan.start
+            && let selected = select(&plan, &views, time)
+            && selected.is_clipped
+            && (start.position().is_some() || !selected.has_streams)
+        {
             return Err(RewindError::TooLarge);
         }
         Ok(Some(Box::new(plan)))
+    }
+
+    /// Returns the start of the rewind `asked`. Fails with `TooMany` or `Compacted`. `views` are those of `groups`.
+    fn start_of(
+        self,
+        asked: Rewind,
+        groups: &[GroupName],
+        views: &[(HistoryView<'_>, bool)],
+    ) -> Result<RewindStart, RewindError> {
+        let offset_of = |position: Position| {
+            let offset = position.offset_in(*self.epoch);
+            offset.ok_or_else(|| self.compacted(groups))
+        };
+        let start = match asked {
+            Rewind::Last(count) if count > REWIND_MESSAGES_MAX => return Err(RewindError::TooMany),
+            Rewind::Last(count) => RewindStart::Last(count),
+            Rewind::Since(seconds) => RewindStart::Since(seconds),
+            Rewind::After(position) => RewindStart::After(offset_of(position)?),
+            Rewind::AfterMessage(position, part) => {
+                let offset = offset_of(position)?;
+                RewindStart::AfterMessage(MessageRef { offset, part })
+            }
+        };
+        let Some(after) = start.position() else {
+            return Ok(start);
+        };
+        for (view, is_rewound) in views {
+            if *is_rewound && view.pruned.place() > after {
+                return Err(self.compacted(groups));
+            }
+        }
+        Ok(start)
     }
 
     /// Returns the error for a rewind that starts at a position from which `groups` can't be rewound. The
@@ -118,20 +145,21 @@ impl RewindCheck<'_> {
 }
 
 /// Returns the history at `time` of each of `groups` that has a history rule, paired with the result of
-/// `is_new` for that group. A group that is named twice appears once.
+/// `is_rewound` for that group. A group that is named twice appears once.
 pub(super) fn views<'a>(
     state: &'a HubState,
     groups: &[GroupName],
     time: Time,
-    is_new: impl Fn(&GroupName) -> bool,
+    is_rewound: impl Fn(&GroupName) -> bool,
 ) -> Vec<(HistoryView<'a>, bool)> {
     let mut seen = BTreeSet::new();
     let mut views = Vec::new();
     for group in groups {
-        if let Some(view) = state.history_view(group, time)
+        if let Some(mut view) = state.history_view(group, time)
             && seen.insert(group)
         {
-            views.push((view, is_new(group)));
+            view.open_streams = state.streams.first_parts_in(group);
+            views.push((view, is_rewound(group)));
         }
     }
     views

@@ -45,25 +45,29 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         return;
     };
     let is_opened = matches!(record.body, Body::Session(SessionRecord::Opened(_)));
+    // A member gets a rewind again only if its client asks for one.
+    let is_asked =
+        plan.start.is_some() && matches!(record.body, Body::Session(SessionRecord::Joined { .. }));
     let views = views(state, groups, time, |group| {
-        is_opened || !session.groups.contains(group)
+        is_opened || is_asked || !session.groups.contains(group)
     });
     let selected = select(plan, &views, time);
+    let has_after = is_asked && session.identity.subprotocol.is_reliable();
     let outcome = RewindOutcome {
-        rewound: selected.messages.len() as u32,
+        after: has_after.then(|| session.outbox.lock().sequence_ids().last),
+        rewound: selected.runs.len() as u32,
         is_complete: selected.is_complete,
     };
     // A join without an ack id has no ack to report its position and the outcome of its rewind. In two cases
     // another response reports them, and takes them from the receipt that is stored here:
     // * The application adds one session to groups. The response to its request reports them.
-    // * A new session's initial groups are rewound. The `connected` message reports them. The client needs
-    //   the position's epoch to recognise messages that it got in an earlier session, because revisions can
-    //   be compared only within one epoch.
+    // * A new session's initial groups have history. The `connected` message reports them. The client needs
+    //   the position to continue exactly from there if it loses the session.
     let needs_receipt_without_ack =
         if let Body::Command(CommandRecord::Added { selection, .. }) = &record.body {
             matches!(selection.audience, Audience::Connection(_))
         } else {
-            is_opened && plan.is_wanted()
+            is_opened
         };
     if needs_receipt_without_ack {
         session
@@ -88,13 +92,14 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
             .map(|group| state.rules.history_rule_steps(group.as_str()))
             .sum(),
     );
-    for kept in selected.messages {
-        ctx.deliver_from_history(kept, key);
+    for run in &selected.runs {
+        ctx.deliver_from_history(run, key);
     }
     if plan.is_wanted() {
         ctx.report(Change::Rewound {
             key,
             outcome,
+            visited: selected.visited,
             is_by_client: !matches!(record.body, Body::Command(CommandRecord::Added { .. })),
         });
     }

@@ -1,119 +1,189 @@
 //! Selects the messages of a rewind. This code runs both when a join is checked before its append, and when
 //! the fold applies the join.
 
-use std::collections::BinaryHeap;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use super::buffers::HistoryView;
-use crate::log::{HistoryMessage, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, Time};
+use crate::log::{
+    HistoryMessage, MessageRef, Offset, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, Time,
+};
+use crate::wire::limits::JOINED_BYTES_MAX;
 
 /// The messages that a rewind delivers to one session.
 #[derive(Debug)]
 pub struct Selected<'a> {
-    /// The messages of all groups, in the order of the log.
-    pub messages: Vec<&'a Arc<HistoryMessage>>,
+    /// The runs of all groups, in the order of the log.
+    pub runs: Vec<Run<'a>>,
     /// True if none of the messages that the rewind asks for is missing.
     pub is_complete: bool,
     /// True if messages were left out to stay within the `RewindPlan`'s limits on their number and size.
     pub is_clipped: bool,
-    /// The number of times that a message was looked at, as a measure of the work done.
+    /// True if a stream is among the messages, or among those left out.
+    pub has_streams: bool,
+    /// The number of messages that were looked at, as a measure of the work done.
     pub visited: usize,
 }
 
-/// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
-/// At most `REWIND_MESSAGES_MAX` come from one group. Messages past their time-to-live are skipped.
+/// What a member receives as one message: a message, or text parts of a stream with nothing between them.
+#[derive(Debug)]
+pub struct Run<'a> {
+    /// The messages before `last`, oldest first.
+    pub earlier: Vec<&'a HistoryMessage>,
+    pub last: &'a HistoryMessage,
+    payload_bytes: usize,
+}
+
+impl Run<'_> {
+    /// Returns the reference by which outboxes and checkpoints know the delivered message.
+    pub fn message_ref(&self) -> MessageRef {
+        self.last.message_ref.joined_with(self.earlier.len() as u32)
+    }
+}
+
+/// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest,
+/// without any stream that this would cut. Messages past their time-to-live are skipped.
 ///
-/// `views` has the history at `time` of each group of the join, paired with true if the session is not in
-/// that group yet. Only the groups paired with true contribute messages.
+/// `views` has the history at `time` of each group of the join, paired with true if the group is to be rewound.
+/// Only those groups contribute messages.
 ///
 /// The result is incomplete in these cases:
 ///
-/// * One of the limits above has left out a message.
+/// * One of the plan's limits, or `REWIND_MESSAGES_MAX` in one group, has left out a message.
 /// * `views` has fewer groups than when `plan` was made, because a group has lost its history rule since.
-/// * The rewind starts at a time or an offset, and a group may have pruned a message after that start.
+/// * The rewind starts at a time or a position, and a group may have pruned a message after that start.
+/// * The rewind asks for a count or a time, and the beginning of an open stream is no longer kept.
 /// * The rewind asks for the last N messages, a group has fewer than N, and the byte limit on the hub's whole
 ///   history may be the cause. Messages that the group's own rule has pruned don't count as missing.
-///
-/// The last two cases also apply to a group that the session is already in.
 pub fn select<'a>(
     plan: &RewindPlan,
     views: &[(HistoryView<'a>, bool)],
     time: Time,
 ) -> Selected<'a> {
-    let visited = std::cell::Cell::new(0);
-    let mut is_complete = views.len() >= plan.group_count as usize;
-    let mut candidates = Vec::new();
-    for (view, is_new) in views {
-        let Some(start) = plan
-            .start
-            .or_else(|| RewindStart::of_rule(&view.rule.rewind_on_join))
-        else {
+    let mut selected = Selected {
+        runs: Vec::new(),
+        is_complete: views.len() >= plan.group_count as usize,
+        is_clipped: false,
+        has_streams: false,
+        visited: 0,
+    };
+    for (view, is_rewound) in views {
+        let of_rule = || RewindStart::of_rule(&view.rule.rewind_on_join);
+        let Some(start) = plan.start.or_else(of_rule) else {
             continue;
         };
-        let is_wanted = move |offset, kept_at: Time| match start {
-            RewindStart::Last(_) => true,
-            RewindStart::Since(seconds) => kept_at.plus_seconds(seconds.into()) > time,
-            RewindStart::After(after) => offset > after,
-        };
-        let is_current =
-            move |kept: &&Arc<HistoryMessage>| kept.expires_at.is_none_or(|expiry| expiry > time);
-        let (count, has_gap) = match start {
-            RewindStart::Last(count) => {
-                let current = view
-                    .messages()
-                    .inspect(|_| visited.set(visited.get() + 1))
-                    .filter(is_current);
-                (
-                    count as usize,
-                    view.has_evicted && current.take(count as usize).count() < count as usize,
-                )
-            }
-            RewindStart::Since(_) | RewindStart::After(_) => (
-                usize::MAX,
-                view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time),
-            ),
-        };
-        is_complete &= !has_gap;
-        let newest_first = (view.messages().rev())
-            .inspect(|_| visited.set(visited.get() + 1))
-            .take_while(move |kept| is_wanted(kept.message_ref.offset, kept.time))
-            .filter(is_current)
-            .take(if *is_new { count } else { 0 });
-        candidates.push(newest_first.zip(0..).peekable());
+        let (messages, is_complete) = select_in_group(view, start, time);
+        selected.visited += messages.len();
+        selected.is_complete &= is_complete;
+        if *is_rewound {
+            add_runs(&mut selected.runs, messages);
+        }
     }
-    // Merge from the newest end, so that the limits bound the work, however large the buffers are.
-    let groups = candidates.iter_mut().enumerate();
-    let mut heads: BinaryHeap<_> = groups
-        .filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index)))
-        .collect();
-    let mut messages = Vec::new();
+    selected.has_streams = selected.runs.iter().any(|run| run.last.stream.is_some());
+    selected.runs.sort_by_key(|run| run.last.message_ref);
     let mut bytes = 0;
-    let mut is_clipped = false;
-    while let Some((_, index)) = heads.pop()
-        && let Some((kept, newer_in_group)) = candidates[index].next()
-    {
-        if newer_in_group == REWIND_MESSAGES_MAX {
-            is_complete = false;
+    let mut left_out = 0;
+    for (newer, run) in selected.runs.iter().rev().enumerate() {
+        bytes += (run.payload_bytes + run.last.message.metadata.bytes()) as u64;
+        if newer >= plan.messages_max as usize || bytes > plan.bytes_max {
+            left_out = selected.runs.len() - newer;
+            break;
+        }
+    }
+    if left_out > 0 {
+        selected.is_clipped = true;
+        selected.is_complete = false;
+        let clipped = selected.runs.drain(..left_out);
+        let cut_streams: BTreeSet<Offset> = clipped.filter_map(|run| run.last.stream).collect();
+        let is_cut = |run: &Run| run.last.stream.is_some_and(|id| cut_streams.contains(&id));
+        selected.runs.retain(|run| !is_cut(run));
+    }
+    selected
+}
+
+/// Returns a group's messages from `start` on, oldest first, and whether none is missing.
+///
+/// A stream counts as one message. A count or a time never splits a stream: the result reaches back to its first
+/// part, and has everything since. That holds for all open streams too, whose later parts will follow live. Only
+/// a position may lie within a stream.
+fn select_in_group<'a>(
+    view: &HistoryView<'a>,
+    start: RewindStart,
+    time: Time,
+) -> (Vec<&'a HistoryMessage>, bool) {
+    let is_wanted = |place: MessageRef, kept_at: Time, count: u32| match start {
+        RewindStart::Last(wanted) => count < wanted,
+        RewindStart::Since(seconds) => kept_at.plus_seconds(seconds.into()) > time,
+        RewindStart::After(after) => place.offset > after,
+        RewindStart::AfterMessage(after) => place > after,
+    };
+    let may_split = start.position().is_some() || start == RewindStart::Last(0);
+    let oldest = view.messages().next().map(|kept| kept.message_ref.offset);
+    let open = view.open_streams.iter();
+    let first_open = open
+        .filter(|first| oldest.is_some_and(|oldest| **first >= oldest))
+        .min();
+    let mut messages: Vec<&HistoryMessage> = Vec::new();
+    let mut count = 0;
+    // The streams in `messages`, by the offsets of their first parts.
+    let mut streams = BTreeSet::new();
+    let mut is_complete = true;
+    for kept in view.messages().rev() {
+        let offset = kept.message_ref.offset;
+        let mut firsts = streams.first().into_iter().chain(first_open);
+        let is_within_stream = !may_split && firsts.any(|first| *first <= offset);
+        if !is_within_stream && !is_wanted(kept.message_ref, kept.time, count) {
+            break;
+        }
+        if kept.expires_at.is_some_and(|expiry| expiry <= time) {
+            // The rest of a stream could pass for all of it.
+            if !may_split && kept.stream.is_some_and(|first| streams.remove(&first)) {
+                messages.retain(|newer| newer.stream != kept.stream);
+                count -= 1;
+            }
             continue;
         }
-        bytes += kept.message.content_bytes() as u64;
-        if messages.len() >= plan.messages_max as usize || bytes > plan.bytes_max {
+        if kept.stream.is_none_or(|stream| streams.insert(stream)) {
+            count += 1;
+        }
+        // A browser that reconnects can't ask for the rest later, so only the plan's limits apply to its event id.
+        if count > REWIND_MESSAGES_MAX && !matches!(start, RewindStart::AfterMessage(_)) {
             is_complete = false;
-            is_clipped = true;
+            messages.retain(|newer| newer.stream.is_none_or(|first| first > offset));
             break;
         }
         messages.push(kept);
-        heads.extend(
-            candidates[index]
-                .peek()
-                .map(|(kept, _)| (kept.message_ref, index)),
-        );
     }
     messages.reverse();
-    Selected {
-        messages,
-        is_complete,
-        is_clipped,
-        visited: visited.get(),
+    is_complete &= may_split || view.open_streams.iter().all(|open| streams.contains(open));
+    let may_be_missing = match start {
+        RewindStart::Last(_) => view.has_evicted,
+        RewindStart::Since(_) | RewindStart::After(_) | RewindStart::AfterMessage(_) => {
+            view.pruned.offset.0 > 0
+        }
+    };
+    let has_gap = may_be_missing && is_wanted(view.pruned.place(), view.pruned.time, count);
+    (messages, is_complete && !has_gap)
+}
+
+/// Divides one group's consecutive messages into runs, and adds those to `runs`.
+fn add_runs<'a>(runs: &mut Vec<Run<'a>>, messages: Vec<&'a HistoryMessage>) {
+    for kept in messages {
+        let bytes = kept.message.payload.bytes.len();
+        if let Some(run) = runs.last_mut()
+            && run.last.stream == kept.stream
+            && kept.message.continues(&run.last.message)
+            && run.payload_bytes + bytes <= JOINED_BYTES_MAX
+            && run.earlier.len() < MessageRef::JOINED_MAX as usize
+        {
+            run.earlier.push(run.last);
+            run.last = kept;
+            run.payload_bytes += bytes;
+        } else {
+            runs.push(Run {
+                earlier: Vec::new(),
+                last: kept,
+                payload_bytes: bytes,
+            });
+        }
     }
 }

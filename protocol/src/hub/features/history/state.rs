@@ -4,7 +4,9 @@ use super::buffers::{History, HistoryView};
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
-use crate::log::{Body, HistoryRecord, HubCheckpoint, Mark, RewindStart, Rules, Time};
+use crate::log::{
+    Body, HistoryRecord, HubCheckpoint, Mark, MessageRecord, RewindStart, Rules, Time,
+};
 use crate::session::Rejection;
 use crate::wire::GroupName;
 
@@ -34,8 +36,8 @@ impl State for History {
     #[inline]
     fn check(_: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
         if let Some((plan, _)) = entry.record.body.rewind()
-            && let Some(RewindStart::After(after)) = plan.start
-            && after >= entry.offset
+            && let Some(after) = plan.start.and_then(RewindStart::position)
+            && after.offset >= entry.offset
         {
             return Err(IgnoreReason::UnknownPosition);
         }
@@ -46,8 +48,14 @@ impl State for History {
     fn apply(state: &mut HubState, entry: &Entry) {
         let Entry { offset, record, .. } = *entry;
         let time = state.time();
-        let mark = Mark { offset, time };
-        state.history.insert(record, mark, &state.rules);
+        let part = u32::MAX;
+        let mark = Mark { offset, time, part };
+        let mut stream = None;
+        if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body {
+            let open = state.streams.get(&streamed.stream);
+            stream = open.map(|open| open.first_part.unwrap_or(offset));
+        }
+        state.history.insert(record, mark, stream, &state.rules);
         let Body::History(record) = &record.body else {
             return;
         };

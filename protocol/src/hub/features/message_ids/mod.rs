@@ -24,6 +24,7 @@ use crate::session::MemoryBudget;
 const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
+const TIMER: Timer = Timer::Feature(FeatureTimer::MessageIds);
 
 /// Frees the expired ids of an idle hub by appending empty `Report` records. The fold's time advances
 /// only with records, so an idle hub would otherwise keep those ids forever.
@@ -31,8 +32,8 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 pub struct MessageIdUpkeep {
     /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
-    /// True while the timer for the next sweep is set.
-    has_timer: bool,
+    /// The deadline of the timer for the next sweep, while that is set.
+    deadline: Option<Time>,
 }
 
 impl Feature for MessageIdUpkeep {
@@ -50,6 +51,8 @@ impl Feature for MessageIdUpkeep {
         self.reported_evictions = evictions;
         if ctx.state.message_ids.len() > 0 {
             self.set_timer(ctx);
+        } else if let Some(deadline) = self.deadline.take() {
+            ctx.timers.cancel(deadline, TIMER);
         }
     }
 
@@ -59,7 +62,7 @@ impl Feature for MessageIdUpkeep {
         if timer != FeatureTimer::MessageIds {
             return;
         }
-        self.has_timer = false;
+        self.deadline = None;
         if ctx.role.leads(ctx.state) && sweep_time(ctx).is_some_and(|time| time <= ctx.now) {
             super::reports::propose_unless_in_flight(ctx);
         }
@@ -68,16 +71,13 @@ impl Feature for MessageIdUpkeep {
 }
 
 impl MessageIdUpkeep {
+    /// Sets the timer, or moves it forward if new rules have shortened the window.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
-        if !self.has_timer
-            && ctx.role.is_live()
+        if ctx.role.is_live()
             && let Some(time) = sweep_time(ctx)
         {
-            self.has_timer = true;
-            ctx.timers.set(
-                time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS)),
-                Timer::Feature(FeatureTimer::MessageIds),
-            );
+            let deadline = time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS));
+            ctx.timers.set_earlier(&mut self.deadline, deadline, TIMER);
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::log::SessionIdentity;
+use crate::log::{MemberState, SessionIdentity};
 use crate::wire::{ConnectionId, GroupName};
 
 /// The members of each watched group.
@@ -16,16 +16,17 @@ pub struct MemberLists {
 
 #[derive(Debug, Default)]
 struct Members {
-    /// Each member's connection id and user id, as JSON properties without braces.
+    /// Each member's identity and state, as JSON properties without braces.
     json: BTreeMap<ConnectionId, Box<str>>,
     /// The total length of the values in `json`, in bytes.
     json_bytes: usize,
 }
 
 impl MemberLists {
-    pub fn insert(&mut self, group: &GroupName, member: &SessionIdentity) {
+    /// Adds a member, or replaces its state.
+    pub fn insert(&mut self, group: &GroupName, member: &SessionIdentity, state: &MemberState) {
         let members = self.groups.entry(group.clone()).or_default();
-        let json = member_json(member);
+        let json = member_json(member, state);
         members.json_bytes += json.len();
         if let Some(replaced) = members
             .json
@@ -79,8 +80,17 @@ impl MemberLists {
 }
 
 /// Returns the JSON properties that describe a member, without braces.
-pub fn member_json(member: &SessionIdentity) -> String {
+pub fn member_json(member: &SessionIdentity, state: &MemberState) -> String {
     let connection_id = serde_json::Value::from(member.connection_id.as_str());
     let user_id = serde_json::Value::from(member.user_id.as_ref().map(|user_id| user_id.as_str()));
-    format!(r#""connectionId":{connection_id},"userId":{user_id}"#)
+    let mut json = format!(r#""connectionId":{connection_id},"userId":{user_id}"#);
+    if !state.metadata.is_empty() {
+        let metadata: serde_json::Value = state.metadata.iter().collect();
+        json.push_str(r#","metadata":"#);
+        json.push_str(&metadata.to_string());
+    }
+    if state.is_away {
+        json.push_str(r#","away":true"#);
+    }
+    json
 }

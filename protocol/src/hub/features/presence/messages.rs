@@ -8,7 +8,7 @@
 //! A list of members may already include changes whose own messages follow it. So each message about members
 //! carries an offset, `at`:
 //!
-//! * A message about a join or a leave has the offset of that change.
+//! * A message about one member has the offset of that change, and the member's whole state.
 //! * A list of members includes all changes up to its `at`, which is never before the offset at which the
 //!   list's recipient became a watcher.
 //!
@@ -20,7 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::members::{MemberLists, member_json};
 use super::queue::{Entry, Queue};
 use crate::hub::{LiveContext, Purpose};
-use crate::log::{Body, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity};
+use crate::log::{
+    Body, MemberState, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity,
+};
 use crate::wire::GroupName;
 
 /// The maximum number of notifications in one record.
@@ -29,6 +31,9 @@ const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
 /// An upper bound for the bytes that a notification adds to a record, apart from names and JSON.
 const NOTIFICATION_OVERHEAD_BYTES: usize = 48;
+/// A suspended group is resumed at this percentage of its limits. At the limits themselves, one member that
+/// comes and goes would cost every watcher a whole list each time.
+const RESUME_PERCENT: usize = 90;
 
 /// The state for sending presence messages.
 #[derive(Debug, Default)]
@@ -42,24 +47,25 @@ pub struct MessageSender {
 }
 
 impl MessageSender {
-    /// Enters a join or leave of a watched group into its list, and returns the group's new number of
-    /// members. `is_suspended` is true if the group is suspended, in which case a leave makes it a candidate
+    /// Enters a change of a watched group's member into its list, and returns the group's new number of
+    /// members. `is_suspended` is true if the group is suspended, in which case the change makes it a candidate
     /// for resuming. Does nothing and returns `None` if there are no lists.
     pub fn on_membership(
         &mut self,
         group: &GroupName,
         member: &SessionIdentity,
-        is_join: bool,
+        state: &MemberState,
+        kind: PresenceKind,
         is_suspended: bool,
     ) -> Option<usize> {
         let members = self.members.as_mut()?;
-        if is_join {
-            members.insert(group, member);
-        } else {
+        if kind == PresenceKind::Left {
             members.remove(group, &member.connection_id);
-            if is_suspended {
-                self.resume_candidates.insert(group.clone());
-            }
+        } else {
+            members.insert(group, member, state);
+        }
+        if is_suspended {
+            self.resume_candidates.insert(group.clone());
         }
         Some(members.count(group))
     }
@@ -119,7 +125,7 @@ impl MessageSender {
         while let Some(group) = self.resume_candidates.pop_first() {
             if ctx.state.presence.contains(&group)
                 && let Some(companion) = builder.companion_of(&group)
-                && !builder.is_too_large(&group)
+                && !builder.exceeds(&group, RESUME_PERCENT)
             {
                 return Some(builder.suspension(group, companion, false));
             }
@@ -136,7 +142,8 @@ fn list_members(ctx: &LiveContext) -> MemberLists {
             continue;
         }
         for key in members.keys() {
-            lists.insert(group, &ctx.sessions[*key].identity);
+            let session = &ctx.sessions[*key];
+            lists.insert(group, &session.identity, &session.member_state(group));
         }
     }
     lists
@@ -160,11 +167,18 @@ impl RecordBuilder<'_> {
         GroupName::new(&format!("{group}{}", rule.suffix)).ok()
     }
 
-    /// Returns true if a watched group must be suspended.
-    fn is_too_large(&self, group: &GroupName) -> bool {
+    /// Returns true if a watched group's members, or the bytes of their list, exceed `percent` of their limit.
+    /// One member is never too many, or a group with a limit of 1 would stay suspended until it is empty.
+    fn exceeds(&self, group: &GroupName, percent: usize) -> bool {
+        let share = |limit: usize| (limit.saturating_mul(percent) / 100).max(1);
         let rule = self.ctx.state.rules.presence_rule(group.as_str());
-        rule.is_some_and(|rule| self.members.count(group) > rule.members_max as usize)
-            || self.members.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > self.bytes_max
+        rule.is_some_and(|rule| self.members.count(group) > share(rule.members_max as usize))
+            || self.members.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > share(self.bytes_max)
+    }
+
+    fn suspended_json(&self, group: &GroupName) -> String {
+        let members = self.members.count(group);
+        format!(r#"{{"event":"suspended","members":{members}}}"#)
     }
 
     /// Returns the record that suspends a group if `is_suspended` is true, or else resumes it.
@@ -174,7 +188,11 @@ impl RecordBuilder<'_> {
         companion: GroupName,
         is_suspended: bool,
     ) -> NotificationsSent {
-        let json = status_json(if is_suspended { "suspended" } else { "resumed" }).into();
+        let json = if is_suspended {
+            self.suspended_json(&group).into()
+        } else {
+            r#"{"event":"resumed"}"#.into()
+        };
         let message = PresenceMessage {
             group,
             companion,
@@ -220,7 +238,7 @@ impl RecordBuilder<'_> {
             };
             if let Some(companion) = &companion
                 && !is_suspended
-                && self.is_too_large(group)
+                && self.exceeds(group, 100)
             {
                 if is_first {
                     return Some(self.suspension(group.clone(), companion.clone(), true));
@@ -270,8 +288,8 @@ impl RecordBuilder<'_> {
 
     /// Returns the message for a notification, or `None` if it would exceed `bytes_max`.
     ///
-    /// That happens only for the join or leave of a session that has a very long user id and is no longer in
-    /// the group. If the session were still a member, the list of members would be too large as well, and the
+    /// That happens only for a very long user id or metadata that the list of members no longer has,
+    /// because of a later change. Otherwise the list of members would be too large as well, and the
     /// caller would have suspended the group without calling this function.
     fn message(&self, entry: &Entry, companion: GroupName) -> Option<PresenceMessage> {
         let Entry {
@@ -282,9 +300,13 @@ impl RecordBuilder<'_> {
         let identity = &notification.subject.identity;
         let event = notification.kind.name();
         let json = match notification.kind {
-            PresenceKind::Joined | PresenceKind::Left => {
+            PresenceKind::Joined
+            | PresenceKind::Left
+            | PresenceKind::Updated
+            | PresenceKind::Away
+            | PresenceKind::Back => {
                 let at = notification.offset.0;
-                let member = member_json(identity);
+                let member = member_json(identity, &notification.member);
                 let members = members.unwrap_or_else(|| self.members.count(group));
                 format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#)
             }
@@ -293,13 +315,13 @@ impl RecordBuilder<'_> {
                 let list = self.members.list(group);
                 format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#)
             }
-            PresenceKind::Suspended => status_json(event),
-        };
-        let recipients = match notification.kind {
-            PresenceKind::Joined | PresenceKind::Left => Vec::new(),
-            PresenceKind::Present | PresenceKind::Suspended => vec![identity.connection_id.clone()],
+            PresenceKind::Suspended => self.suspended_json(group),
         };
         let is_suspended = notification.kind == PresenceKind::Suspended;
+        let mut recipients = Vec::new();
+        if is_suspended || notification.kind == PresenceKind::Present {
+            recipients.push(identity.connection_id.clone());
+        }
         (json.len() <= self.bytes_max).then(|| PresenceMessage {
             group: group.clone(),
             companion,
@@ -308,9 +330,4 @@ impl RecordBuilder<'_> {
             json: json.into(),
         })
     }
-}
-
-/// Returns the payload of a message that has nothing but its `event`.
-fn status_json(event: &str) -> String {
-    format!(r#"{{"event":"{event}"}}"#)
 }

@@ -1,12 +1,12 @@
 //! Presence: tells a group's watchers, the members of its companion group, and the application's event
-//! handlers who joins and leaves the group.
+//! handlers who joins and leaves the group. Watchers also learn of its members' metadata, and of who is away.
 //!
 //! ```text
 //! a membership changes --> notification --> leader --> `NotificationsSent` --> message to the watchers
 //!                      `-> notification --> leader --> handler --> `NotificationsSent`
 //! ```
 //!
-//! When a record is applied, each join or leave that the hub's rules select for presence makes a
+//! When a record is applied, each change of a member that the hub's rules select for presence makes a
 //! notification. Notifications are part of the fold, and are stored in their session's chunk. So all
 //! gateways have the same ones, and a new leader continues with those that are left. Only the leader sends
 //! them. Its `NotificationsSent` records remove the notifications, and carry the messages for watchers.
@@ -15,9 +15,11 @@
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
 //! * `events`: sends them to event handlers.
 //! * `members`: the leader's lists of the watched groups' members.
+//! * `away`: decides when a session without a socket is away, and when it is back.
 //! * `state`: the groups that are too large for presence messages.
 //! * `delivery`: applies the messages of a `NotificationsSent` record.
 
+pub mod away;
 pub mod delivery;
 pub mod events;
 mod members;
@@ -31,14 +33,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::hub::features::hooks::{Batch, Feature};
-
-use crate::hub::{ApplyContext, Change, LiveContext, ValidatedRecord};
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
 use crate::log::{
-    Audience, Body, ChunkCheckpoint, EventSubject, NotificationKey, Offset, PresenceKind,
-    PresenceNotification,
+    Audience, Body, ChunkCheckpoint, EventSubject, MemberState, NotificationKey, Offset,
+    PresenceKind, PresenceNotification, SessionRecord,
 };
 use crate::session::{MemoryBudget, Session};
 use crate::wire::GroupName;
+use away::AwayReporter;
 use events::EventSender;
 use messages::MessageSender;
 use queue::Queue;
@@ -52,6 +55,7 @@ pub struct Presence {
     handler_queue: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
+    away: AwayReporter,
     /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
 }
@@ -63,6 +67,7 @@ impl Feature for Presence {
             handler_queue: Queue::new(budget.notifications(), budget.hub()),
             message_sender: MessageSender::default(),
             event_sender: EventSender::default(),
+            away: AwayReporter::default(),
             is_used: false,
         }
     }
@@ -71,7 +76,7 @@ impl Feature for Presence {
         self.watcher_queue.len() + self.handler_queue.len() == 0
     }
 
-    /// Makes the notifications for the joins and leaves of a record, and for the sessions that it has opened
+    /// Makes the notifications for the members that a record has changed, and for the sessions that it has opened
     /// or ended.
     #[inline]
     fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
@@ -130,11 +135,31 @@ impl Feature for Presence {
         self.is_used |= !self.is_idle();
     }
 
+    #[inline]
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Ended(ended) = change {
+            away::cancel_timer(ctx, ended.key, ended.session.away_at);
+        }
+    }
+
+    /// New rules may watch the groups of sessions that have no socket.
+    #[inline]
+    fn on_applied(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if matches!(validated.record.body, Body::Configured(_)) && validated.takes_effect() {
+            for key in ctx.sessions.keys_where(|session| !session.is_away) {
+                away::review(ctx, key);
+            }
+        }
+    }
+
     /// Handles a record that this gateway has proposed, once it has been read back. If it is a
     /// `NotificationsSent` record, the sender that proposed it, `event_sender` or `message_sender`, may
     /// propose its next one.
     #[inline]
     fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Body::Session(SessionRecord::Away { connection_id, .. }) = &validated.record.body {
+            return self.away.on_resolved(ctx, connection_id);
+        }
         let Body::NotificationsSent(sent) = &validated.record.body else {
             return;
         };
@@ -153,8 +178,23 @@ impl Feature for Presence {
     #[inline]
     fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
         if self.is_used || !ctx.state.rules.current().presence.is_empty() {
+            self.away.after_batch(ctx);
             self.send(ctx, batch.applied);
         }
+    }
+
+    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if let FeatureTimer::Away(key) = timer {
+            self.away.on_timer(ctx, key);
+        }
+    }
+
+    fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
+        away::review(ctx, key);
+    }
+
+    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+        away::review(ctx, key);
     }
 }
 
@@ -169,8 +209,8 @@ impl Presence {
         if !ctx.rules().has_presence() {
             return;
         }
-        for (subject, group, kind) in changes {
-            self.notify(ctx, &subject, &group, kind);
+        for (subject, group, kind, member) in changes {
+            self.notify(ctx, &subject, &group, kind, member);
         }
         for change in ctx.changes() {
             let (session, kind) = if let Change::Added(key) = change {
@@ -183,14 +223,14 @@ impl Presence {
             let Some(session) = session else { continue };
             let subject = session.event_subject();
             for group in session.groups.iter() {
-                self.notify(ctx, &subject, group, kind);
+                self.notify(ctx, &subject, group, kind, session.member_state(group));
             }
         }
     }
 
-    /// Makes the notifications for one session that has joined or left `group`:
+    /// Makes the notifications for a change of one member of `group`:
     ///
-    /// * One for event handlers, if the rules ask for this event.
+    /// * One for event handlers, if it is a join or a leave, and the rules ask for this event.
     /// * If `group` is watched: one for its watchers, unless it is suspended. Suspended or not, the change is
     ///   also entered into its list of members.
     /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
@@ -201,21 +241,29 @@ impl Presence {
         subject: &EventSubject,
         group: &GroupName,
         kind: PresenceKind,
+        mut member: MemberState,
     ) {
         let rules = ctx.rules();
         let is_join = kind == PresenceKind::Joined;
-        if rules.has_presence_event(group.as_str(), is_join) {
+        let is_leave = kind == PresenceKind::Left;
+        if (is_join || is_leave) && rules.has_presence_event(group.as_str(), is_join) {
             self.handler_queue
                 .push(notification(ctx, subject.clone(), group, kind), None);
             self.is_used = true;
         }
         if rules.presence_rule(group.as_str()).is_some() {
             let is_suspended = ctx.suspended_groups().contains(group);
+            let identity = &subject.identity;
+            if is_join {
+                self.away.on_joined(&identity.connection_id);
+            } else if is_leave {
+                member = MemberState::default();
+            }
             let members =
                 self.message_sender
-                    .on_membership(group, &subject.identity, is_join, is_suspended);
+                    .on_membership(group, identity, &member, kind, is_suspended);
             if !is_suspended {
-                self.push_for_message(ctx, subject, group, kind, members);
+                self.push_for_message(ctx, subject, group, kind, member, members);
             }
         } else if is_join && let Some(watched) = watched_by(ctx, group) {
             let is_suspended = ctx.suspended_groups().contains(&watched);
@@ -224,19 +272,20 @@ impl Presence {
             } else {
                 PresenceKind::Present
             };
-            self.push_for_message(ctx, subject, &watched, kind, None);
+            self.push_for_message(ctx, subject, &watched, kind, MemberState::default(), None);
         }
     }
 
-    /// Queues a notification for the watchers of `group`. For `Joined` and `Left`, `subject` is the session
-    /// that has joined or left, and `members` is the group's number of members afterwards, if this gateway
-    /// knows it. For the other kinds, `subject` is the one watcher that gets the message.
+    /// Queues a notification for the watchers of `group`. For `Present` and `Suspended`, `subject` is the one
+    /// watcher that gets the message. For the other kinds, it is the member that has changed, `member` is its new
+    /// state, and `members` is the group's number of members afterwards, if this gateway knows it.
     fn push_for_message(
         &mut self,
         ctx: &ApplyContext,
         subject: &EventSubject,
         group: &GroupName,
         kind: PresenceKind,
+        member: MemberState,
         members: Option<usize>,
     ) {
         // Messages don't use the connection state, which may be large.
@@ -244,8 +293,11 @@ impl Presence {
             identity: subject.identity.clone(),
             state: None,
         };
-        self.watcher_queue
-            .push(notification(ctx, subject, group, kind), members);
+        let notification = PresenceNotification {
+            member,
+            ..notification(ctx, subject, group, kind)
+        };
+        self.watcher_queue.push(notification, members);
         self.is_used = true;
     }
 
@@ -261,7 +313,8 @@ impl Presence {
             .filter_map(|key| ctx.sessions.peek(*key))
             .map(Session::event_subject)
         {
-            self.push_for_message(ctx, &subject, &watched, PresenceKind::Present, None);
+            let member = MemberState::default();
+            self.push_for_message(ctx, &subject, &watched, PresenceKind::Present, member, None);
         }
     }
 
@@ -314,6 +367,7 @@ fn notification(
         time: ctx.time,
         kind,
         group: group.clone(),
+        member: MemberState::default(),
     }
 }
 

@@ -34,7 +34,7 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Entry {
     pub notification: PresenceNotification,
-    /// For a join or a leave that watchers are told about, the group's number of members right after it.
+    /// For a change of a member that watchers are told about, the group's number of members right after it.
     /// `None` if this gateway could not count them at that time. Only the leader can, from its `MemberLists`.
     /// So this number is not part of the fold.
     pub members: Option<usize>,
@@ -162,5 +162,8 @@ fn sort_key(key: NotificationKey) -> SortKey {
 }
 
 fn memory_bytes(notification: &PresenceNotification) -> usize {
-    ENTRY_BYTES + notification.subject.size_bytes() + notification.group.as_str().len()
+    ENTRY_BYTES
+        + notification.subject.size_bytes()
+        + notification.group.as_str().len()
+        + notification.member.metadata.memory_bytes()
 }

@@ -7,7 +7,7 @@ use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord,
+    Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord, Streamed,
     TransactionItem,
 };
 use crate::session::Rejection;
@@ -127,7 +127,9 @@ fn is_client_publish_to_companion(rules: &HubRules, body: &Body) -> bool {
             let is_to_companion = |item: &TransactionItem| matches!(&item.message.selection.audience, Audience::Group(group) if is_companion(group));
             transaction.publisher.is_some() && transaction.items.iter().any(is_to_companion)
         }
-        MessageRecord::Streamed(streamed) => is_companion(&streamed.stream.options.group),
+        MessageRecord::Streamed(Streamed { stream, .. }) => {
+            stream.connection_id.is_some() && is_companion(&stream.options.group)
+        }
         MessageRecord::Sent(_) => false,
     }
 }

@@ -7,9 +7,11 @@
 //!
 //! * [`retained_log`]: the hub-wide state. `state` applies records to it.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
+//! * [`search`]: finds the beginning of a listing of the last messages.
 
 pub mod page;
 pub mod retained_log;
+pub mod search;
 mod state;
 
 pub use state::Retention;

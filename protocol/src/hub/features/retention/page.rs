@@ -9,6 +9,9 @@
 //!     |------ scanned ------|------ from the buffer ------|
 //! ```
 //!
+//! Before that point, a buffer may have older messages with holes between them, where it has dropped a stream.
+//! They are listed only if there is no retained log, and never from a position.
+//!
 //! The log is read outside the hub (R15), in scans of a few megabytes. The driver alternates between two
 //! calls until the page is complete:
 //!
@@ -18,12 +21,15 @@
 //! 2. [`PageReader::read`] is called with each record of that scan.
 
 use std::fmt;
+use std::str::FromStr;
 
 use super::retained_log::RetainedLog;
+use super::search::{Found, Search};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HistoryView, HubState};
-use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
-use crate::wire::{GroupName, Message};
+use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time};
+use crate::wire::limits::JOINED_BYTES_MAX;
+use crate::wire::{GroupName, Message, MessageDetail};
 
 /// A page starts no further scan once it has read this many bytes of records.
 pub const PAGE_SCAN_BYTES_MAX: u64 = 64 << 20;
@@ -31,21 +37,25 @@ pub const PAGE_SCAN_BYTES_MAX: u64 = 64 << 20;
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The place at which a page begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PageStart {
     /// After the record at this position.
     After(Position),
     /// At the oldest kept message that was published at or after this time.
     Since(Time),
     /// `Last(n)` lists the group's newest `n` messages, oldest first. Messages that are published later are
-    /// not listed.
+    /// not listed. A stream counts as one message, and older messages are added until no record and no stream
+    /// is split.
     Last(u32),
+    /// Like `Last`, for the records before the position. If that lies within a stream, and no other message lies
+    /// between it and the stream's first part, that stream is left out.
+    Before(Position, u32),
     /// At the end of an earlier page.
     Continue(Cursor),
 }
 
 /// The state of a listing between two pages. It is valid on every gateway.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor {
     /// The position of `progress.next`, which binds the cursor to the log's epoch.
     position: Position,
@@ -58,12 +68,11 @@ pub struct Cursor {
 
 /// The point that a listing has reached, and its bounds.
 ///
-/// A listing reads forwards. For `PageStart::Last(n)`, a backward search comes first: it counts `n`
-/// messages back from the newest, to find the listing's first message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A listing reads forwards. For `PageStart::Last` and `PageStart::Before`, a backward search for its first
+/// message comes first.
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Progress {
-    /// The place to look at next. There need not be a message at it. While `left_to_find` is not 0, the
-    /// listing searches backwards from here for its first message.
+    /// The place to look at next. There need not be a message at it. A search goes backwards from here.
     next: MessageRef,
     /// `Some` while the listing is looking for its first message: the earliest time at which that message may
     /// have been published, or 0 for `PageStart::Last`. `None` once the listing has a message, and always for
@@ -73,17 +82,51 @@ struct Progress {
     /// skips ahead to the oldest kept message. With `None`, that would leave a hole in the listing, so it
     /// fails with `PageError::Compacted`.
     since: Option<Time>,
-    /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
-    left_to_find: u32,
-    /// The last offset that the listing may include. It is `u64::MAX`, except that a listing which begins
-    /// with `PageStart::Last` sets it to the newest offset when its first page is read.
+    /// The backward search, until it has ended.
+    search: Option<Search>,
+    /// The offset at which the search has ended, if older messages may be kept.
+    older: Option<Offset>,
+    /// The last offset that the listing may include. It is `u64::MAX`, unless the listing begins with a search or
+    /// passes a hole.
     until: Offset,
+    /// Set if there is no retained log and `until` is fixed: the number of buffered messages that remain to be
+    /// listed. While the buffer has as many, none was pruned, and so the listing may pass holes.
+    buffered: Option<usize>,
+}
+
+impl Progress {
+    /// Continues the search with `messages`: all those from `from` up to `next`, newest first.
+    fn search_in(&mut self, messages: impl Iterator<Item = Found>, from: MessageRef) {
+        let Some(search) = &mut self.search else {
+            return;
+        };
+        for message in messages {
+            let offset = message.place.offset;
+            if offset > self.until {
+                search.pass(&message);
+            } else if !search.is_satisfied() || offset == self.next.offset {
+                self.next = message.place;
+                if search.take(&message) {
+                    self.until = before(offset);
+                }
+            } else if !message.is_expired {
+                return self.end_search(true);
+            }
+        }
+        self.next = from;
+    }
+
+    /// Ends the search at `next`. `has_older` is true if earlier messages may be kept.
+    fn end_search(&mut self, has_older: bool) {
+        self.search = None;
+        self.older = has_older.then_some(self.next.offset);
+    }
 }
 
 impl Cursor {
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
-        let [position, part, since, left_to_find, until, now] =
+        let [position, part, since, search, older, until, buffered, now] =
             text.split(':').collect::<Vec<_>>()[..]
         else {
             return None;
@@ -94,13 +137,14 @@ impl Cursor {
                 offset: position.revision(),
                 part: part.parse().ok()?,
             },
-            since: if since.is_empty() {
-                None
-            } else {
-                Some(Time(since.parse().ok()?))
+            since: parse_optional(since)?.map(Time),
+            search: match search {
+                "" => None,
+                text => Some(Search::parse(text)?),
             },
-            left_to_find: left_to_find.parse().ok()?,
+            older: parse_optional(older)?.map(Offset),
             until: Offset(until.parse().ok()?),
+            buffered: parse_optional(buffered)?,
         };
         Some(Self {
             position,
@@ -112,17 +156,15 @@ impl Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Progress {
-            next,
-            since,
-            left_to_find,
-            until,
-        } = self.progress;
-        let since = since.map(|time| time.0.to_string()).unwrap_or_default();
+        let progress = &self.progress;
+        let since = optional_text(progress.since.map(|time| time.0));
+        let search = optional_text(progress.search.as_ref());
+        let older = optional_text(progress.older.map(|offset| offset.0));
+        let buffered = optional_text(progress.buffered);
         write!(
             f,
-            "{}:{}:{since}:{left_to_find}:{}:{}",
-            self.position, next.part, until.0, self.now.0
+            "{}:{}:{since}:{search}:{older}:{}:{buffered}:{}",
+            self.position, progress.next.part, progress.until.0, self.now.0
         )
     }
 }
@@ -130,7 +172,8 @@ impl fmt::Display for Cursor {
 /// A page of a group's messages.
 #[derive(Debug)]
 pub struct HistoryPage {
-    /// The messages, oldest first, each with its `revision` and the time at which it was published.
+    /// The messages, oldest first, each with its `revision` and the time at which it was published. Joined
+    /// parts of a stream have the last one's revision and the first one's time.
     pub messages: Vec<(Message, Time)>,
     /// The position right before the oldest message that is kept.
     pub first: Position,
@@ -138,6 +181,9 @@ pub struct HistoryPage {
     /// the page was started. A later page may have a later end, except in a listing that began with
     /// `PageStart::Last`, whose end is fixed by its first page.
     pub end: Position,
+    /// In a listing of the last messages, the position for `PageStart::Before` that gives the next older ones.
+    /// `None` if nothing older is kept, and on empty pages that come before the listing's first message.
+    pub before: Option<Position>,
     /// The start of the next page, or `None` if this page is the last.
     pub next: Option<Cursor>,
     /// The size of the records that were read from the log, in bytes.
@@ -176,11 +222,55 @@ pub struct PageReader {
     trimmed_before: Offset,
     scan: Scan,
     scanned_bytes: u64,
-    messages: Vec<(Message, Time)>,
-    /// The size of the payloads and metadata in `messages`, in bytes.
+    runs: Vec<Run>,
+    /// The size of the payloads and metadata in `runs`, in bytes.
     message_bytes: usize,
     /// True once a message did not fit into the page. That message is at `progress.next`.
     is_full: bool,
+}
+
+/// A message of the page, to which further parts of its stream may be joined.
+#[derive(Debug)]
+struct Run {
+    /// The message. Its payload is that of the first part.
+    message: Message,
+    /// The payloads of the later parts.
+    tail: Vec<u8>,
+    time: Time,
+    origin: Origin,
+}
+
+/// Tells streams apart whose messages look alike, such as those that two sessions of one user write under one id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Origin {
+    /// From the history buffer. A stream is known by the offset of its first part.
+    Buffer(Option<Offset>),
+    /// From the log. A stream is known by its owner.
+    Log(Option<StreamOwner>),
+}
+
+impl Run {
+    /// Joins `part`, of the record at `offset`, to the message. Returns false if they can't be joined.
+    fn join(&mut self, part: &Message, offset: Offset, origin: &Origin) -> bool {
+        let bytes = self.message.payload.bytes.len() + self.tail.len() + part.payload.bytes.len();
+        if !part.continues(&self.message) || *origin != self.origin || bytes > JOINED_BYTES_MAX {
+            return false;
+        }
+        self.tail.extend_from_slice(&part.payload.bytes);
+        self.message.revision = Some(offset.0);
+        if let Some(MessageDetail::Stream(stream)) = self.message.detail.as_deref_mut() {
+            stream.parts += 1;
+        }
+        true
+    }
+
+    fn finish(mut self) -> (Message, Time) {
+        if !self.tail.is_empty() {
+            let text = [&self.message.payload.bytes[..], &self.tail[..]].concat();
+            self.message.payload.bytes = text.into();
+        }
+        (self.message, self.time)
+    }
 }
 
 /// A part of the log that is being read.
@@ -191,9 +281,8 @@ struct Scan {
     to: MessageRef,
     /// The offsets of the records within the scan which the fold has ignored.
     skipped: Vec<OffsetRange>,
-    /// In a backward search, the places of the group's unexpired messages that this scan has found, oldest
-    /// first.
-    found: Vec<MessageRef>,
+    /// In a backward search, the group's messages that this scan has found, oldest first.
+    found: Vec<Found>,
 }
 
 impl PageReader {
@@ -203,14 +292,16 @@ impl PageReader {
         start: PageStart,
         messages_max: usize,
         epoch: LogEpoch,
-        now: Time,
+        mut now: Time,
     ) -> Self {
         let offset_of = |position: Position| position.offset_in(epoch).unwrap_or(Offset(u64::MAX));
         let all = Progress {
             next: MessageRef::at(Offset(0)),
             since: Some(Time(0)),
-            left_to_find: 0,
+            search: None,
+            older: None,
             until: Offset(u64::MAX),
+            buffered: None,
         };
         let (required_offset, progress) = match start {
             PageStart::After(position) => (
@@ -228,22 +319,28 @@ impl PageReader {
                     ..all
                 },
             ),
-            PageStart::Last(left_to_find) => (
+            PageStart::Last(count) => (
                 Offset(0),
                 Progress {
                     next: MessageRef::at(all.until),
-                    left_to_find,
+                    search: Some(Search::new(count)),
                     ..all
                 },
             ),
-            PageStart::Continue(Cursor {
-                position, progress, ..
-            }) => (before(offset_of(position)), progress),
-        };
-        let now = if let PageStart::Continue(cursor) = start {
-            now.max(cursor.now)
-        } else {
-            now
+            PageStart::Before(position, count) => (
+                offset_of(position),
+                Progress {
+                    // The search looks at the position's own record, to learn whether it is within a stream.
+                    next: MessageRef::after(offset_of(position)),
+                    search: Some(Search::new(count)),
+                    until: before(offset_of(position)),
+                    ..all
+                },
+            ),
+            PageStart::Continue(cursor) => {
+                now = now.max(cursor.now);
+                (before(offset_of(cursor.position)), cursor.progress)
+            }
         };
         Self {
             group,
@@ -257,7 +354,7 @@ impl PageReader {
             trimmed_before: Offset(0),
             scan: Scan::default(),
             scanned_bytes: 0,
-            messages: Vec::new(),
+            runs: Vec::new(),
             message_bytes: 0,
             is_full: false,
         }
@@ -283,13 +380,23 @@ impl PageReader {
             start.max(self.trimmed_before)
         });
         let log = retained.map(|(log, _)| log);
-        let buffer_start = buffer.as_ref().map(|buffer| {
-            // The buffer is complete from the record after its last pruned message on. It may start earlier,
-            // within the record of that message, if only some of the record's messages were pruned.
-            let oldest = buffer.messages().next().map(|message| message.message_ref);
-            MessageRef::after(buffer.pruned())
-                .min(oldest.unwrap_or(MessageRef::after(buffer.pruned())))
-        });
+        let buffered = |from: MessageRef, to: MessageRef| {
+            let messages = buffer.iter().flat_map(HistoryView::messages);
+            messages.filter(move |message| (from..to).contains(&message.message_ref))
+        };
+        let complete_from = buffer.as_ref().map(start_after_holes);
+        let progress = &mut self.progress;
+        let remaining = || buffered(progress.next, MessageRef::after(progress.until)).count();
+        let is_intact = progress.buffered.is_some_and(|count| count == remaining());
+        progress.buffered = None;
+        let mut buffer_start = complete_from;
+        // Only a listing that has no message yet, or has lost none since its last page, may pass holes.
+        if log.is_none()
+            && (progress.since.is_some() || is_intact)
+            && let Some(oldest) = buffer.iter().flat_map(HistoryView::messages).next()
+        {
+            buffer_start = buffer_start.min(Some(oldest.message_ref));
+        }
         let oldest = log_start
             .map(MessageRef::at)
             .into_iter()
@@ -313,37 +420,37 @@ impl PageReader {
         if self.required_offset > applied {
             return Err(compacted);
         }
-        let end = *self.end.get_or_insert(applied.min(self.progress.until));
-        let buffer_start = buffer_start
-            .unwrap_or(MessageRef::after(end))
-            .min(MessageRef::after(end));
+        let newest = MessageRef::after(applied);
+        let buffer_start = buffer_start.unwrap_or(newest).min(newest);
         let now = self.now;
-        let buffered = || {
-            let messages = buffer.iter().flat_map(HistoryView::messages);
-            messages.filter(move |message| !is_expired(message.expires_at, now))
-        };
 
-        let progress = &mut self.progress;
-        if progress.left_to_find > 0 {
-            progress.until = end;
-            progress.next = progress.next.min(MessageRef::after(end));
-            let top = progress.next;
-            let older = buffered().rev().filter(|message| message.message_ref < top);
-            for message in older.take(progress.left_to_find as usize) {
-                progress.next = message.message_ref;
-                progress.left_to_find -= 1;
+        if progress.search.is_some() {
+            progress.until = progress.until.min(applied);
+            progress.next = progress.next.min(newest);
+            if progress.next > buffer_start {
+                let found = buffered(buffer_start, progress.next).rev().map(|kept| {
+                    Found::new(
+                        kept.message_ref,
+                        &kept.message,
+                        is_expired(kept.expires_at, now),
+                    )
+                });
+                progress.search_in(found, buffer_start);
             }
         }
-        if progress.left_to_find > 0 {
-            let to = progress.next.min(buffer_start);
-            progress.next = to;
+        let end = self.end.unwrap_or(applied).min(progress.until);
+        self.end = Some(end);
+        if let Some(search) = &progress.search {
+            let to = progress.next;
+            let is_done = search.is_satisfied() && to.part == 0;
             if let Some(log) = log
                 && to > oldest
+                && !is_done
             {
                 let from = MessageRef::at(log.offset_before(last_offset(to))).max(oldest);
                 return Ok(self.start_scan(log, from, to));
             }
-            progress.left_to_find = 0;
+            progress.end_search(to > oldest);
         }
 
         if let Some(since) = progress.since {
@@ -358,13 +465,15 @@ impl PageReader {
                 .max(MessageRef::at(skip_to.unwrap_or_default()));
         }
         let next = progress.next;
-        if next < oldest && self.messages.is_empty() {
+        if next < oldest && self.runs.is_empty() {
             return Err(compacted);
         }
         // If `next` is no longer kept, return the messages so far. The next page then fails with `Compacted`.
         if next < oldest || next >= MessageRef::after(end) || self.is_full {
             return Ok(None);
         }
+        let after_end = MessageRef::after(end);
+        let buffer_start = buffer_start.min(after_end);
         if let Some(log) = log
             && next < buffer_start
         {
@@ -374,18 +483,21 @@ impl PageReader {
                 .min(buffer_start);
             return Ok(self.start_scan(log, next, to));
         }
-        for message in buffered()
-            .filter(|message| (next..MessageRef::after(end)).contains(&message.message_ref))
-        {
-            if !self.push(
-                message.message_ref,
-                message.message.clone(),
-                message.published_at,
-            ) {
-                return Ok(None);
+        for kept in buffered(next, after_end) {
+            let origin = Origin::Buffer(kept.stream);
+            if !is_expired(kept.expires_at, now)
+                && !self.push(kept.message_ref, &kept.message, kept.published_at, &origin)
+            {
+                break;
             }
         }
-        self.progress.next = MessageRef::after(end);
+        let progress = &mut self.progress;
+        if !self.is_full {
+            progress.next = after_end;
+        } else if log.is_none() && (progress.until == end || Some(progress.next) < complete_from) {
+            progress.until = end;
+            progress.buffered = Some(buffered(progress.next, after_end).count());
+        }
         Ok(None)
     }
 
@@ -410,7 +522,8 @@ impl PageReader {
     /// Processes the next record of the current scan. Returns true if the scan needs another record. That
     /// record is already in the log, so the caller need not wait for an append.
     pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
-        self.scanned_bytes += record.encoded_bytes() as u64;
+        let bytes = record.encoded_bytes() as u64;
+        self.scanned_bytes += bytes;
         let Scan {
             from,
             to,
@@ -421,38 +534,53 @@ impl PageReader {
         if let Some(record) = OffsetRange::effect_of(range, offset, record)
             && let Some(source) = MessageSource::published_by(&record.body)
         {
+            let origin = if let MessageSource::Streamed(streamed) = source {
+                Origin::Log(Some(streamed.stream.owner()))
+            } else {
+                Origin::Log(None)
+            };
             for (part, group) in source.group_parts() {
                 let message_ref = MessageRef { offset, part };
                 if *group != self.group || !(from..to).contains(&message_ref) {
                     continue;
                 }
-                let message = source.message(part, record.time);
-                let Some((message, _)) =
-                    message.filter(|(_, expiry)| !is_expired(*expiry, self.now))
-                else {
+                let Some((message, expires_at)) = source.message(part, record.time) else {
                     continue;
                 };
-                if self.progress.left_to_find > 0 {
-                    self.scan.found.push(message_ref);
-                } else if !self.push(message_ref, message, record.time) {
+                let is_expired = is_expired(expires_at, self.now);
+                if self.progress.search.is_some() {
+                    let found = Found::new(message_ref, &message, is_expired);
+                    self.scan.found.push(found);
+                } else if !is_expired && !self.push(message_ref, &message, record.time, &origin) {
                     return false;
                 }
             }
         }
-        let Progress {
-            next, left_to_find, ..
-        } = &mut self.progress;
-        if *left_to_find == 0 {
-            *next = MessageRef::after(offset).min(to);
-        } else if MessageRef::after(offset) >= to {
-            let found = &self.scan.found;
-            *next = found
-                .len()
-                .checked_sub(*left_to_find as usize)
-                .map_or(from, |index| found[index]);
-            *left_to_find = left_to_find.saturating_sub(found.len() as u32);
+        if let Some(search) = &mut self.progress.search {
+            search.add_scanned(bytes);
+            if MessageRef::after(offset) >= to {
+                self.search_in_scan();
+            }
+        } else {
+            self.progress.next = MessageRef::after(offset).min(to);
         }
         MessageRef::after(offset) < to
+    }
+
+    /// Continues the search with the messages of a scan that is complete.
+    fn search_in_scan(&mut self) {
+        let Scan { from, found, .. } = &self.scan;
+        self.progress.search_in(found.iter().rev().copied(), *from);
+        // A listing must not begin at a later part of a stream, because the next older listing would assume that
+        // its caller has the earlier parts.
+        let is_within_stream = found
+            .first()
+            .is_some_and(|oldest| oldest.place.offset == from.offset && oldest.is_continuation());
+        if let Some(search) = &mut self.progress.search
+            && !is_within_stream
+        {
+            search.give_up_if_exhausted();
+        }
     }
 
     /// Ends the current scan because the store has trimmed the records before `first`. That happens if the
@@ -465,25 +593,33 @@ impl PageReader {
 
     /// Offers the page a message that was published at `time`:
     ///
+    /// * If it can be joined to the page's last message, does that and returns true.
     /// * If the page is full, returns false. The next page starts with this message.
     /// * If the message is older than `Progress::since`, skips it and returns true.
     /// * Otherwise adds it and returns true.
-    fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
-        self.progress.next = message_ref;
-        self.is_full =
-            self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
+    fn push(&mut self, place: MessageRef, message: &Message, time: Time, origin: &Origin) -> bool {
+        self.progress.next = place;
+        if let Some(run) = self.runs.last_mut()
+            && run.join(message, place.offset, origin)
+        {
+            self.message_bytes += message.payload.bytes.len();
+            return true;
+        }
+        self.is_full = self.runs.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
         if !self.is_full && self.progress.since.is_none_or(|since| time >= since) {
             // Stop filtering by time after the first message. Gateways' clocks differ, so a later message may
             // have a time before `since`, and must still be listed.
             self.progress.since = None;
             self.message_bytes += message.payload.bytes.len() + message.metadata.bytes();
-            self.messages.push((
-                Message {
-                    revision: Some(message_ref.offset.0),
-                    ..message
+            self.runs.push(Run {
+                message: Message {
+                    revision: Some(place.offset.0),
+                    ..message.clone()
                 },
+                tail: Vec::new(),
                 time,
-            ));
+                origin: origin.clone(),
+            });
         }
         !self.is_full
     }
@@ -494,12 +630,13 @@ impl PageReader {
             epoch,
             now,
             progress,
-            messages,
+            runs,
             scanned_bytes,
             ..
         } = self;
         let end = self.end.unwrap_or_default();
-        let has_more = progress.left_to_find > 0 || progress.next < MessageRef::after(end);
+        let before = progress.older.map(|offset| Position::new(epoch, offset));
+        let has_more = progress.search.is_some() || progress.next < MessageRef::after(end);
         let next = has_more.then(|| Cursor {
             position: Position::new(epoch, progress.next.offset),
             progress,
@@ -508,13 +645,35 @@ impl PageReader {
         let first = Position::new(epoch, self.first);
         let end = Position::new(epoch, end);
         HistoryPage {
-            messages,
+            messages: runs.into_iter().map(Run::finish).collect(),
             first,
             end,
+            before,
             next,
             scanned_bytes,
         }
     }
+}
+
+/// Returns the place from which a buffer has all of its group's messages. That is the record after its last pruned
+/// message, or a place within that message's record if only some of the record's messages were pruned.
+fn start_after_holes(buffer: &HistoryView<'_>) -> MessageRef {
+    let after = MessageRef::after(buffer.pruned());
+    let mut places = buffer.messages().map(|message| message.message_ref);
+    let oldest = places.find(|place| place.offset >= buffer.pruned());
+    after.min(oldest.unwrap_or(after))
+}
+
+/// Parses a number, or the empty text that stands for none. Returns `None` for any other text.
+fn parse_optional<T: FromStr>(text: &str) -> Option<Option<T>> {
+    if text.is_empty() {
+        return Some(None);
+    }
+    text.parse().ok().map(Some)
+}
+
+fn optional_text(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 fn before(offset: Offset) -> Offset {

@@ -1,18 +1,22 @@
-//! Streams: series of numbered parts that a session publishes to a group, each with exactly one end.
+//! Streams: series of numbered parts that a session or the application publishes to a group, each with exactly
+//! one end.
 //!
 //! ```text
-//! start, part, end --> session::streams --> `Streamed` record --> OpenStreams --> the group's members
-//!                      validates                                  checks the number
+//! a client's frame --> session::streams --+--> `Streamed` record --> OpenStreams --> the group's members
+//! a REST request   --> append ------------'                          checks the number
 //! ```
 //! A gateway also ends streams by itself. The gateway that is responsible for a session (R5) ends a stream if
 //! it is idle, or if one of its records could not be stored or was fenced: ignored because its producer
-//! epoch is no longer current. The leader ends the streams of a session that has ended.
+//! epoch is no longer current. The leader ends the streams of a session that has ended, the application's idle
+//! streams, and those that are closing: see `state`.
 //!
 //! The official JavaScript client continues its streams after a resume only once it gets a second `Connected`
 //! message. So that message is sent after a resume if the session has an open stream or an unconfirmed end:
 //! the end of a stream that its client may not have learned of. An end is reported in a `StreamClosed`
 //! message, and is confirmed by the pong to a later ping.
 
+pub mod append;
+pub mod ends;
 mod state;
 
 pub use state::OpenStreams;
@@ -21,15 +25,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::hooks::Feature;
+use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle,
-    SessionKey, Timer, ValidatedRecord, Verdict,
+    AppendId, ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose,
+    SessionHandle, SessionKey, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Body, EndedStream, MessageRecord, Offset, OpenStream, OpenStreamsById, SessionIdentity,
-    StreamChange, Streamed, Time,
+    Body, EndedStream, FailureCertainty, MessageRecord, Offset, OpenStream, OpenStreamsById,
+    SessionIdentity, StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -40,6 +44,8 @@ pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
 /// The delay before a stream that is past its idle deadline is checked again, in milliseconds. Such a stream
 /// stays open while its session has pending requests that arrived before the deadline.
 const IDLE_RECHECK_MS: u64 = 100;
+/// The interval at which the leader looks for idle streams of the application, in milliseconds.
+const IDLE_SWEEP_MS: u64 = 500;
 
 /// Applies a `Streamed` record that has at most one part, and so needs no batches.
 pub fn apply(ctx: &mut ApplyContext) {
@@ -87,6 +93,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
                 id: stream.id.clone(),
                 error: error.clone(),
                 time,
+                delivery: stream.delivery(),
             };
             session.streams.get_or_insert_default().apply_end(ended);
         }
@@ -97,9 +104,12 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
 /// A hub's state for the streams that it ends by itself.
 #[derive(Debug, Default)]
 pub struct StreamEnds {
-    /// The streams whose session has ended, and for which this gateway is appending an end. Each is
-    /// identified by the offset of its start.
-    cancelling: BTreeSet<Offset>,
+    /// The streams for which this gateway is appending an end as the leader, by the offsets of their starts.
+    ending: BTreeSet<Offset>,
+    /// True while the timer for the application's idle streams is set.
+    has_sweep_timer: bool,
+    /// The last time at which the application may have been unable to write. No idle timeout counts from earlier.
+    available_since: Time,
     /// Set while the gateway is isolated. No stream times out as idle then, because its client may be unable
     /// to send.
     is_isolated: bool,
@@ -108,6 +118,29 @@ pub struct StreamEnds {
 impl Feature for StreamEnds {
     fn new(_: &Arc<MemoryBudget>) -> Self {
         Self::default()
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.has_sweep_timer
+    }
+
+    /// Ends the streams that are closing, and watches the application's streams, on the leader.
+    #[inline]
+    fn after_batch(&mut self, ctx: &mut LiveContext, _: Batch) {
+        if ctx.state.streams.len() == 0 || !ctx.role.leads(ctx.state) {
+            return;
+        }
+        for open in ctx.state.streams.closing() {
+            if let Some(error) = open.closing_error() {
+                self.end_as_leader(ctx, open, error);
+            }
+        }
+        self.set_sweep_timer(ctx);
+    }
+
+    /// The failed append may have been a part or a keepalive.
+    fn on_append_failed(&mut self, ctx: &mut LiveContext, _: AppendId, _: FailureCertainty) {
+        self.available_since = ctx.now;
     }
 
     fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
@@ -128,6 +161,9 @@ impl Feature for StreamEnds {
     /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
     /// responsible for the session. Then calls `run_due_work`.
     fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        if timer == FeatureTimer::IdleStreams {
+            return self.end_idle_streams(ctx);
+        }
         let FeatureTimer::Streams(key) = timer else {
             return;
         };
@@ -150,7 +186,7 @@ impl Feature for StreamEnds {
                 .streams
                 .get_or_insert_default()
                 .progress(&open.stream.id);
-            let deadline = progress.active_at.map(|since| idle_deadline(open, since));
+            let deadline = progress.active_at.map(|since| open.idle_deadline(since));
             // Don't end the stream while a request that arrived by the deadline is pending. It may be a part
             // that is waiting for the log or for a rate limit.
             if deadline
@@ -158,8 +194,7 @@ impl Feature for StreamEnds {
                 && !progress.is_ending
             {
                 progress.is_ending = true;
-                let message = "The stream had no part or keepalive within its idle timeout.";
-                propose_end(ctx, open, StreamError::new(ErrorName::IdleTimeout, message));
+                propose_end(ctx, open, idle_error());
             }
         }
         run_due_work(ctx, key);
@@ -183,6 +218,7 @@ impl Feature for StreamEnds {
     fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         let was_isolated = std::mem::replace(&mut self.is_isolated, is_isolated);
         if was_isolated && !is_isolated {
+            self.available_since = ctx.now;
             for session in ctx.state.streams.sessions() {
                 let Some(key) = ctx.sessions.key_of(session) else {
                     continue;
@@ -205,7 +241,8 @@ impl StreamEnds {
     /// Reacts to a `Streamed` record that was applied or ignored:
     ///
     /// * If the publisher's session no longer exists, the leader ends that session's open streams.
-    /// * If this gateway appended the record and it was fenced, fails the stream.
+    /// * If this gateway appended the record and it was fenced, or is a start whose lease has ended, fails
+    ///   the stream.
     /// * If the record is an end that this gateway decided on, and was ignored although the stream is still
     ///   open, checks again whether the stream must end.
     /// * If a start took effect, sends the publisher a `StreamAck`.
@@ -229,11 +266,21 @@ impl StreamEnds {
             StreamChange::End { .. } | StreamChange::Start | StreamChange::Parts(_) => None,
         };
         if let Some(start_offset) = own_end {
-            self.cancelling.remove(&start_offset);
+            self.ending.remove(&start_offset);
         }
-        let Some(key) = validated.session else {
-            return self.cancel_without_session(ctx, &stream.connection_id);
+        let Some(connection_id) = &stream.connection_id else {
+            return;
         };
+        let Some(key) = validated.session else {
+            return self.cancel_without_session(ctx, connection_id);
+        };
+        if is_own
+            && let Verdict::Ignored(IgnoreReason::Rejected(Rejection::Subscription(error))) =
+                validated.verdict
+        {
+            let error = StreamError::new(ErrorName::Stale, error.to_string());
+            return fail(ctx, key, streamed, error);
+        }
         if is_own
             && validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Fenced))
         {
@@ -246,7 +293,7 @@ impl StreamEnds {
         if !validated.takes_effect() {
             // An end that this gateway proposed is ignored if further parts reached the log before it. The
             // stream is then still open, and may have to be ended again.
-            let open = ctx.state.streams.of(&stream.connection_id).get(&stream.id);
+            let open = ctx.state.streams.get(stream);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key]
                     .streams
@@ -302,32 +349,60 @@ impl StreamEnds {
         self.cancel_without_session(ctx, &session.identity.connection_id);
     }
 
-    /// Proposes an end with the error `Cancelled` for each open stream of a session that no longer exists,
-    /// unless one is in flight. Does nothing unless this gateway is the leader.
+    /// Ends each open stream of a session that no longer exists, as `Stale` if it has a lease and otherwise as
+    /// `Cancelled`. Does nothing unless this gateway is the leader.
     fn cancel_without_session(&mut self, ctx: &mut LiveContext, session: &ConnectionId) {
         let open = ctx.state.streams.of(session);
         if open.is_empty() || !ctx.role.leads(ctx.state) || ctx.sessions.key_of(session).is_some() {
             return;
         }
         for open in open.values() {
-            if !self.cancelling.insert(open.start_offset) {
-                continue;
-            }
-            propose_end(
-                ctx,
-                open,
-                StreamError::new(
-                    ErrorName::Cancelled,
-                    "The publisher's connection has ended.",
-                ),
-            );
+            let name = match open.stream.options.lease {
+                Some(_) => ErrorName::Stale,
+                None => ErrorName::Cancelled,
+            };
+            let error = StreamError::new(name, "The publisher's connection has ended.");
+            self.end_as_leader(ctx, open, error);
         }
+    }
+
+    /// Proposes a stream's end, unless one is in flight.
+    fn end_as_leader(&mut self, ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
+        if self.ending.insert(open.start_offset) {
+            propose_end(ctx, open, error);
+        }
+    }
+
+    fn set_sweep_timer(&mut self, ctx: &mut LiveContext) {
+        if !self.has_sweep_timer && ctx.state.streams.of_application().next().is_some() {
+            self.has_sweep_timer = true;
+            let timer = Timer::Feature(FeatureTimer::IdleStreams);
+            ctx.timers.set(ctx.now.plus_ms(IDLE_SWEEP_MS), timer);
+        }
+    }
+
+    /// Ends the application's streams whose idle timeout has passed, on the leader.
+    fn end_idle_streams(&mut self, ctx: &mut LiveContext) {
+        self.has_sweep_timer = false;
+        if !ctx.role.leads(ctx.state) {
+            return;
+        }
+        if self.is_isolated {
+            self.available_since = ctx.now;
+        }
+        for open in ctx.state.streams.of_application() {
+            if open.idle_deadline(open.active_at.max(self.available_since)) <= ctx.now {
+                self.end_as_leader(ctx, open, idle_error());
+            }
+        }
+        self.set_sweep_timer(ctx);
     }
 
     /// Handles a change in the hub's live boots. If this gateway is the leader, it ends all open streams
     /// whose session has ended. The previous leader, or this gateway before a restart, may not have got to
     /// them.
     fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
+        self.available_since = ctx.now;
         for session in ctx.state.streams.sessions() {
             self.cancel_without_session(ctx, session);
         }
@@ -364,7 +439,7 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
             progress.is_ending = true;
             propose_end(ctx, open, error);
         } else {
-            let due = idle_deadline(open, since);
+            let due = open.idle_deadline(since);
             let due = if due > ctx.now {
                 due
             } else {
@@ -473,7 +548,7 @@ pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Fails a stream because one of its records could not be stored or was fenced. If that record was the start,
+/// Fails a stream because one of its records could not be stored or was rejected. If that record was the start,
 /// the stream never opened. Otherwise the stream accepts no more requests, and is ended with `error`. The
 /// publisher is sent `StreamClosed` at once, because the log may be unable to store that end for a while.
 fn fail(
@@ -491,11 +566,7 @@ fn fail(
     if *change == StreamChange::Start {
         streams.remove_progress(&stream.id);
         reply(ctx, key, closed);
-    } else if ctx
-        .state
-        .streams
-        .of(&stream.connection_id)
-        .contains_key(&stream.id)
+    } else if ctx.state.streams.get(stream).is_some()
         && let progress = streams.progress(&stream.id)
         && progress.failure.is_none()
     {
@@ -540,14 +611,16 @@ fn reply(ctx: &mut LiveContext, key: SessionKey, response: Downstream) {
     }
 }
 
-fn idle_deadline(open: &OpenStream, active_at: Time) -> Time {
-    active_at.plus_ms(open.stream.options.idle_timeout_ms.into())
+fn idle_error() -> StreamError {
+    let message = "The stream had no part or keepalive within its idle timeout.";
+    StreamError::new(ErrorName::IdleTimeout, message)
 }
 
 /// Proposes an end that the client did not ask for. It carries no producer epoch, so it is never fenced.
+/// If the stream is closing, that cause replaces `error`.
 fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
     let change = StreamChange::End {
-        error: Some(error),
+        error: open.closing_error().or(Some(error)),
         start_offset: Some(open.start_offset),
     };
     let streamed = Streamed {

@@ -28,8 +28,9 @@ use super::parked::Parked;
 use super::workers::Workers;
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
-    Item, Lease, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget, QueuedMessage,
-    ReasonRef, Settlement, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings, Time,
+    Item, Lease, MessageKey, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget,
+    QueuedMessage, ReasonRef, Settlement, SubscriptionCheckpoint, SubscriptionCounts,
+    SubscriptionSettings, Time,
 };
 use crate::session::{GroupPattern, MemoryBudget};
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName};
@@ -102,6 +103,8 @@ pub struct Subscription {
     pub(super) delayed: Parked,
     pub(super) dead: Parked,
     pub(super) workers: Workers,
+    /// The messages whose leases the current record has ended, until `Subscriptions` takes them.
+    pub(super) ended_leases: Vec<MessageKey>,
 }
 
 /// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` leases, so
@@ -155,6 +158,7 @@ impl Subscription {
             delayed: Parked::restore(stored.delayed),
             dead: Parked::restore(stored.dead),
             workers,
+            ended_leases: Vec::new(),
         }
     }
 
@@ -437,6 +441,9 @@ impl Subscription {
         let Some(mut lease) = self.end_lease(settlement.delivery) else {
             return;
         };
+        if settlement.outcome != Outcome::Renew {
+            self.ended_leases.push(settlement.delivery.key);
+        }
         if let Some(text) = &settlement.reason
             && settlement.outcome != Outcome::Complete
         {
@@ -607,7 +614,8 @@ impl Subscription {
 
     fn end_leases(&mut self, is_ended: impl Fn(&Lease) -> bool) -> Vec<Lease> {
         let mut ended = Vec::new();
-        for (_, lease) in self.leases.extract_if(.., |_, lease| is_ended(lease)) {
+        for (delivery, lease) in self.leases.extract_if(.., |_, lease| is_ended(lease)) {
+            self.ended_leases.push(delivery.key);
             self.workers.remove_lease(&lease);
             ended.push(lease);
         }

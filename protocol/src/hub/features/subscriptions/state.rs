@@ -11,13 +11,13 @@ use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
-    Body, BootId, ClusterRecord, Extent, HubCheckpoint, MessageRecord, MessageRef, NewPage, Offset,
-    Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange, SubscriptionError,
-    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, SubscriptionsCheckpoint, Time,
-    Transaction, Worker, WorkerChange,
+    Body, BootId, ClusterRecord, DeliveryId, Extent, HubCheckpoint, MessageKey, MessageRecord,
+    MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange,
+    SubscriptionError, SubscriptionRecord, SubscriptionSettings, SubscriptionStart,
+    SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
-use crate::wire::{ConnectionId, GroupName, SubscriptionName};
+use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
 
 /// The maximum number of subscriptions in a hub. All gateways must ignore the same records, so changing this
 /// number needs a new record version.
@@ -61,6 +61,8 @@ pub struct RecordEffects {
     pub lessees: Vec<Lessee>,
     /// The workers that the record has removed for good, and that must be told.
     pub dismissed: Vec<Dismissal>,
+    /// The messages whose leases the record has ended, in any way.
+    pub ended_leases: Vec<(SubscriptionName, MessageKey)>,
     /// For a purge or a replay, the number of its messages.
     pub message_count: Option<u64>,
 }
@@ -79,6 +81,7 @@ impl RecordEffects {
         self.received.clear();
         self.lessees.clear();
         self.dismissed.clear();
+        self.ended_leases.clear();
         self.message_count = None;
     }
 
@@ -221,6 +224,34 @@ impl HubState {
     #[inline]
     pub fn subscriptions(&self) -> Option<&Subscriptions> {
         (self.subscriptions.len() > 0).then_some(&self.subscriptions)
+    }
+
+    /// Returns true if a lease is current.
+    pub fn has_lease(&self, (name, delivery): &(SubscriptionName, DeliveryId)) -> bool {
+        let subscription = self.subscriptions.get(name);
+        subscription.is_some_and(|found| found.leases.contains_key(delivery))
+    }
+
+    /// Settles a lease, if it is current, for the record at `offset` that is being applied.
+    pub(in crate::hub::features) fn settle_lease(
+        &mut self,
+        (subscription, delivery): (SubscriptionName, DeliveryId),
+        outcome: Outcome,
+        offset: Offset,
+    ) {
+        let settlement = Settlement {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds: None,
+            reason: None,
+        };
+        let time = self.time();
+        let sealed_at = self.subscriptions.sealed_at;
+        self.subscriptions
+            .update(&settlement.subscription, |found| {
+                found.settle(&settlement, MessageRef::at(offset), time, sealed_at)
+            });
     }
 }
 
@@ -478,6 +509,10 @@ impl Subscriptions {
         self.backlog_bytes -= subscription.backlog.bytes();
         self.freed_pages += subscription.backlog.page_count() as u64;
         self.last_record.changed.push(id);
+        for delivery in subscription.leases.keys() {
+            let ended = (name.clone(), delivery.key);
+            self.last_record.ended_leases.push(ended);
+        }
         let workers = subscription.workers.remove_where(|_| true);
         let cause = Rejection::Subscription(SubscriptionError::NotFound);
         self.last_record.dismiss(name, workers, cause);
@@ -507,6 +542,10 @@ impl Subscriptions {
         self.backlog_bytes += subscription.backlog.bytes();
         self.freed_pages += subscription.backlog.take_freed_pages();
         self.last_record.changed.push(id);
+        let name = subscription.name().clone();
+        for key in subscription.ended_leases.drain(..) {
+            self.last_record.ended_leases.push((name.clone(), key));
+        }
         Some(result)
     }
 

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::hub::checkpoint::inventory::Inventory;
+use crate::hub::tests::streams::appends::parts;
 use crate::hub::{
     CheckpointConfig, CheckpointLoader, CheckpointStep, Checkpointer, Hub, Input, RestoredHub,
 };
@@ -369,4 +370,55 @@ fn a_missing_page_fails_the_restore() {
         stored.restore(BootId(9)),
         Err(CheckpointError::Invalid(_))
     ));
+}
+
+#[test]
+fn a_crash_after_any_write_restores_the_joined_messages_in_outboxes() {
+    for write_bytes in [1, 400, 1 << 20] {
+        let mut stored = Stored::new(keep(1));
+        let config = CheckpointConfig {
+            write_bytes,
+            ..config()
+        };
+        stored.checkpointer = Checkpointer::new(config, None, Inventory::default());
+        stored.world.append(&parts(1, "a b")).unwrap();
+        stored.finish_rounds(2);
+        let names = ["alice", "bob", "carol", "dave"];
+        for (name, from) in names.into_iter().zip([3, 3, 4, 4]) {
+            stored.world.append(&parts(from, "c")).unwrap();
+            let client = stored.world.open(name);
+            stored.world.round_trip(&client, rewind(1, "g", 1));
+        }
+        stored.world.say("g", "new");
+        assert_eq!(stored.world.kept("g"), "new");
+        stored.finish_rounds(3);
+        stored.crash();
+        assert_eq!(stored.world.outbox_of("alice"), ["abc", "c", "new"]);
+        assert_eq!(stored.world.outbox_of("dave"), ["abcc", "new"]);
+    }
+}
+
+#[test]
+fn a_chunk_is_not_stored_before_the_copy_of_its_joined_message() {
+    let mut stored = Stored::new(keep(1));
+    stored.world.append(&parts(1, "a b")).unwrap();
+    let alice = stored.world.open("alice");
+    stored.finish_rounds(2);
+    stored.world.round_trip(&alice, rewind(1, "g", 1));
+    for is_stored in [false, true, false] {
+        stored.write_with(is_stored, false);
+        stored.check_crash();
+    }
+    stored.finish_rounds(1);
+    let has_copy = |stored: &Stored| {
+        let mut keys = stored.parts.keys();
+        keys.any(|key| matches!(key, CheckpointKey::Message(_)))
+    };
+    assert!(has_copy(&stored));
+    stored
+        .world
+        .send(&alice, [acknowledge(1), leave(None, "x")]);
+    stored.world.commit_all();
+    stored.finish_rounds(1);
+    assert!(!has_copy(&stored));
 }

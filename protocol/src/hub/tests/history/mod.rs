@@ -4,6 +4,7 @@ mod buffers;
 mod checkpoints;
 mod gateways;
 mod rewind;
+mod streams;
 
 use super::harness::*;
 use crate::hub::{Action, CommandOutcome, NewSession, OpenError, OpenId, OpenRequest};
@@ -53,6 +54,7 @@ fn rewind(ack_id: u64, name: &str, rewind: impl ToString) -> Upstream {
         group: group(name),
         ack_id: Some(ack_id),
         rewind: Some(rewind.to_string().into()),
+        metadata: Default::default(),
     }
 }
 

@@ -28,6 +28,7 @@ fn positioned(
     let rewind = rewound.map(|rewound| RewindOutcome {
         rewound,
         is_complete: true,
+        after: None,
     });
     Ok(CommandOutcome::Positioned {
         position: at(offset),
@@ -294,6 +295,17 @@ fn pipelined_joins_share_the_outbox() {
 }
 
 #[test]
+fn a_session_that_starts_in_a_group_with_history_learns_its_position() {
+    let mut world = hub(keep(10));
+    world.say("g", "a b");
+    let by_token = world.open_with(NewSession {
+        groups: vec![group("g")],
+        ..new_session("token")
+    });
+    assert_eq!(world.read_frames(&by_token), ["connected @4 +0"]);
+}
+
+#[test]
 fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
     let mut world = hub(keep_and_rewind(10, "1"));
     world.say("g", "a b");
@@ -321,20 +333,88 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
 }
 
 #[test]
-fn a_member_gets_nothing_again() {
-    let mut world = hub(keep(10));
+fn a_member_gets_only_a_rewind_that_its_own_new_request_asks_for() {
+    let mut world = hub(keep_and_rewind(10, "5"));
     world.say("g", "a");
-    let alice = world.open_in("alice", &["g"]);
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", 5)), ["ack 1 @4 +0"]);
-    world.send(
-        &alice,
-        [leave(2, "g"), rewind(3, "g", 5), rewind(4, "g", 5)],
-    );
-    world.commit_all();
+    let alice = world.open("alice");
     assert_eq!(
-        world.read_frames(&alice),
-        ["ack 2", "ack 3 @6 +1", "1 a@2", "ack 4 @7 +0"]
+        world.round_trip(&alice, join(1, "g")),
+        ["ack 1 @4 +1", "1 a@2"]
     );
+    assert_eq!(world.round_trip(&alice, join(2, "g")), ["ack 2 @5 +0"]);
+    let added = world.execute(add("alice", "g", Some(Rewind::Last(5))));
+    assert_eq!(added, positioned(6, Some(0), false));
+    assert_eq!(
+        world.round_trip(&alice, rewind(3, "g", 5)),
+        ["ack 3 @7 +1 after 1", "2 a@2"]
+    );
+    assert_eq!(
+        world.outbox_of("alice"),
+        ["a", "a"],
+        "nothing leaves the outbox"
+    );
+    world.restart_from_checkpoint();
+    let alice = world.resume(&alice);
+    assert_eq!(
+        world.round_trip(&alice, rewind(3, "g", 5)),
+        ["1 a@2", "2 a@2", "ack 3 Duplicate @7 +1 after 1"]
+    );
+    assert_eq!(audit_of(&world.hub).imbalance, 0);
+}
+
+#[test]
+fn a_members_rewind_has_the_checks_of_any_other() {
+    let mut world = with_outbox(6, 1_000, keep(3));
+    let alice = world.open_in("alice", &["g"]);
+    world.say("g", "a b c d");
+    world.read_frames(&alice);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(2))),
+        ["ack 1 Compacted @3"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", 2)),
+        ["ack 1 BadRequest"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", 1)),
+        ["ack 1 @7 +1 after 4", "5 d@6"]
+    );
+}
+
+#[test]
+fn a_rewind_of_a_group_that_had_no_messages_is_complete() {
+    let mut world = hub(Rules {
+        history_bytes_max: 301,
+        ..keep(10)
+    });
+    world.say("g", "a b");
+    world.say("other", "x");
+    world.configure(Rules {
+        history_bytes_max: 301,
+        ..rules([rule("g**", 10, 30), rule("late", 10, 30)])
+    });
+    for start in ["5".to_owned(), "1h".to_owned(), at(0).to_string()] {
+        assert_eq!(world.rewind_outcome("g-new", &start), "0", "{start}");
+    }
+    assert_eq!(world.rewind_outcome("g", 5), "1 incomplete");
+}
+
+#[test]
+fn a_position_may_lie_within_a_transaction() {
+    let mut world = hub(keep(2));
+    let alice = world.open("alice");
+    let messages = [("g", "a"), ("g", "b"), ("other", "x"), ("g", "c")];
+    world.round_trip(&alice, transaction(1, &messages, None));
+    let after = |part| Rewind::AfterMessage(at(3), part);
+    assert_eq!(world.try_rewind("g", after(0))[1..], ["1 b@3", "2 c@3"]);
+    assert_eq!(world.try_rewind("g", after(1))[1..], ["1 c@3"]);
+    assert_eq!(world.rewind_outcome("g", after(3)), "0");
+    world.say("g", "d");
+    assert_eq!(world.try_rewind("g", after(0)), ["ack 1 Compacted @3"]);
+    assert_eq!(world.rewind_outcome("g", after(1)), "2");
+    let future = Rewind::AfterMessage(at(1_000), 0);
+    assert_eq!(world.try_rewind("g", future), ["ack 1 Compacted @3"]);
 }
 
 #[test]

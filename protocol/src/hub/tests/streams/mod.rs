@@ -1,5 +1,7 @@
 //! Streams on one gateway: every member gets each part once and in order, and then one terminal message.
 
+pub(super) mod appends;
+mod cancels;
 mod cluster;
 mod resumes;
 
@@ -18,7 +20,7 @@ use crate::wire::{
 
 const IDLE_MS: u64 = STREAM_IDLE_MS_DEFAULT as u64;
 
-fn request(id: &str, action: StreamAction) -> Upstream {
+pub(super) fn request(id: &str, action: StreamAction) -> Upstream {
     Upstream::Stream {
         stream_id: StreamId::new(id),
         action,
@@ -31,7 +33,11 @@ pub(super) fn start(id: &str) -> Upstream {
     start_with(id, None, |_| {})
 }
 
-fn start_with(id: &str, ack_id: Option<u64>, change: impl FnOnce(&mut StreamOptions)) -> Upstream {
+pub(super) fn start_with(
+    id: &str,
+    ack_id: Option<u64>,
+    change: impl FnOnce(&mut StreamOptions),
+) -> Upstream {
     let mut options = Box::new(StreamOptions::new(group("g")));
     change(&mut options);
     Upstream::Stream {
@@ -55,7 +61,7 @@ pub(super) fn end(id: &str) -> Upstream {
     request(id, StreamAction::End(None))
 }
 
-fn abort(id: &str, message: &str) -> Upstream {
+pub(super) fn abort(id: &str, message: &str) -> Upstream {
     request(
         id,
         StreamAction::End(Some(Box::new(StreamError::new(
@@ -85,7 +91,7 @@ fn streaming() -> (World, Client, Client) {
 }
 
 /// Sends requests in one read, commits all appends and returns the client's unread frames.
-fn exchange(
+pub(super) fn exchange(
     world: &mut World,
     client: &Client,
     requests: impl IntoIterator<Item = Upstream>,

@@ -1,5 +1,6 @@
 //! Durable subscriptions. This file has the helpers, and the tests of settings and limits.
 
+mod answers;
 mod backlog;
 mod dead_letters;
 mod failing_jobs;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    DeliveryId, EndedStream, Extent, ExtentId, MessageKey, OpenStream, PageId, PartSet,
-    PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RequestDigest, Rules, Stream,
-    SubscriptionSettings, TokenExpiry,
+    DeliveryId, EndedStream, Extent, ExtentId, MemberState, MessageKey, OpenStream, PageId,
+    PartSet, PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RememberedStream,
+    RequestDigest, Rules, Stream, SubscriptionSettings, TokenExpiry,
 };
 use crate::wire::{
     Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
@@ -49,6 +49,7 @@ fn the_encoding_of_messages_is_stable() {
         number: 3,
         is_end: true,
         error: Some(stream_error()),
+        parts: 2,
     });
     let delivery = MessageDetail::Delivery(Delivery {
         id: "d".to_owned(),
@@ -99,6 +100,7 @@ fn the_encoding_of_history_pages_is_stable() {
         time: Time(10),
         previous: mark(5),
         holder: 11,
+        stream: Some(Offset(4)),
     };
     let page = vec![
         Some(HistoryItem::Message(Arc::new(message))),
@@ -122,10 +124,11 @@ pub(super) fn hub() -> HubCheckpoint {
     let mut chunk_offsets = vec![Offset(700); usize::from(CHUNKS)];
     chunk_offsets[1] = Offset(690);
     let stream = Stream {
-        connection_id: ConnectionId::new("c"),
+        connection_id: Some(ConnectionId::new("c")),
         user_id: Some(UserId::new("u")),
         id: StreamId::new("s"),
         options: StreamOptions::new(group("g")),
+        remember_seconds: 2,
     };
     HubCheckpoint {
         time: Time(5),
@@ -196,11 +199,25 @@ pub(super) fn hub() -> HubCheckpoint {
             last_message: mark(3),
             evicted_through: Offset(5),
             pages: vec![(6, vec![0b101])],
+            holes: [(group("h"), mark(7))].into(),
+            kept_after: [("g*".to_owned(), mark(10))].into(),
         },
         open_streams: vec![OpenStream {
             stream: Arc::new(stream),
             start_offset: Offset(3),
             next_number: 4,
+            first_part: Some(Offset(5)),
+            active_at: Time(6),
+            closing: Some(ErrorName::Stale),
+            part_hashes: vec![7, 8, 9],
+        }],
+        stream_ends: vec![RememberedStream {
+            key: [1, 2],
+            expires_at: Time(3),
+            idle_timeout_ms: 4,
+            metadata_hash: 5,
+            part_hashes: vec![6, 7],
+            error: Some(stream_error()),
         }],
         subscriptions: Some(SubscriptionsCheckpoint {
             all: vec![subscription()],
@@ -324,6 +341,10 @@ pub(super) fn chunk() -> ChunkCheckpoint {
         time: Time(8),
         kind,
         group: group("g"),
+        member: MemberState {
+            metadata: Metadata::new([("name", "Bob")]).unwrap(),
+            is_away: true,
+        },
     };
     ChunkCheckpoint {
         sessions: vec![session()],
@@ -363,6 +384,8 @@ fn session() -> SessionCheckpoint {
         send: PermissionRulesCheckpoint::default(),
         subscription_roles: vec!["r".to_owned()],
         groups: vec![group("lobby")],
+        member_metadata: vec![(group("room"), Metadata::new([("name", "Ada")]).unwrap())],
+        is_away: true,
         ack_window_size: 3,
         executed_acks: vec![key(5), key(4)],
         retention_seconds: 60,
@@ -403,12 +426,14 @@ fn session() -> SessionCheckpoint {
             joins_without_ack: vec![receipt(Some(RewindOutcome {
                 rewound: 2,
                 is_complete: true,
+                after: Some(3),
             }))],
         },
         ended_streams: vec![EndedStream {
             id: StreamId::new("s"),
             error: Some(stream_error()),
             time: Time(7),
+            delivery: DeliveryId::parse("0000000000000001.2.3.4"),
         }],
     }
 }
@@ -486,5 +511,6 @@ fn mark(offset: u64) -> Mark {
     Mark {
         offset: Offset(offset),
         time: Time(offset + 1),
+        part: offset as u32 + 2,
     }
 }

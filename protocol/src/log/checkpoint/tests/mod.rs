@@ -164,6 +164,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                         group,
                         ack_id: None,
                         rewind: None,
+                        metadata: Default::default(),
                     });
                     AckKey {
                         ack_id,
@@ -204,6 +205,8 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     responses: Default::default(),
                     unconfirmed: Default::default(),
                     ended_streams: Vec::new(),
+                    member_metadata: Vec::new(),
+                    is_away: false,
                     token_expiry: None,
                 }
             },
@@ -300,6 +303,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             producers: Default::default(),
             retained_log: None,
             open_streams: Vec::new(),
+            stream_ends: Vec::new(),
             rules: Default::default(),
         },
     )

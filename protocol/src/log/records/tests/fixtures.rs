@@ -1,7 +1,7 @@
 //! The records in `protocol/tests/fixtures/records.txt`.
 
 use super::*;
-use crate::wire::{ErrorName, StreamError, StreamId, StreamOptions};
+use crate::wire::{ErrorName, StreamError, StreamId, StreamLease, StreamOptions};
 
 /// Returns each fixture's name and the record that it encodes.
 pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
@@ -140,6 +140,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                     connection_id: c1(),
                     groups: vec![lobby()],
                     rewind: None,
+                    metadata: None,
                 }),
             ),
         ),
@@ -154,8 +155,26 @@ fn client_records() -> Vec<(&'static str, Record)> {
                     connection_id: c1(),
                     groups: several_groups,
                     rewind: None,
+                    metadata: None,
                 }),
             ),
+        ),
+        (
+            "joined-with-metadata",
+            plain_record(Body::Session(SessionRecord::Joined {
+                connection_id: c1(),
+                groups: vec![lobby()],
+                rewind: None,
+                metadata: Some(Metadata::new([("name", "Ada")]).unwrap()),
+            })),
+        ),
+        (
+            "away",
+            plain_record(Body::Session(SessionRecord::Away {
+                connection_id: c1(),
+                is_away: true,
+                attach_offset: Offset(300),
+            })),
         ),
         (
             "left",
@@ -725,6 +744,7 @@ fn history_records() -> Vec<(&'static str, Record)> {
             connection_id: connection_id(),
             groups: groups(),
             rewind: plan(Some(start)),
+            metadata: None,
         }))
     };
     let selection = Selection::unfiltered(Audience::All);
@@ -748,6 +768,13 @@ fn history_records() -> Vec<(&'static str, Record)> {
         ("joined-rewind-last", joined(RewindStart::Last(20))),
         ("joined-rewind-since", joined(RewindStart::Since(90))),
         ("joined-rewind-after", joined(RewindStart::After(Offset(7)))),
+        (
+            "joined-rewind-after-message",
+            joined(RewindStart::AfterMessage(crate::log::MessageRef {
+                offset: Offset(7),
+                part: 3,
+            })),
+        ),
         (
             "added-rewind",
             plain_record(Body::Command(CommandRecord::Added {
@@ -778,14 +805,33 @@ fn stream_records() -> Vec<(&'static str, Record)> {
         ttl_seconds: 5,
         metadata,
         idle_timeout_ms: 1_000,
+        lease: None,
     };
-    let connection_id = ConnectionId::new("c-1");
-    let user_id = Some(UserId::new("ada"));
     let stream = std::sync::Arc::new(Stream {
-        connection_id,
-        user_id,
+        connection_id: Some(ConnectionId::new("c-1")),
+        user_id: Some(UserId::new("ada")),
         id: StreamId::new("s"),
         options,
+        remember_seconds: 0,
+    });
+    let mut answer = Stream {
+        connection_id: None,
+        user_id: None,
+        remember_seconds: 300,
+        ..Stream::clone(&stream)
+    };
+    answer.options.lease = Some(StreamLease {
+        subscription: "q".to_owned(),
+        delivery: "00000000000000ab.17.2.40".to_owned(),
+    });
+    let answer = Body::Message(MessageRecord::Streamed(Streamed {
+        stream: answer.into(),
+        number: 1,
+        change: StreamChange::Start,
+    }));
+    let cancelled = Body::Command(CommandRecord::StreamsCancelled {
+        group: group_name("g"),
+        id: StreamId::new("s"),
     });
     let step = |number, change| {
         fixture_record(
@@ -813,6 +859,11 @@ fn stream_records() -> Vec<(&'static str, Record)> {
     };
     vec![
         ("stream-start", step(1, StreamChange::Start)),
+        ("stream-answer", fixture_record(2, 1, None, None, answer)),
+        (
+            "streams-cancelled",
+            fixture_record(2, 1, None, None, cancelled),
+        ),
         ("stream-parts", step(7, StreamChange::Parts(parts))),
         (
             "stream-end",

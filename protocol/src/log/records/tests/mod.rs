@@ -135,6 +135,9 @@ fn stored_numbers_never_change() {
         PresenceKind::Left,
         PresenceKind::Present,
         PresenceKind::Suspended,
+        PresenceKind::Updated,
+        PresenceKind::Away,
+        PresenceKind::Back,
     ]);
 }
 
@@ -151,6 +154,7 @@ fn a_full_log_accepts_only_the_listed_records() {
     let essential = [
         "advances of subscriptions",
         "boots",
+        "cancelled streams",
         "changes of rules",
         "changes of subscriptions",
         "closes by the application",
@@ -170,7 +174,12 @@ fn a_full_log_accepts_only_the_listed_records() {
         "upkeep of backlogs",
         "workers left",
     ];
-    let draining = ["deliveries to workers", "settlements", "workers joined"];
+    let draining = [
+        "answers to jobs",
+        "deliveries to workers",
+        "settlements",
+        "workers joined",
+    ];
     assert_eq!(names_of(ReserveClass::Worker), draining.into());
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(
@@ -246,8 +255,8 @@ fn the_error_names_the_invalid_value() {
         (
             "joined-rewind-last",
             b"\x82\x00\x14",
-            b"\x82\x03\x14",
-            "unknown enum variant 3",
+            b"\x82\x04\x14",
+            "unknown enum variant 4",
         ),
         (
             "purged",
@@ -395,6 +404,7 @@ fn size_estimates_include_names_and_metadata() {
         connection_id: ConnectionId::new(&long),
         groups,
         rewind: None,
+        metadata: None,
     });
     for body in [Body::Message(MessageRecord::Published(message)), joined] {
         let record = fixtures::fixture_record(2, 1, None, None, body);

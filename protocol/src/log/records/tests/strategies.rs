@@ -209,7 +209,8 @@ fn body() -> impl Strategy<Value = Body> {
             SessionRecord::Joined {
                 connection_id,
                 groups,
-                rewind: None
+                rewind: None,
+                metadata: None,
             }
         )),
         (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Session(

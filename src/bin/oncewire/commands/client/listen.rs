@@ -1,11 +1,12 @@
 //! `oncewire listen`: joins groups and prints incoming messages.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
 use oncewire_client::{Client, ErrorName};
 use oncewire_protocol::log::Rewind;
-use oncewire_protocol::wire::GroupName;
+use oncewire_protocol::wire::{GroupName, SequenceId};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
@@ -64,15 +65,25 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
     if args.groups.is_empty() {
         print_notice("listening, without joining a group");
     }
+    let mut rewound_after = BTreeMap::new();
     for group in &args.groups {
-        join(&client, group.as_str(), args).await?;
+        let after = join(&client, group.as_str(), args).await?;
+        rewound_after.insert(group.as_str(), after);
     }
     let is_terminal = std::io::stdout().is_terminal();
-    for _ in 0..args.count.unwrap_or(u64::MAX) {
+    let mut remaining = args.count.unwrap_or(u64::MAX);
+    while remaining > 0 {
         let message = client
             .next_message()
             .await
             .map_err(|error| escaped_failure(describe_stop(&error)))?;
+        // A session that was in the group already, such as by its token, gets these again in the rewind.
+        let after = message.group().and_then(|group| *rewound_after.get(group)?);
+        if after.is_some_and(|after| message.watermark().sequence_id <= after) {
+            message.processed();
+            continue;
+        }
+        remaining -= 1;
         if args.json {
             print(&output::frame_line(&message))?;
         } else if is_terminal {
@@ -85,7 +96,12 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
     Ok(())
 }
 
-async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Failure> {
+/// Joins a group. Returns the sequence id after which its rewind starts, if it has asked for one.
+async fn join(
+    client: &Client,
+    group: &str,
+    args: &ListenArgs,
+) -> Result<Option<SequenceId>, Failure> {
     let result = match args.rewind {
         Some(rewind) => client.join_with_rewind(group, &rewind.to_string()).await,
         None => client.join(group).await,
@@ -104,7 +120,7 @@ async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Fai
         print_notice("the rewind is incomplete: its oldest messages are missing");
     }
     print_notice(&format!("listening to {group}"));
-    Ok(())
+    Ok(ack.rewind.and_then(|rewind| rewind.after))
 }
 
 /// Returns the sentence that tells the user how to turn history on for the hub.

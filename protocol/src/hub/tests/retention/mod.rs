@@ -1,5 +1,7 @@
 //! Log retention, and pages of history from the retained log and the history buffers.
 
+mod streams;
+
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -111,6 +113,7 @@ fn texts(page: &HistoryPage) -> Vec<String> {
 /// Returns the start of the next page, after a round trip through its text.
 fn next_start(page: &HistoryPage) -> Option<PageStart> {
     page.next
+        .as_ref()
         .map(|cursor| PageStart::Continue(Cursor::parse(&cursor.to_string()).unwrap()))
 }
 
@@ -124,6 +127,19 @@ fn pages(world: &World, start: PageStart, size: usize) -> Vec<HistoryPage> {
 
 fn list(world: &World, start: PageStart) -> Vec<String> {
     pages(world, start, 2).iter().flat_map(texts).collect()
+}
+
+/// Returns the listings of `count` messages each, from the newest back to the oldest.
+fn walk_back(world: &World, count: u32) -> Vec<Vec<String>> {
+    let mut listings = Vec::new();
+    let mut next = Some(PageStart::Last(count));
+    while let Some(start) = next {
+        let pages = pages(world, start, 2);
+        listings.push(pages.iter().flat_map(texts).collect());
+        let before = pages.last().unwrap().before;
+        next = before.map(|position| PageStart::Before(position, count));
+    }
+    listings
 }
 
 fn log_start_count(log: &[Arc<Record>]) -> usize {
@@ -180,7 +196,7 @@ fn the_log_serves_only_what_a_history_buffer_would_take() {
     assert_eq!(list(&world, ALL), ["published", "first", "third", "brief"]);
     wait_seconds(&mut world, 5);
     assert_eq!(list(&world, ALL), ["published", "first", "third"]);
-    assert_eq!(list(&world, PageStart::Last(1)), ["third"]);
+    assert_eq!(list(&world, PageStart::Last(1)), ["first", "third"]);
 }
 
 #[test]
@@ -397,10 +413,9 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted() {
         beyond[0],
         beyond[1],
     ] {
-        assert_eq!(
-            read(&world, PageStart::After(position), 1).unwrap_err(),
-            compacted
-        );
+        for start in [PageStart::After(position), PageStart::Before(position, 1)] {
+            assert_eq!(read(&world, start, 1).unwrap_err(), compacted);
+        }
     }
     let foreign = Cursor::parse(&page.next.unwrap().to_string().replacen('7', "8", 1)).unwrap();
     assert_eq!(
@@ -635,10 +650,10 @@ proptest! {
                     world.commit_all();
                     client = world.open(&format!("alice{ack_id}"));
                 }
-                Step::Read(size) => match read(&world, listing.map_or(ALL, |(start, _)| start), size) {
+                Step::Read(size) => match read(&world, listing.clone().map_or(ALL, |(start, _)| start), size) {
                     Ok(page) => {
                         let got: Vec<usize> = numbers(texts(&page));
-                        let first = listing.map_or(got.first().copied().unwrap_or(0), |(_, next)| next);
+                        let first = listing.take().map_or(got.first().copied().unwrap_or(0), |(_, next)| next);
                         prop_assert_eq!(&got, &Vec::from_iter(first..first + got.len()));
                         prop_assert!(page.next.is_some() || got.last().is_none_or(|n| n + 1 == sent.len()));
                         listing = next_start(&page).map(|start| (start, first + got.len()));
@@ -658,14 +673,18 @@ proptest! {
         prop_assert!(kept.len() >= sent.len().min(buffered as usize));
         for count in 1..=kept.len() + 1 {
             let last = numbers(list(&world, PageStart::Last(count as u32)));
-            prop_assert_eq!(last, &kept[kept.len().saturating_sub(count)..]);
+            let from = kept.get(kept.len().saturating_sub(count)).map(|number| sent[*number].0);
+            let whole_records = kept.iter().copied().filter(|number| Some(sent[*number].0) >= from);
+            prop_assert_eq!(last, Vec::from_iter(whole_records));
+            let walked = walk_back(&world, count as u32).into_iter().rev().flatten();
+            prop_assert_eq!(&numbers(walked.collect()), &kept);
         }
         for (index, &(offset, time)) in sent.iter().enumerate() {
             let since = Vec::from_iter(kept.iter().copied().filter(|number| sent[*number].1 >= time));
             prop_assert_eq!(numbers(list(&world, PageStart::Since(time))), since);
             let start = PageStart::After(Position::new(EPOCH, offset));
             let later = Vec::from_iter((0..sent.len()).filter(|number| sent[*number].0 > offset));
-            match read(&world, start, 1) {
+            match read(&world, start.clone(), 1) {
                 Ok(_) => prop_assert_eq!(numbers(list(&world, start)), later),
                 Err(_) => prop_assert!(index < oldest),
             }

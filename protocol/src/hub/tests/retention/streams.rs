@@ -1,0 +1,199 @@
+//! Streams in pages of history, and listings before a position.
+
+use super::*;
+use crate::hub::features::retention::search::{EXTENSION_BYTES_MAX, FOLLOWED_STREAMS_MAX};
+use crate::hub::tests::streams::{end, part, start};
+use crate::wire::Upstream;
+use crate::wire::limits::JOINED_BYTES_MAX;
+
+/// Returns worlds that keep messages in the buffer only, in the log only, and the newest in both.
+fn worlds() -> [World; 3] {
+    [(0, 100), (600, 0), (600, 2)]
+        .map(|(seconds, buffered)| world(rules(seconds, 1 << 30, buffered)))
+}
+
+/// Sends requests in one read, and returns the position of the newest record.
+fn write(
+    world: &mut World,
+    client: &Client,
+    requests: impl IntoIterator<Item = Upstream>,
+) -> Position {
+    world.send(client, requests);
+    world.commit_all();
+    Position::new(EPOCH, Offset(world.log.len() as u64 - 1))
+}
+
+/// Returns the first number and the number of parts of each message of a page that has only streams.
+fn part_counts(page: &HistoryPage) -> Vec<(u64, u32)> {
+    let parts = page
+        .messages
+        .iter()
+        .map(|(message, _)| message.stream().unwrap());
+    parts.map(|part| (part.number, part.parts)).collect()
+}
+
+#[test]
+fn an_answer_of_20_000_parts_is_one_message_with_the_last_revision() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        let mut last = write(&mut world, &alice, [start("s")]);
+        for batch in 0..200 {
+            let parts = (1..=100).map(|index| part("s", 100 * batch + index, "x"));
+            last = write(&mut world, &alice, parts);
+        }
+        for start in [ALL, PageStart::Last(1)] {
+            let page = read(&world, start, 1).unwrap();
+            assert_eq!(part_counts(&page), [(1, 20_000)]);
+            assert_eq!(texts(&page), ["x".repeat(20_000)]);
+            assert_eq!(page.messages[0].0.revision, Some(last.revision().0));
+            assert_eq!(page.next, None);
+        }
+    }
+}
+
+#[test]
+fn a_joined_message_has_a_limited_size_and_a_position_continues_within_it() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        let text = "x".repeat(JOINED_BYTES_MAX / 4);
+        let first = write(&mut world, &alice, [start("s"), part("s", 1, &text)]);
+        for number in 2..=6 {
+            write(&mut world, &alice, [part("s", number, &text)]);
+        }
+        let counts = |start| part_counts(&read(&world, start, 10).unwrap());
+        assert_eq!(counts(ALL), [(1, 4), (5, 2)]);
+        assert_eq!(counts(PageStart::After(first)), [(2, 4), (6, 1)]);
+    }
+}
+
+#[test]
+fn streams_of_two_sessions_under_one_id_are_not_joined() {
+    for mut world in worlds() {
+        let one = world.open_as("one", "user");
+        let two = world.open_as("two", "user");
+        write(&mut world, &one, [start("s"), part("s", 1, "a")]);
+        write(&mut world, &two, [start("s"), part("s", 1, "x")]);
+        write(&mut world, &one, [part("s", 2, "b")]);
+        assert_eq!(list(&world, PageStart::Last(1)).last().unwrap(), "b");
+        assert_eq!(list(&world, ALL), ["a", "x", "b"]);
+    }
+}
+
+#[test]
+fn walking_back_splits_no_stream_and_no_transaction() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        send(&mut world, "g", "0");
+        write(
+            &mut world,
+            &alice,
+            [transaction(1, &[("g", "1"), ("g", "2")], None)],
+        );
+        write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+        write(&mut world, &alice, [start("t"), part("t", 1, "x")]);
+        write(&mut world, &alice, [part("s", 2, "b"), end("s")]);
+        send(&mut world, "g", "3");
+        write(&mut world, &alice, [part("t", 2, "y"), part("t", 3, "z")]);
+        send(&mut world, "g", "4");
+        let overlapping = vec!["a", "x", "b", "", "3", "yz"];
+        assert_eq!(
+            walk_back(&world, 1),
+            [vec!["4"], overlapping, vec!["1", "2"], vec!["0"]]
+        );
+        assert_eq!(list(&world, PageStart::Last(4))[0], "a");
+        assert_eq!(list(&world, PageStart::Last(5))[0], "1");
+    }
+}
+
+#[test]
+fn a_position_within_a_stream_leaves_out_its_parts_unless_other_messages_lie_between() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        send(&mut world, "g", "older");
+        send(&mut world, "g", "question");
+        write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+        write(&mut world, &alice, [part("s", 2, "b")]);
+        let adjacent = write(&mut world, &alice, [part("s", 3, "c")]);
+        send(&mut world, "g", "between");
+        write(&mut world, &alice, [part("s", 4, "d")]);
+        let interleaved = write(&mut world, &alice, [part("s", 5, "e")]);
+        assert_eq!(list(&world, PageStart::Before(adjacent, 1)), ["question"]);
+        assert_eq!(
+            list(&world, PageStart::Before(interleaved, 1)),
+            ["abc", "between", "d"]
+        );
+    }
+}
+
+#[test]
+fn a_listing_passes_a_hole_in_the_buffer_unless_its_messages_are_pruned() {
+    for seconds in [0, 600] {
+        let mut world = world(rules(seconds, MIB, 4));
+        let alice = world.open("alice");
+        write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+        let [first, ..] = ["1", "2", "3"].map(|text| send(&mut world, "g", text));
+        write(&mut world, &alice, [part("s", 2, "b")]);
+        send(&mut world, "g", "4");
+        if seconds > 0 {
+            assert_eq!(list(&world, PageStart::After(first)), ["2", "3", "b", "4"]);
+            continue;
+        }
+        let after = read(&world, PageStart::After(first), 1);
+        assert!(matches!(after, Err(PageError::Compacted(_))));
+        let cursors = [ALL, PageStart::Last(9)].map(|start| {
+            let page = read(&world, start, 1).unwrap();
+            assert_eq!(texts(&page), ["1"]);
+            next_start(&page).unwrap()
+        });
+        // The hole grows, and a message that was listed already is pruned.
+        write(&mut world, &alice, [part("s", 3, "c")]);
+        send(&mut world, "g", "5");
+        for cursor in cursors.clone() {
+            assert_eq!(list(&world, cursor), ["2", "3", "4"]);
+        }
+        send(&mut world, "g", "6");
+        for cursor in cursors {
+            assert!(matches!(
+                read(&world, cursor, 1),
+                Err(PageError::Compacted(_))
+            ));
+        }
+    }
+}
+
+#[test]
+fn a_search_follows_a_stream_across_pages_but_not_without_bound() {
+    let too_far = EXTENSION_BYTES_MAX as usize / MIB + 20;
+    for (distance_mib, newest) in [(100, "ab"), (too_far, "b")] {
+        let mut world = world(rules(600, 1 << 30, 0));
+        let alice = world.open("alice");
+        send(&mut world, "g", "oldest");
+        write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+        let other = send_action(to_group("other"), &"x".repeat(MIB));
+        for _ in 0..distance_mib {
+            world.execute(other.clone()).unwrap();
+        }
+        write(&mut world, &alice, [part("s", 2, "b")]);
+        let listings = walk_back(&world, 1);
+        assert_eq!(listings[0].concat(), newest);
+        let all: String = listings.into_iter().rev().flatten().collect();
+        assert_eq!(all, "oldestab");
+    }
+}
+
+#[test]
+fn more_overlapping_streams_than_a_search_follows_lose_no_part() {
+    let mut world = world(rules(600, 1 << 30, 0));
+    let clients = Vec::from_iter((0..=FOLLOWED_STREAMS_MAX).map(|n| world.open(&format!("c{n}"))));
+    for (index, client) in clients.iter().enumerate() {
+        let id = index.to_string();
+        write(&mut world, client, [start(&id), part(&id, 1, "a")]);
+    }
+    for (index, client) in clients.iter().enumerate() {
+        write(&mut world, client, [part(&index.to_string(), 2, "b")]);
+    }
+    let listings = walk_back(&world, 1);
+    let newer = "a".repeat(FOLLOWED_STREAMS_MAX) + &"b".repeat(clients.len());
+    assert_eq!(listings[0].concat(), newer);
+    assert_eq!(listings[1..], [["a"]]);
+}

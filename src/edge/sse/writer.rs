@@ -1,0 +1,189 @@
+//! The task that moves a group's messages from a session's outbox into a response, as events.
+//!
+//! It takes messages only when the connection accepts more data, so a slow reader fills only its outbox.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream;
+use oncewire_protocol::driver::socket::CLOSE_WAIT_MS;
+use oncewire_protocol::hub::{Attachment, ReaderStart};
+use oncewire_protocol::log::{LogEpoch, MessageRef, Position, Rewind};
+use oncewire_protocol::wire::{Encoding, GroupName, Sender};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
+
+use crate::edge::admission::{PoolHandle, SocketSlot};
+use crate::engine::AttachedSocket;
+use crate::telemetry::{Counters, LabelValue as _, SocketEnd};
+
+/// The size at which a chunk of the response is full, in bytes. A larger message is copied in pieces, because
+/// thousands of slow readers may be waiting for the same one.
+const CHUNK_BYTES: usize = 16 * 1024;
+/// The time after which a browser reconnects when a response has ended, in milliseconds.
+const RETRY_MS: u64 = 1_000;
+/// A comment, which keeps proxies from closing an idle response.
+const HEARTBEAT: Bytes = Bytes::from_static(b":\n\n");
+
+/// Everything that the task of one reader needs.
+pub struct EventWriter {
+    pub socket: AttachedSocket,
+    pub group: GroupName,
+    pub start: ReaderStart,
+    /// The time without events after which a comment is sent.
+    pub heartbeat_interval: Duration,
+    pub pool_handle: Arc<PoolHandle>,
+    pub counters: Arc<Counters>,
+}
+
+impl EventWriter {
+    /// Spawns the task, which holds `slot`, and returns the body that it writes. The session ends with the body.
+    pub fn spawn(self, slot: SocketSlot, tasks: &TaskTracker) -> Body {
+        let (chunks, mut receiver) = mpsc::channel(1);
+        let output = Output {
+            chunks,
+            pool_handle: Arc::clone(&self.pool_handle),
+        };
+        slot.spawn_writer(|slot| tasks.spawn(self.run(output, slot)).abort_handle());
+        Body::from_stream(stream::poll_fn(move |context| {
+            let chunk = receiver.poll_recv(context);
+            chunk.map(|chunk| chunk.flatten().map(Ok::<Bytes, Infallible>))
+        }))
+    }
+
+    async fn run(self, output: Output, _slot: SocketSlot) {
+        let end = self.write(&output.chunks).await;
+        self.counters.sockets_ended.inc(end);
+        tracing::debug!(reason = end.as_str(), "event stream ended");
+        drop(self);
+        let finish = async {
+            // This fails only if the reader has gone.
+            let _ = output.chunks.send(None).await;
+            output.chunks.closed().await;
+        };
+        // After the timeout, dropping `output` cuts the connection.
+        let _ = timeout(Duration::from_millis(CLOSE_WAIT_MS), finish).await;
+    }
+
+    /// Writes events until the reader has gone or the session closes its socket.
+    async fn write(&self, chunks: &mpsc::Sender<Option<Bytes>>) -> SocketEnd {
+        if chunks.send(Some(first_event(self.start))).await.is_err() {
+            return SocketEnd::Lost;
+        }
+        let mut unwritten = Bytes::new();
+        loop {
+            let permit = tokio::select! {
+                biased;
+                permit = chunks.reserve() => permit,
+                () = poll_fn(|context| self.poll_abort(context)) => return SocketEnd::ClosedByGateway,
+            };
+            let Ok(permit) = permit else {
+                return SocketEnd::Lost;
+            };
+            let chunk = tokio::select! {
+                // In this order, a heartbeat can't land within an event.
+                biased;
+                chunk = poll_fn(|context| self.poll_chunk(&mut unwritten, context)) => chunk,
+                () = chunks.closed() => return SocketEnd::Lost,
+                () = sleep(self.heartbeat_interval) => Some(HEARTBEAT),
+            };
+            if chunk.is_none() {
+                return SocketEnd::ClosedByGateway;
+            }
+            permit.send(chunk);
+        }
+    }
+
+    /// Completes when the session must close its socket at once, as it does when its outbox overflows.
+    fn poll_abort(&self, context: &Context<'_>) -> Poll<()> {
+        let Attachment { session, outbox } = self.socket.attachment();
+        let mut outbox = outbox.lock();
+        if outbox.should_abort_write(session.attach_id, context.waker()) {
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+
+    /// Returns the next chunk, or `None` at the end. `unwritten` is the rest of a message that an earlier chunk began.
+    fn poll_chunk(&self, unwritten: &mut Bytes, context: &Context<'_>) -> Poll<Option<Bytes>> {
+        let Attachment { session, outbox } = self.socket.attachment();
+        let mut chunk = Vec::new();
+        write_data(unwritten, &mut chunk);
+        while chunk.len() < CHUNK_BYTES {
+            let next = outbox
+                .lock()
+                .poll_message(session.attach_id, context.waker());
+            let message = match next {
+                Poll::Ready(Some(message)) => message,
+                _ if !chunk.is_empty() => break,
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return Poll::Pending,
+            };
+            // The application can also send to the session's user or hub, or add the session to other groups.
+            let sender = &message.message().sender;
+            if !matches!(sender, Sender::Group { group, .. } if *group == self.group) {
+                continue;
+            }
+            let id = event_id(self.start.epoch, message.message_ref().last_part());
+            chunk.extend_from_slice(format!("id: {id}\ndata: ").as_bytes());
+            *unwritten = message.body(Encoding::Json).to_bytes();
+            write_data(unwritten, &mut chunk);
+        }
+        Poll::Ready(Some(chunk.into()))
+    }
+}
+
+/// The sending side of a response. Dropping it before the response has ended cuts the connection, so that an evicted
+/// or stalled reader can't keep its file descriptor.
+struct Output {
+    /// `None` ends the response.
+    chunks: mpsc::Sender<Option<Bytes>>,
+    pool_handle: Arc<PoolHandle>,
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if !self.chunks.is_closed() {
+            self.pool_handle.cut();
+        }
+    }
+}
+
+/// Returns the start of a response, whose id lets a reader continue even if it gets no message. Without a gap it
+/// has no data, so a browser takes the id and dispatches nothing.
+fn first_event(start: ReaderStart) -> Bytes {
+    let id = event_id(start.epoch, start.after);
+    let gap = if start.is_complete {
+        ""
+    } else {
+        "event: gap\ndata: {\"type\":\"gap\"}\n"
+    };
+    format!("retry: {RETRY_MS}\nid: {id}\n{gap}\n").into()
+}
+
+fn event_id(epoch: LogEpoch, place: MessageRef) -> Rewind {
+    Rewind::AfterMessage(Position::new(epoch, place.offset), place.part)
+}
+
+/// Moves up to `CHUNK_BYTES` of a JSON message to `chunk`, and ends the event after the last byte.
+fn write_data(json: &mut Bytes, chunk: &mut Vec<u8>) {
+    if json.is_empty() {
+        return;
+    }
+    let piece = json.split_to(json.len().min(CHUNK_BYTES));
+    // A publisher's JSON is passed on verbatim. A line break in it is white space, but would end the field.
+    let without_break = |&byte: &u8| match byte {
+        b'\r' | b'\n' => b' ',
+        _ => byte,
+    };
+    chunk.extend(piece.iter().map(without_break));
+    if json.is_empty() {
+        chunk.extend_from_slice(b"\n\n");
+    }
+}

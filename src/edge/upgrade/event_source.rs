@@ -1,0 +1,138 @@
+//! Opens the session of a client that reads one group as Server-Sent Events. It passes the same steps as a new
+//! WebSocket session, but gets an endless 200 response instead of the 101.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::header::{ALLOW, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use oncewire_protocol::log::Rewind;
+use oncewire_protocol::wire::{GroupName, Subprotocol};
+
+use super::new_session::GroupReader;
+use super::refusal::Refusal;
+use super::request::{SubprotocolSelection, authenticate};
+use super::{AttachedClient, Handshake, describe};
+use crate::edge::admission::PoolHandle;
+use crate::edge::origin::may_upgrade;
+use crate::edge::query::Query;
+use crate::edge::{Shared, sse};
+use crate::engine;
+use crate::query::parameters;
+
+/// Responds to a request for the events of `group`. The listener replaces a 503.
+pub(super) async fn respond(
+    shared: Arc<Shared>,
+    hub: &str,
+    group: &str,
+    request: Request,
+) -> Response {
+    let request_info = describe(&request, Some(hub));
+    let (mut head, _) = request.into_parts();
+    let mut handshake = Handshake::new(&shared, &mut head, request_info);
+    let origin = head.headers.get(ORIGIN).cloned();
+    let result = if !may_upgrade(&head.headers, &handshake.config, true) {
+        Err(Refusal::ForeignOrigin)
+    } else if head.method == Method::GET {
+        Box::pin(accept(&mut handshake, head, hub, group)).await
+    } else if head.method == Method::OPTIONS {
+        Ok(StatusCode::NO_CONTENT.into_response())
+    } else {
+        Ok((StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "GET, OPTIONS")]).into_response())
+    };
+    let is_foreign = matches!(result, Err(Refusal::ForeignOrigin));
+    let mut response = result.unwrap_or_else(|refusal| {
+        shared.refusals.report(&refusal, &handshake.request_info);
+        refusal.into_response()
+    });
+    if !is_foreign {
+        sse::allow_origin(&mut response, origin);
+    }
+    response
+}
+
+/// Opens the session, and starts writing its events.
+async fn accept(
+    handshake: &mut Handshake,
+    mut head: Parts,
+    hub: &str,
+    group: &str,
+) -> Result<Response, Refusal> {
+    // Without an offer, the `connect` handler can't choose another subprotocol.
+    head.headers.remove(SEC_WEBSOCKET_PROTOCOL);
+    let shared = Arc::clone(&handshake.shared);
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
+    let identity = &shared.edge.identity;
+    let now = engine::wall_clock().unix_seconds();
+    let params = authenticate(&head, hub, &query, identity, &handshake.config, now);
+    let mut params = handshake.with_deadline(params).await?;
+    let group = GroupName::new(group).map_err(|_| Refusal::BadGroupInPath)?;
+    if let Some(text) = parameter(&head, "rewind") {
+        let rewind = Rewind::parse(&text).map_err(|_| Refusal::BadParameter("rewind"))?;
+        params.rewind = Some(rewind);
+    }
+    let last_event = last_event(&head)?;
+    params.rewind = last_event.or(params.rewind);
+    handshake.refuse_if_closing()?;
+    let reader = GroupReader {
+        group: group.clone(),
+        is_continuing: last_event.is_some(),
+    };
+    let selection = SubprotocolSelection {
+        subprotocol: Subprotocol::Json,
+        offered_name: None,
+    };
+    let AttachedClient {
+        hub,
+        socket,
+        mut slot,
+        has_gap,
+        ..
+    } = handshake
+        .open_session(&head, params, selection, Some(reader))
+        .await?;
+    let start = async { socket.reader_start().await.ok_or(Refusal::Unavailable) };
+    let mut start = handshake.with_deadline(start).await?;
+    start.is_complete &= !has_gap;
+    let pool_handle: Option<Arc<PoolHandle>> = head.extensions.remove();
+    let pool_handle = pool_handle.ok_or(Refusal::Unavailable)?;
+    pool_handle.start_streaming();
+    slot.mark_open(&socket.attachment().outbox, handshake.permit.take());
+    let ping_seconds = handshake.config.hub(hub.as_str()).websocket_ping_seconds;
+    let writer = sse::EventWriter {
+        socket,
+        group,
+        start,
+        heartbeat_interval: Duration::from_secs(ping_seconds),
+        pool_handle,
+        counters: Arc::clone(shared.edge.engine.counters()),
+    };
+    Ok(sse::event_stream(writer.spawn(slot, &shared.tasks)))
+}
+
+/// Returns the rewind that continues after the client's last event, if it names one. The header wins, because a
+/// browser reconnects with its first URL.
+fn last_event(head: &Parts) -> Result<Option<Rewind>, Refusal> {
+    let text = match head.headers.get("last-event-id") {
+        Some(id) if !id.is_empty() => String::from_utf8_lossy(id.as_bytes()).into_owned(),
+        _ => parameter(head, "lastEventId").unwrap_or_default(),
+    };
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match Rewind::parse(&text) {
+        Ok(rewind @ Rewind::AfterMessage(..)) => Ok(Some(rewind)),
+        Ok(Rewind::After(position)) => Ok(Some(Rewind::AfterMessage(position, u32::MAX))),
+        _ => Err(Refusal::BadEventId),
+    }
+}
+
+/// Returns the last value of a query parameter.
+fn parameter(head: &Parts, name: &str) -> Option<String> {
+    let all = parameters(head.uri.query()?);
+    let named = all.filter(|parameter| parameter.name.eq_ignore_ascii_case(name));
+    Some(named.last()?.value.into_owned())
+}

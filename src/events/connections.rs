@@ -1,0 +1,125 @@
+//! The file descriptors of the connections to all event handlers. Each event in flight counts as one
+//! connection. Idle connections belong to nobody, so they have a fixed limit.
+
+use std::collections::HashSet;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use oncewire_protocol::session::{Account, Charge, Pool};
+use url::Url;
+
+use crate::config::Config;
+use crate::engine::SpareDescriptors;
+
+/// The pool's capacity is at least the descriptor limit divided by this. As many connections may be idle.
+const CAPACITY_MIN_DIVISOR: usize = 64;
+/// The pool's capacity is at most the descriptor limit divided by this.
+const CAPACITY_MAX_DIVISOR: usize = 4;
+/// The interval at which a waiting notification asks the pool again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The pool of connections in use. Its capacity is half of the descriptors that sockets and hubs leave,
+/// because a pool can reach twice its capacity.
+pub(super) struct Connections {
+    pool: Arc<Pool>,
+    capacity_min: usize,
+    /// Unset until the gateway serves clients.
+    pub spare: OnceLock<SpareDescriptors>,
+}
+
+impl Connections {
+    /// Creates the pool for a process with this descriptor limit, which is `None` if there is none.
+    pub(super) fn new(descriptors_max: Option<u64>) -> Self {
+        let max = descriptors_max.and_then(|max| usize::try_from(max).ok());
+        let max = max.unwrap_or(usize::MAX);
+        Self {
+            pool: Pool::new(max / CAPACITY_MAX_DIVISOR),
+            capacity_min: max.div_ceil(CAPACITY_MIN_DIVISOR),
+            spare: OnceLock::new(),
+        }
+    }
+
+    /// Returns the descriptors that sockets must leave to the idle connections and to the pool.
+    pub(super) fn descriptors(&self) -> usize {
+        self.capacity_min + self.pool.used().max(2 * self.capacity_min)
+    }
+
+    /// Divides the limit on idle connections among the origins of the configured handlers.
+    pub(super) fn idle_per_origin_max(&self, config: &Config) -> usize {
+        let mut origins = HashSet::new();
+        for (name, hub) in &config.hubs {
+            for handler in &hub.event_handlers {
+                if let Ok(url) = handler.url_template.for_hub(name)
+                    && let Ok(url) = Url::parse(&url.for_event("any"))
+                {
+                    origins.insert(url.origin());
+                }
+            }
+        }
+        self.capacity_min.div_ceil(origins.len().max(1))
+    }
+
+    /// Charges `account` for a connection, or returns `None` if the pool refuses that.
+    pub(super) fn try_reserve(&self, account: Account) -> Option<Charge> {
+        // The first test avoids the locks that `capacity` takes.
+        let is_admitted = self.pool.used() < self.capacity_min
+            || self.pool.admits_within(self.capacity(), account, 1);
+        is_admitted.then(|| self.pool.charge(account, 1))
+    }
+
+    /// Waits until the pool admits a connection for `account`, and charges it.
+    pub(super) async fn reserve(&self, account: Account) -> Charge {
+        loop {
+            if let Some(connection) = self.try_reserve(account) {
+                return connection;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn capacity(&self) -> usize {
+        let spare = self.spare.get().map_or(usize::MAX, |spare| spare());
+        let half = spare.saturating_add(self.pool.used()) / 2;
+        half.min(self.pool.capacity()).max(self.capacity_min)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use oncewire_protocol::session::HubId;
+    use oncewire_protocol::wire::HubName;
+
+    use super::*;
+    use crate::config::Overrides;
+
+    fn account(hub: &str) -> Account {
+        Account::application(HubId::of(&HubName::new(hub).unwrap()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_takes_only_spare_descriptors_and_leaves_some_to_others() {
+        for (spare, expected, descriptors) in [(800, 256, 272), (0, 16, 48)] {
+            let connections = Connections::new(Some(1024));
+            connections.spare.get_or_init(|| Box::new(move || spare));
+            let flood: Vec<_> =
+                std::iter::from_fn(|| connections.try_reserve(account("a"))).collect();
+            assert_eq!(flood.len(), expected);
+            assert_eq!(connections.descriptors(), descriptors);
+            assert!(connections.try_reserve(account("b")).is_some());
+            let mut notification = std::pin::pin!(connections.reserve(account("a")));
+            assert!(notification.as_mut().now_or_never().is_none());
+            drop(flood);
+            notification.await;
+        }
+    }
+
+    #[test]
+    fn origins_share_the_idle_connections() {
+        let text = "[[hubs.a.event_handlers]]\nurl_template = 'http://one/a'\n\
+                    [[hubs.b.event_handlers]]\nurl_template = 'http://one/b'\n\
+                    [[hubs.c.event_handlers]]\nurl_template = 'http://two/c'";
+        let config = Config::from_toml(text, Overrides::default()).unwrap();
+        assert_eq!(Connections::new(Some(1024)).idle_per_origin_max(&config), 8);
+    }
+}

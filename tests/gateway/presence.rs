@@ -1,0 +1,105 @@
+//! What watchers learn about a group's members: their metadata, and who is away.
+
+use serde_json::{Value, json};
+
+use crate::support::*;
+
+const SETTINGS: &str = "hubs.chat.presence = [{ groups = 'g', members_max = 2 }]\n";
+
+fn join_with(ack_id: u64, metadata: &Value) -> Value {
+    json!({"type": "joinGroup", "group": "g", "ackId": ack_id, "metadata": metadata})
+}
+
+/// A session in the companion group, which skips the messages that a resume repeats.
+struct Watcher {
+    socket: Socket,
+    last_id: u64,
+}
+
+impl Watcher {
+    async fn open(site: &Site) -> Self {
+        let socket = site.reliable(&Token::user("w").group("g!presence")).await;
+        Self { socket, last_id: 0 }
+    }
+
+    /// Returns the data of the next new message, without its `at`.
+    async fn next(&mut self) -> Value {
+        loop {
+            let mut message = self.socket.read().await;
+            let id = message["sequenceId"].as_u64().unwrap();
+            self.socket.send(sequence_ack(id.max(self.last_id))).await;
+            if id > self.last_id {
+                self.last_id = id;
+                message["data"].as_object_mut().unwrap().remove("at");
+                return message["data"].take();
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn watchers_get_the_metadata_of_joins_and_the_size_of_a_suspended_group() {
+    let site = Site::start(Store::Memory, SETTINGS).await;
+    let mut watcher = Watcher::open(&site).await;
+    assert_eq!(watcher.next().await["event"], "present");
+    let mut ada = site.reliable(&Token::user("ada")).await;
+    let too_large = json!({"name": "n".repeat(2_000)});
+    ada.request_refused(join_with(1, &too_large), "BadRequest")
+        .await;
+
+    for invalid in [
+        json!({"typing": true}),
+        json!({"first name": "Ada"}),
+        json!("Ada"),
+    ] {
+        ada.request_refused(join_with(1, &invalid), "BadRequest")
+            .await;
+    }
+
+    let named = json!({"name": "Zoë"});
+    let typing = json!({"name": "Zoë", "typing": "yes"});
+    ada.request_ok(join_with(2, &named)).await;
+    ada.request_ok(join("g", 3)).await;
+    ada.request_ok(join_with(4, &named)).await;
+    ada.request_ok(join_with(5, &typing)).await;
+    for (event, metadata) in [("joined", named), ("updated", typing)] {
+        let data = watcher.next().await;
+        assert_eq!(data["event"], event);
+        assert_eq!(data["userId"], "ada");
+        assert_eq!(data["metadata"], metadata);
+    }
+
+    let _bob = site.reliable(&Token::user("bob").group("g")).await;
+    assert_eq!(watcher.next().await.get("metadata"), None);
+    let _cy = site.reliable(&Token::user("cy").group("g")).await;
+    let suspended = json!({"event": "suspended", "members": 3});
+    assert_eq!(watcher.next().await, suspended);
+}
+
+#[tokio::test]
+async fn a_member_is_away_and_back_once_across_a_crash() {
+    let mut site = Site::start(Store::Disk, SETTINGS).await;
+    let mut watcher = Watcher::open(&site).await;
+    assert_eq!(watcher.next().await["event"], "present");
+    let mut ada = site.reliable(&Token::user("ada")).await;
+    let named = json!({"name": "Zoë"});
+    ada.request_ok(join_with(1, &named)).await;
+    assert_eq!(watcher.next().await["event"], "joined");
+    let identity = ada.identity();
+    ada.cut();
+    assert_eq!(watcher.next().await["event"], "away");
+
+    site.crash().await;
+    watcher.socket = site.resume(&watcher.socket.identity()).await;
+    let list = Watcher::open(&site).await.next().await;
+    assert_eq!(list["members"][0]["metadata"], named);
+    assert_eq!(list["members"][0]["away"], true);
+
+    let mut ada = site.resume(&identity).await;
+    let back = watcher.next().await;
+    assert_eq!(back["event"], "back");
+    assert_eq!(back["metadata"], named);
+    assert_eq!(back.get("away"), None);
+    ada.request_ok(leave("g", 2)).await;
+    assert_eq!(watcher.next().await["event"], "left");
+}
