@@ -34,6 +34,8 @@ pub enum Event<T = String> {
     Received(Message<T>),
     /// The application received a message, after the client dropped duplicate sequence ids.
     Delivered(Message<T>),
+    /// The application received a part of a stream, several joined ones, or its end.
+    Streamed(Streamed<T>),
     /// A sequence ack, about to be sent.
     SequenceAck(SequenceAck<T>),
     /// Publishing has stopped, and all required messages have had time to arrive.
@@ -237,6 +239,40 @@ pub struct Message<T = String> {
     pub sequence_id: Option<u64>,
 }
 
+/// See [`Event::Streamed`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Streamed<T = String> {
+    /// The reader.
+    pub connection: T,
+    /// The stream's marker, unique in the history.
+    pub stream: T,
+    /// The marker of the job that the stream answers.
+    #[serde(default = "none", skip_serializing_if = "Option::is_none")]
+    pub job: Option<T>,
+    /// The message's `streamSequenceId`.
+    pub number: u64,
+    /// The number of joined parts. `None` means 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parts: Option<u64>,
+    /// The text of the parts.
+    #[serde(default = "none", skip_serializing_if = "Option::is_none")]
+    pub text: Option<T>,
+    /// Set for the terminal message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<StreamEnd>,
+}
+
+/// The way in which a stream ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StreamEnd {
+    /// Without an error.
+    Complete,
+    /// With any error.
+    Aborted,
+}
+
 /// See [`Event::SequenceAck`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -345,6 +381,15 @@ impl<T> Event<T> {
             }),
             Self::Received(e) => Event::Received(e.map(f)),
             Self::Delivered(e) => Event::Delivered(e.map(f)),
+            Self::Streamed(e) => Event::Streamed(Streamed {
+                connection: f(&e.connection),
+                stream: f(&e.stream),
+                job: e.job.as_ref().map(&mut *f),
+                number: e.number,
+                parts: e.parts,
+                text: e.text.as_ref().map(f),
+                end: e.end,
+            }),
             Self::SequenceAck(e) => Event::SequenceAck(SequenceAck {
                 connection: f(&e.connection),
                 sequence_id: e.sequence_id,

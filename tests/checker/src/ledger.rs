@@ -164,6 +164,7 @@ impl Ledger {
             Event::Opened(e) => return self.open(findings, at, e),
             Event::Quiesced(e) => return self.quiesce(findings, at, e),
             Event::Signal(_) => return counts.signals += 1,
+            Event::Streamed(_) => return counts.streamed += 1,
             Event::Awaited(_) | Event::Note(_) => return,
             // Handler calls may come from a recorder that has not opened the connection.
             Event::Called(_) => return counts.called += 1,
@@ -226,6 +227,7 @@ impl Ledger {
             | Event::Signal(_)
             | Event::Awaited(_)
             | Event::Note(_)
+            | Event::Streamed(_)
             | Event::Called(_)
             | Event::Handled(_)
             | Event::Notified(_) => {}

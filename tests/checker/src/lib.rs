@@ -65,6 +65,7 @@
 //! | `acked` | `connection`, `ack_id`, `success` (bool) | `error` (its name), `definite` (bool) | **after** an ack frame was read, for a join, leave, publish or user event; once per frame |
 //! | `received` | `connection`, `group`, `message` | `sequence_id` | a message frame was read, before the client drops duplicate ids (only with `observes_sockets`) |
 //! | `delivered` | `connection`, `group`, `message` | `sequence_id` | the application got the message, after the client dropped duplicate ids |
+//! | `streamed` | `connection`, `stream`, `number` | `job`, `parts` (int), `text`, `end` (`"complete"` or `"aborted"`) | the application got a part of a stream, joined parts, or its end |
 //! | `sequence_ack` | `connection`, `sequence_id` | | **before** a sequence ack is handed to the socket |
 //! | `quiesced` | | `connections` (list), `at_ms` (int) | the heal phase is over: see below |
 //! | `signal`, `awaited` | `name` | | order between recorders: see below |
@@ -130,6 +131,11 @@
 //!   false for other errors (`Duplicate` and `PayloadMismatch` are handled separately). After an
 //!   `InternalServerError` with `"definite":true`, a delivery without another attempt is a violation.
 //!
+//! `streamed`
+//! * `stream` must be unique in the history, which a stream's id is not. Let each attempt's writer put markers
+//!   for itself and its `job` into the stream's metadata. The `connection` need not have been opened.
+//! * `number` is the `streamSequenceId`. Omit `text` if the reader can't tell how many `parts` it holds.
+//!
 //! `closed`
 //! * This means that the session ended. Don't write it for a socket error, or when another client's attempt
 //!   to take over the session is refused.
@@ -170,11 +176,12 @@ mod membership;
 mod sequence;
 mod session;
 mod statistics;
+mod streams;
 mod verdict;
 
 pub use event::{
     Acked, Called, Closed, ClosedBy, Event, Handled, Membership, Message, Note, Notified, Opened,
-    Publish, Quiesced, SequenceAck, Signal, Socket, UserEvent,
+    Publish, Quiesced, SequenceAck, Signal, Socket, StreamEnd, Streamed, UserEvent,
 };
 pub use history::{History, LINE_BYTES_MAX, ReadError, RecorderId};
 pub use statistics::Statistics;
@@ -191,5 +198,6 @@ pub fn check(history: &History) -> Verdict {
     sequence::check(&mut findings, &ledger);
     deliveries::check(&mut findings, &ledger, &causality);
     handlers::check(&mut findings, &ledger, &causality);
+    streams::check(&mut findings);
     findings.into_verdict()
 }

@@ -58,6 +58,8 @@ statistics! {
     received,
     /// Messages delivered.
     delivered,
+    /// Messages of streams.
+    streamed,
     /// Sequence acks sent.
     sequence_acks,
     /// Lines that say `quiesced`.
@@ -112,6 +114,10 @@ statistics! {
     event_ids_judged,
     /// Acks for an ack id that had been used for different requests.
     mismatches_judged,
+    /// Complete streams that were compared with the other streams of their job.
+    job_answers_judged,
+    /// Texts of joined parts that were compared with those of the single parts.
+    joined_parts_judged,
 }
 
 impl fmt::Display for Statistics {

@@ -160,11 +160,19 @@ pub enum ViolationKind {
     EventIdChanged,
     /// Two events of a session had the same id.
     EventIdReused,
+    /// Two streams of one job ended complete.
+    JobAnsweredTwice,
+    /// A stream was read with two ends that differ in their number or outcome.
+    StreamEndedTwice,
+    /// A stream has a part whose number is not below that of its end.
+    PartAfterEnd,
+    /// The same parts of a stream, single or joined, were read with different texts.
+    StreamTextChanged,
 }
 
 impl ViolationKind {
     /// All kinds.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 38] = [
         Self::Lost,
         Self::Duplicated,
         Self::OutOfOrder,
@@ -199,6 +207,10 @@ impl ViolationKind {
         Self::StateUnfounded,
         Self::EventIdChanged,
         Self::EventIdReused,
+        Self::JobAnsweredTwice,
+        Self::StreamEndedTwice,
+        Self::PartAfterEnd,
+        Self::StreamTextChanged,
     ];
 }
 

@@ -30,6 +30,7 @@ impl World {
             let mut paths = std::mem::take(&mut oracle.subscriptions.paths);
             paths.append(&mut oracle.message_ids.paths);
             paths.append(&mut oracle.history.paths);
+            paths.append(&mut oracle.streams.paths);
             for path in paths {
                 self.cover(path);
             }

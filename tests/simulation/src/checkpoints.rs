@@ -201,6 +201,11 @@ impl World {
             if key.starts_with("message/") {
                 self.cover(Path::CopyRestored);
             }
+            if let Some(CheckpointKey::Message(place)) = CheckpointKey::parse(&key)
+                && place.is_joined()
+            {
+                self.cover(Path::JoinedCopyRestored);
+            }
             if key.starts_with("history/") {
                 self.cover(Path::HistoryRestored);
             }

@@ -167,6 +167,13 @@ impl World {
             .or_else(|| self.pending_presence_work())
             .or_else(|| self.pending_subscription_work())
             .or_else(|| self.pending_page_work())
+            .or_else(|| self.pending_stream_work())
+    }
+
+    /// Describes a stream that has no end yet, if any.
+    fn pending_stream_work(&self) -> Option<String> {
+        let mut streams = self.hubs.iter().flat_map(|hub| &hub.oracle.streams.open);
+        Some(format!("{:?} has no end", streams.next()?))
     }
 
     fn finish(&mut self) {

@@ -444,6 +444,7 @@ impl HonestClient {
                 group,
                 ack_id,
                 rewind: None,
+                metadata: Metadata::default(),
             }
         } else {
             Upstream::LeaveGroup { group, ack_id }

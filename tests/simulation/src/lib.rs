@@ -15,6 +15,7 @@
 //! - the healed world settles, stays idle and leaks nothing,
 //! - the application is notified of the end of each session,
 //! - a restart does not redeliver messages that were acknowledged long before,
+//! - every stream ends once, and a job's stream before the next attempt begins,
 //! - nothing is kept or sent after it expires,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.

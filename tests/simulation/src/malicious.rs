@@ -324,6 +324,7 @@ impl MaliciousClient {
                 group: world.random_group(),
                 ack_id,
                 rewind: None,
+                metadata: Metadata::default(),
             },
             1 => Upstream::LeaveGroup {
                 group: world.random_group(),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::log::{PresenceKind, PresenceNotification};
+use oncewire_protocol::log::PresenceNotification;
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -23,7 +23,7 @@ impl World {
             session.clone(),
             event.offset,
             event.group.clone(),
-            event.kind == PresenceKind::Joined,
+            event.kind.name(),
         );
         let expected = &self.hubs[at.hub].oracle.presence.events;
         let received = &mut self.presence_events;

@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Returns true if a hub has applied the same records as the oracle.
-    fn is_caught_up(&self, at: HubLocation) -> bool {
+    pub(crate) fn is_caught_up(&self, at: HubLocation) -> bool {
         let hub = self.nodes[at].task().hub();
         hub.is_live()
             && hub.applied_offset() == Some(self.hubs[at.hub].oracle.last_offset)

@@ -13,6 +13,7 @@ mod membership;
 mod recorders;
 mod script;
 mod sequence;
+mod streams;
 
 use std::collections::BTreeSet;
 
@@ -70,6 +71,7 @@ fn every_kind_of_violation_is_shown_alone_by_some_case() {
         membership::CASES,
         recorders::CASES,
         sequence::CASES,
+        streams::CASES,
     ];
     let shown: BTreeSet<_> = tables
         .into_iter()

@@ -6,6 +6,7 @@
 //! event C M [ID]    call C M CE-ID [state=S]    done C M [reply=M] [state=S]    fail C M    told C NAME CE-ID [state=S]
 //! ok C ID    dup C ID    err C ID NAME [definite]
 //! got C G M [#N]    frame C G M [#N]    (without #N: the next sequence id of that connection; #none: without one)
+//! part C S N TEXT [parts=N] [job=J]    complete C S N [job=J]    abort C S N [job=J]
 //! sack C N    quiesced [at=MS] [C...]    signal N    await N    @RECORDER (switches to that recorder)
 //! ```
 
@@ -13,7 +14,8 @@ use std::collections::HashMap;
 
 use oncewire_checker::{
     Acked, Called, Closed, ClosedBy, Event, Handled, History, Membership, Message, Notified,
-    Opened, Publish, Quiesced, RecorderId, SequenceAck, Signal, Socket, UserEvent,
+    Opened, Publish, Quiesced, RecorderId, SequenceAck, Signal, Socket, StreamEnd, Streamed,
+    UserEvent,
 };
 
 pub fn history(script: &str) -> History {
@@ -213,6 +215,19 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
                 Event::Received(message)
             }
         }
+        "part" | "complete" | "abort" => Event::Streamed(Streamed {
+            connection: connection(),
+            stream: words.name(2),
+            job: words.value("job").map(str::to_string),
+            number: words.number(3).expect("a number"),
+            parts: words.value_number("parts"),
+            text: (command == "part").then(|| words.name(4)),
+            end: match command.as_str() {
+                "complete" => Some(StreamEnd::Complete),
+                "abort" => Some(StreamEnd::Aborted),
+                _ => None,
+            },
+        }),
         "sack" => {
             let sequence_id = words
                 .number(2)

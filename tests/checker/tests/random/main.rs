@@ -19,8 +19,8 @@ use oncewire_checker::{Event, History, Statistics, Verdict, check};
 use world::{FaultProfile, World};
 
 /// Checks that never apply here: the model's clients never acknowledge unseen ids, and it has no event
-/// handlers.
-const UNEXERCISED_CHECKS: [&str; 11] = [
+/// handlers or streams.
+const UNEXERCISED_CHECKS: [&str; 14] = [
     "sessions_acking_ahead",
     "user_events",
     "called",
@@ -32,6 +32,9 @@ const UNEXERCISED_CHECKS: [&str; 11] = [
     "overtakings_judged",
     "states_judged",
     "event_ids_judged",
+    "streamed",
+    "job_answers_judged",
+    "joined_parts_judged",
 ];
 
 fn check_events(events: &[(usize, Event)]) -> Verdict {

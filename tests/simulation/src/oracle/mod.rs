@@ -15,17 +15,16 @@ use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
-    Invoked, MessageRecord, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
-    Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
-    WebhookRecord,
+    Invoked, MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage,
+    ProducerEpoch, Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord,
+    Streamed, Time, WebhookRecord,
 };
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart,
+    AckId, ConnectionId, GroupName, Message, MessageDetail, Metadata, PayloadKind, StreamPart,
     Subprotocol,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cluster::SKEW_MS_MAX;
 use crate::coverage::Path;
 use history::{Entry, EntryState, History, Rewound};
 use message_ids::MessageIds;
@@ -53,7 +52,6 @@ pub struct Oracle {
     pub streams: Streams,
     pub presence: Presence,
     pub configured_at: Option<Offset>,
-    configured_time: Time,
     /// The offset of the last record.
     pub last_offset: Offset,
     pub time: Time,
@@ -85,7 +83,9 @@ impl Holder {
     fn of(record: &Record) -> Self {
         let user_id = match &record.body {
             Body::Message(MessageRecord::Published(it)) => &it.user_id,
-            Body::Message(MessageRecord::Streamed(it)) => &it.stream.user_id,
+            Body::Message(MessageRecord::Streamed(it)) if it.stream.connection_id.is_some() => {
+                &it.stream.user_id
+            }
             Body::Message(MessageRecord::Transaction(it)) if it.publisher.is_some() => &it.user_id,
             _ => return Self::Application,
         };
@@ -140,6 +140,27 @@ impl Content {
             payload: message.payload.bytes.clone(),
             revision: message.revision,
             detail: message.detail.clone(),
+        }
+    }
+}
+
+/// What history must know of a message, apart from its delivery. See [`Entry`].
+struct Origin<'a> {
+    record: &'a Record,
+    part: u32,
+    metadata: &'a Metadata,
+    stream: Option<Offset>,
+    text_part: Option<u64>,
+}
+
+impl<'a> Origin<'a> {
+    fn new(record: &'a Record, part: u32, metadata: &'a Metadata) -> Self {
+        Self {
+            record,
+            part,
+            metadata,
+            stream: None,
+            text_part: None,
         }
     }
 }
@@ -256,6 +277,7 @@ impl Oracle {
     pub fn apply(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
         (self.record_count, self.last_offset) = (self.record_count + 1, offset);
         let finding = self.apply_record(offset, record, now_us);
+        self.streams.close_stale(&self.subscriptions);
         self.history.prune(&self.rules, self.time);
         if record.body.published().is_none() {
             self.report_memberships(offset);
@@ -274,12 +296,9 @@ impl Oracle {
                     .groups
                     .symmetric_difference(&session.reported_groups)
                 {
-                    let change = (
-                        session.id.clone(),
-                        offset,
-                        group.clone(),
-                        session.groups.contains(group),
-                    );
+                    let is_member = session.groups.contains(group);
+                    let event = if is_member { "joined" } else { "left" };
+                    let change = (session.id.clone(), offset, group.clone(), event);
                     self.presence.on_change(change, &self.rules);
                 }
                 session.reported_groups = session.groups.clone();
@@ -318,6 +337,9 @@ impl Oracle {
             self.shift = self
                 .shift
                 .max((self.time.0 * 1_000).saturating_sub(offset.0));
+        }
+        if let Body::Message(_) = record.body {
+            self.history.last_message = (offset, self.time);
         }
         let path = self.apply_body(offset, record, &left_out)?;
         let applied = Applied {
@@ -401,11 +423,16 @@ impl Oracle {
             self.repeatable_requests.extend(request.first_sent_at);
         }
         if let Some(plan) = rewind_in(&record.body)
-            && matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
+            && let Some(
+                RewindStart::After(after)
+                | RewindStart::AfterMessage(MessageRef { offset: after, .. }),
+            ) = plan.start
+            && after >= offset
         {
             return Err(Some(Path::RewindAheadOfLog));
         }
         self.subscriptions.admit(&record.body, offset)?;
+        self.streams.admit(&record.body)?;
         let mut checked = None;
         if let Some(rules) = &self.rules.message_ids {
             checked = Some((self.message_ids.check(record, rules, self.time)?, rules));
@@ -445,18 +472,52 @@ impl Oracle {
                 };
                 let own = Selection::unfiltered(Audience::Connection(session.id.clone()));
                 self.sessions.insert(session.id.clone(), session);
-                self.join(offset, &own, &opened.groups, opened.rewind.as_deref());
+                self.join(
+                    offset,
+                    &own,
+                    &opened.groups,
+                    opened.rewind.as_deref(),
+                    false,
+                );
             }
             (
                 Body::Session(SessionRecord::Joined {
                     connection_id,
                     groups,
                     rewind,
+                    metadata,
                 }),
-                _,
+                session,
             ) => {
+                let mut path = None;
+                if let (Some(metadata), Some(session)) = (metadata, session) {
+                    for group in groups {
+                        let member = (connection_id, offset, group);
+                        path = self.presence.on_metadata(
+                            member,
+                            metadata,
+                            &session.groups,
+                            &self.rules,
+                        );
+                    }
+                }
                 let own = Selection::unfiltered(Audience::Connection(connection_id.clone()));
-                self.join(offset, &own, groups, rewind.as_deref());
+                let is_asked = rewind.as_ref().is_some_and(|plan| plan.start.is_some());
+                self.join(offset, &own, groups, rewind.as_deref(), is_asked);
+                return Ok(path);
+            }
+            (
+                Body::Session(SessionRecord::Away {
+                    is_away,
+                    attach_offset,
+                    ..
+                }),
+                Some(session),
+            ) if session.holders.last().map(|(at, _)| at) == Some(attach_offset) => {
+                let member = (&session.id, offset);
+                return self
+                    .presence
+                    .on_away(member, *is_away, &session.groups, &self.rules);
             }
             (Body::Session(SessionRecord::Left { groups, .. }), Some(session)) => {
                 session.groups.retain(|group| !groups.contains(group))
@@ -498,15 +559,18 @@ impl Oracle {
                 return Ok(Some(Path::RequestsConfirmed));
             }
             (Body::Message(MessageRecord::Published(published)), _) => {
-                for group in &published.groups {
+                for (part, group) in (0..).zip(&published.groups) {
                     let selection = Selection::unfiltered(Audience::Group(group.clone()));
                     let excluded = published.publisher.as_ref().filter(|_| published.no_echo);
                     let delivery = Delivery::new(offset, &published.payload.bytes)
                         .with_ttl(record, published.ttl_seconds);
-                    self.publish(record, &selection, excluded, delivery, &published.metadata);
+                    let origin = Origin::new(record, part, &published.metadata);
+                    self.publish(origin, &selection, excluded, delivery);
                 }
             }
-            (Body::Message(MessageRecord::Sent(sent)), _) => self.send(offset, record, sent, None),
+            (Body::Message(MessageRecord::Sent(sent)), _) => {
+                self.send(offset, record, 0, sent, None)
+            }
             (Body::Message(MessageRecord::Streamed(streamed)), _) => {
                 return self.stream(offset, record, streamed);
             }
@@ -530,7 +594,7 @@ impl Oracle {
                         continue;
                     }
                     let excluded = transaction.publisher.as_ref().filter(|_| item.no_echo);
-                    self.send(offset, record, &item.message, excluded);
+                    self.send(offset, record, part, &item.message, excluded);
                 }
                 return Ok(transaction
                     .publisher
@@ -544,7 +608,11 @@ impl Oracle {
                     rewind,
                 }),
                 _,
-            ) => self.join(offset, selection, groups, rewind.as_deref()),
+            ) => self.join(offset, selection, groups, rewind.as_deref(), false),
+            (Body::Command(CommandRecord::StreamsCancelled { group, id }), _) => {
+                let jobs = &mut self.subscriptions;
+                self.streams.cancel(group, id, (offset, self.time), jobs)?;
+            }
             (Body::Command(CommandRecord::Removed { selection, groups }), _) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
                 self.selected(selection)
@@ -575,8 +643,8 @@ impl Oracle {
                 if rules.message_ids.is_none() {
                     self.message_ids.clear();
                 }
+                self.history.on_configured(&self.rules, rules);
                 (self.rules, self.configured_at) = (rules.clone(), Some(offset));
-                self.configured_time = self.time;
                 self.presence.on_configured(rules);
                 return Ok(previous.map(|_| Path::RulesChanged));
             }
@@ -609,29 +677,35 @@ impl Oracle {
         }
     }
 
+    /// `is_asked` is true if the session itself asks for the rewind, which it then gets even as a member.
     fn join(
         &mut self,
         offset: Offset,
         who: &Selection,
         groups: &[GroupName],
         plan: Option<&RewindPlan>,
+        is_asked: bool,
     ) {
         for session in self
             .sessions
             .values_mut()
             .filter(|session| session.is_selected_by(who))
         {
-            let new_groups: Vec<_> = groups
-                .iter()
-                .filter(|group| session.groups.insert((*group).clone()))
-                .collect();
+            let mut rewound_groups = Vec::new();
+            for group in groups {
+                let is_new = session.groups.insert(group.clone());
+                if is_new || is_asked {
+                    rewound_groups.push(group);
+                }
+                if is_asked && !is_new {
+                    self.history.paths.push(Path::RewindOfMember);
+                }
+            }
             let Some(plan) = plan else { continue };
-            let (messages, rewound) = self.history.rewind(
-                plan,
-                &new_groups,
-                (&self.rules, self.configured_at, self.configured_time),
-                self.time,
-            );
+            let (messages, mut rewound) =
+                self.history
+                    .rewind(plan, &rewound_groups, &self.rules, &self.streams, self.time);
+            rewound.after = is_asked.then_some(session.deliveries.len());
             session.deliveries.extend(
                 messages
                     .into_iter()
@@ -645,69 +719,56 @@ impl Oracle {
         &mut self,
         offset: Offset,
         record: &Record,
+        part: u32,
         sent: &Sent,
         excluded: Option<&ConnectionId>,
     ) {
         let delivery =
             Delivery::new(offset, &sent.payload.bytes).with_ttl(record, sent.ttl_seconds);
-        self.publish(record, &sent.selection, excluded, delivery, &sent.metadata);
+        let origin = Origin::new(record, part, &sent.metadata);
+        self.publish(origin, &sent.selection, excluded, delivery);
     }
 
     fn stream(&mut self, offset: Offset, record: &Record, streamed: &Streamed) -> Finding {
-        if !self.streams.apply(offset, streamed, record.time, self.time) {
+        if !self.streams.accepts(streamed, record, &self.subscriptions) {
             return Ok(Some(Path::StreamStepIgnored));
         }
         let stream = &streamed.stream;
-        let error = streamed.error();
-        let selection = Selection::unfiltered(Audience::Group(stream.options.group.clone()));
-        let excluded = stream.options.no_echo.then_some(&stream.connection_id);
-        let parts = streamed
-            .parts()
-            .iter()
-            .map(|part| Delivery::new(offset, &part.bytes));
-        let parts = parts.map(|part| part.with_ttl(record, stream.options.ttl_seconds));
-        let terminal = streamed
-            .is_end()
-            .then(|| Delivery::new(offset, &Bytes::new()));
-        for (mut delivery, number) in parts.chain(terminal).zip(streamed.number..) {
-            let stream_id = stream.id.clone();
-            let is_end = streamed.is_end();
-            let part = StreamPart {
-                stream_id,
+        let options = &stream.options;
+        let open = self.streams.open.get(&streams::key_of(stream));
+        let first_offset = open.and_then(|open| open.first_offset).unwrap_or(offset);
+        let writer = stream.connection_id.as_ref();
+        let has_writer =
+            writer.is_none_or(|id| !self.sessions.get(id).is_some_and(Session::is_ended));
+        let now = (offset, self.time);
+        self.streams
+            .apply(streamed, record, now, has_writer, &mut self.subscriptions)?;
+        let selection = Selection::unfiltered(Audience::Group(options.group.clone()));
+        let excluded = if options.no_echo { writer } else { None };
+        let is_end = streamed.is_end();
+        for part in 0..streamed.parts().len() as u32 + u32::from(is_end) {
+            let payload = streamed.parts().get(part as usize);
+            let number = streamed.number + u64::from(part);
+            let is_text = payload.is_some_and(|it| it.kind == PayloadKind::Text);
+            let mut delivery = match payload {
+                Some(it) => Delivery::new(offset, &it.bytes).with_ttl(record, options.ttl_seconds),
+                None => Delivery::new(offset, &Bytes::new()),
+            };
+            delivery.content.detail = Some(Box::new(MessageDetail::Stream(StreamPart {
+                stream_id: stream.id.clone(),
                 number,
                 is_end,
-                error: error.cloned(),
+                error: streamed.error().cloned(),
+                parts: 1,
+            })));
+            let origin = Origin {
+                stream: Some(first_offset),
+                text_part: is_text.then_some(number),
+                ..Origin::new(record, part, &options.metadata)
             };
-            delivery.content.detail = Some(Box::new(MessageDetail::Stream(part)));
-            self.publish(
-                record,
-                &selection,
-                excluded,
-                delivery,
-                &stream.options.metadata,
-            );
+            self.publish(origin, &selection, excluded, delivery);
         }
-        let active_at = self
-            .streams
-            .latest(&stream.connection_id, &stream.id)
-            .map(|stream| stream.active_at);
-        let idle_at = active_at.map(|time| time.plus_ms(stream.options.idle_timeout_ms.into()));
-        match error.map(|error| error.name) {
-            Some(ErrorName::IdleTimeout) if Some(record.time.plus_ms(SKEW_MS_MAX)) < idle_at => {
-                Err("a stream timed out too early")
-            }
-            Some(ErrorName::IdleTimeout) => Ok(Some(Path::StreamTimedOut)),
-            Some(ErrorName::Cancelled)
-                if !self
-                    .sessions
-                    .get(&stream.connection_id)
-                    .is_some_and(Session::is_ended) =>
-            {
-                Err("the stream of a live session was cancelled")
-            }
-            Some(ErrorName::Cancelled) => Ok(Some(Path::StreamCancelled)),
-            _ => Ok(None),
-        }
+        Ok(None)
     }
 
     fn notify_watchers(&mut self, offset: Offset, sent: &NotificationsSent) -> Finding {
@@ -746,11 +807,10 @@ impl Oracle {
 
     fn publish(
         &mut self,
-        record: &Record,
+        origin: Origin<'_>,
         to: &Selection,
         excluded: Option<&ConnectionId>,
         mut delivery: Delivery,
-        metadata: &Metadata,
     ) {
         if let Audience::Group(group) = &to.audience {
             let has_history = history::rule_for(&self.rules, group).is_some();
@@ -758,11 +818,15 @@ impl Oracle {
             if to.filter.is_none() && to.excluded.is_empty() {
                 self.history.push(Entry {
                     group: group.clone(),
-                    holder: Holder::of(record),
+                    holder: Holder::of(origin.record),
+                    part: origin.part,
+                    stream: origin.stream,
+                    text_part: origin.text_part,
                     delivery: delivery.clone(),
-                    published_at: record.time,
+                    published_at: origin.record.time,
                     time: self.time,
-                    content_bytes: (delivery.content.payload.len() + metadata.bytes()) as u64,
+                    content_bytes: (delivery.content.payload.len() + origin.metadata.bytes())
+                        as u64,
                     state: if has_history {
                         EntryState::Kept
                     } else {

@@ -1,19 +1,26 @@
-//! The oracle's presence: the joins and leaves that watchers and event handlers must be told of.
+//! The oracle's presence: the changes of members that watchers and event handlers must be told of.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_protocol::log::{Offset, PresenceMessage, PresenceRule, Rules};
-use oncewire_protocol::wire::{ConnectionId, GroupName};
+use oncewire_protocol::wire::{ConnectionId, GroupName, Metadata};
 
 use super::matches;
+use crate::coverage::Path;
 
-/// A join or leave: the session, the offset of the record, the group, and true for a join.
-pub type MembershipChange = (ConnectionId, Offset, GroupName, bool);
+/// A change of a member: the session, the offset of the record, the group, and one of `MEMBER_EVENTS`.
+pub type MembershipChange = (ConnectionId, Offset, GroupName, &'static str);
+
+const MEMBER_EVENTS: [&str; 5] = ["joined", "left", "updated", "away", "back"];
 
 /// The state of presence according to the log.
 #[derive(Default)]
 pub struct Presence {
     pub suspended: BTreeSet<GroupName>,
+    /// The sessions that are away.
+    pub away: BTreeSet<ConnectionId>,
+    /// The metadata of the members that have any.
+    pub metadata: BTreeMap<(ConnectionId, GroupName), Metadata>,
     /// The changes that event handlers must get.
     pub events: BTreeSet<MembershipChange>,
     /// The changes whose message has not been delivered. The value is false if the message may be left out,
@@ -41,17 +48,61 @@ pub fn json_values<'a>(json: &'a [u8], name: &str) -> impl Iterator<Item = &'a s
 
 impl Presence {
     pub fn on_change(&mut self, change: MembershipChange, rules: &Rules) {
-        let (_, _, group, is_join) = &change;
+        let (id, _, group, event) = &change;
+        if *event == "left" {
+            self.metadata.remove(&(id.clone(), group.clone()));
+        }
         let mut event_rules = rules
             .presence_events
             .iter()
             .filter(|rule| matches(&rule.groups, group));
-        if event_rules.any(|rule| if *is_join { rule.joined } else { rule.left }) {
+        if event_rules
+            .any(|rule| (*event == "joined" && rule.joined) || (*event == "left" && rule.left))
+        {
             self.events.insert(change.clone());
         }
         if rule_for(rules, group).is_some() && !self.suspended.contains(group) {
             self.unsent.insert(change, true);
         }
+    }
+
+    /// Applies the metadata of a join. `groups` are the session's groups before it.
+    pub fn on_metadata(
+        &mut self,
+        (id, offset, group): (&ConnectionId, Offset, &GroupName),
+        metadata: &Metadata,
+        groups: &BTreeSet<GroupName>,
+        rules: &Rules,
+    ) -> Option<Path> {
+        let member = (id.clone(), group.clone());
+        let previous = self.metadata.insert(member, metadata.clone());
+        if !groups.contains(group) || previous.as_ref() == Some(metadata) {
+            return None;
+        }
+        self.on_change((id.clone(), offset, group.clone(), "updated"), rules);
+        Some(Path::PresenceUpdated)
+    }
+
+    /// Applies an `Away` record of a session that is in `groups`.
+    pub fn on_away(
+        &mut self,
+        (id, offset): (&ConnectionId, Offset),
+        is_away: bool,
+        groups: &BTreeSet<GroupName>,
+        rules: &Rules,
+    ) -> Result<Option<Path>, &'static str> {
+        let (is_change, event, path) = if is_away {
+            (self.away.insert(id.clone()), "away", Path::PresenceAway)
+        } else {
+            (self.away.remove(id), "back", Path::PresenceBack)
+        };
+        if !is_change {
+            return Err("a session is reported as away or back twice in a row");
+        }
+        for group in groups {
+            self.on_change((id.clone(), offset, group.clone(), event), rules);
+        }
+        Ok(Some(path))
     }
 
     pub fn on_configured(&mut self, rules: &Rules) {
@@ -73,18 +124,21 @@ impl Presence {
         self.suspended.insert(group.clone())
     }
 
-    /// Checks that a delivered `joined` or `left` is the next change of its session in its group.
+    /// Checks that a delivered message about a member is the next change of its session in its group.
     pub fn on_delivered(
         &mut self,
         PresenceMessage { group, json, .. }: &PresenceMessage,
     ) -> Result<(), &'static str> {
         let value = |name| json_values(json, name).next().unwrap_or_default();
-        if !matches!(value("event"), "joined" | "left") {
+        let Some(event) = MEMBER_EVENTS
+            .into_iter()
+            .find(|event| *event == value("event"))
+        else {
             return Ok(());
-        }
+        };
         let id = ConnectionId::new(value("connectionId"));
         let at = Offset(value("at").parse().unwrap_or_default());
-        let change = (id.clone(), at, group.clone(), value("event") == "joined");
+        let change = (id.clone(), at, group.clone(), event);
         self.unsent
             .remove(&change)
             .ok_or("a presence message is repeated, late or made up")?;

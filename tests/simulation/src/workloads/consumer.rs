@@ -1,5 +1,6 @@
 //! A worker of durable subscriptions. It gets its messages over its socket or by pulls, and settles them in
 //! either way. While there are faults it also fails, renews, hangs, crashes, and settles late or twice.
+//! It answers some jobs with streams, which settle them.
 //! Some run as a producer, and start again with its new epoch when they are told that they are fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use oncewire_protocol::wire::{
 };
 
 use super::operator::{TASKS, WORKERS_NAME_HASH};
+use super::writer::{Writers, cancel_stream};
 use super::{Check, CommandResult, Link, PullResult, Workload, group, subscription, text};
 use crate::coverage::Path;
 use crate::heal::Stage;
@@ -26,6 +28,9 @@ use crate::world::World;
 
 /// The group of the workers' outputs.
 pub const OUTPUTS: &str = "outputs";
+
+/// The maximum number of streams that a consumer writes at once.
+const ANSWERS_MAX: usize = 3;
 
 /// The way in which a consumer gets its messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +62,9 @@ pub struct Consumer {
     requests: BTreeMap<AckId, Commit>,
     /// The same by command id.
     commands: BTreeMap<u64, Commit>,
+    /// The probability that it answers a job with a stream, per thousand.
+    stream_permille: u64,
+    answers: Writers,
 }
 
 /// A lease that the consumer believes it has.
@@ -97,6 +105,8 @@ impl Consumer {
             pulls: BTreeMap::new(),
             requests: BTreeMap::new(),
             commands: BTreeMap::new(),
+            stream_permille: random.pick(&[0, 150, 600]),
+            answers: Writers::default(),
         }
     }
 
@@ -225,6 +235,9 @@ impl Consumer {
         let is_faulty = world.stage == Stage::Faulty;
         let mut commit = Commit::default();
         for mut job in std::mem::take(&mut self.jobs) {
+            if is_faulty && job.done_at_us.is_none() && self.answer(link, world, &job) {
+                continue;
+            }
             let duration_ms = world.random.pick(&[0, 0, 0, 0, 100, 900, 1_900, 6_000]);
             if is_faulty
                 && *job
@@ -273,6 +286,23 @@ impl Consumer {
         if !commit.settlements.is_empty() {
             self.send(link, world, commit);
         }
+    }
+
+    /// May begin a stream that answers a job. Returns true if the job needs no other work. Otherwise a stream
+    /// may race with a settlement, or with another stream under the same lease.
+    fn answer(&mut self, link: &Link, world: &mut World, job: &Job) -> bool {
+        while self.answers.count() < ANSWERS_MAX && world.random.permille(self.stream_permille) {
+            let mut session = None;
+            if self.transport != Transport::Pull && world.random.permille(700) {
+                session = link.session_id().cloned();
+            }
+            let lease = (job.subscription.clone(), job.delivery);
+            self.answers.answer(link, world, lease, session);
+            if world.random.permille(800) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Sends a transaction over the socket, or as the application at a random gateway.
@@ -393,6 +423,10 @@ impl Workload for Consumer {
         }
         self.renew_epoch(link, world);
         self.work(link, world);
+        self.answers.act(link, world);
+        if world.stage == Stage::Faulty && self.answers.count() > 0 && world.random.permille(30) {
+            cancel_stream(link, world);
+        }
         match self.transport {
             Transport::Pull => self.pull(link, world),
             Transport::Socket | Transport::RetiringSocket => self.update_subscriptions(link, world),
@@ -496,7 +530,7 @@ impl Workload for Consumer {
         result: CommandResult,
     ) -> Check {
         let Some(commit) = self.commands.remove(&command) else {
-            return Ok(());
+            return self.answers.on_command_done(link, world, command, result);
         };
         match result {
             Ok(_) => commit.check(link, world, false),
@@ -510,6 +544,11 @@ impl Workload for Consumer {
 
     fn on_socket_lost(&mut self, _: &mut Link, _: &mut World) {
         self.subscribed.clear();
+        self.answers.on_socket_lost();
+    }
+
+    fn has_streams(&self) -> bool {
+        self.stream_permille > 0
     }
 
     fn on_session_lost(&mut self) {
@@ -517,7 +556,9 @@ impl Workload for Consumer {
     }
 
     fn is_busy(&self) -> bool {
-        !self.jobs.is_empty() || (self.transport == Transport::RetiringSocket && !self.is_retired)
+        !self.jobs.is_empty()
+            || self.answers.count() > 0
+            || (self.transport == Transport::RetiringSocket && !self.is_retired)
     }
 
     fn finish(&self, link: &Link, world: &mut World) -> Check {
@@ -527,7 +568,7 @@ impl Workload for Consumer {
             .find(|worker| self.is_retired && worker.connection_id.as_ref() == link.session_id())
         {
             Some(worker) => Err(format!("{worker:?} has outlived its socket")),
-            None => Ok(()),
+            None => self.answers.finish(link, world),
         }
     }
 }

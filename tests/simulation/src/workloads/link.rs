@@ -235,11 +235,15 @@ impl Link {
     /// Sends a command to a random gateway, and returns its id. It is not retried.
     pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
         let at = self.random_location(world)?;
+        Some(self.send_command_to(world, at, action))
+    }
+
+    pub fn send_command_to(&self, world: &mut World, at: HubLocation, action: Action) -> u64 {
         world.send_command(at, None, None, action, self.producer);
         world
             .workload_commands
             .insert(world.next_command, self.actor);
-        Some(world.next_command)
+        world.next_command
     }
 
     pub fn is_pending(&self, ack_id: AckId) -> bool {
@@ -356,7 +360,7 @@ impl Link {
 }
 
 /// Returns the position of the delivery with this sequence id in its session, from 1.
-fn position_of(id: SequenceId) -> usize {
+pub fn position_of(id: SequenceId) -> usize {
     let (run, gap) = JUMP;
     (id - id.saturating_sub(1) / (run + gap) * gap) as usize
 }

@@ -7,6 +7,7 @@
 //!
 //! restarting publisher, two producers --> groups "results", "room0"
 //! streamer, rewinders --> groups "room0", "room1" --> rewinders, pager
+//! back end, consumers -^
 //! honest clients -------> groups "g0", "g1" --------> rewinders, pager
 //!                         their companion groups ---> watchers
 //!
@@ -16,6 +17,7 @@
 //! The checker knows nothing of these clients. Instead, each of their messages and responses is compared with
 //! the oracle. That includes the order of messages, so a transaction's messages must be contiguous.
 
+mod back_end;
 mod consumer;
 mod invoker;
 mod link;
@@ -29,6 +31,7 @@ mod streamer;
 mod task_publisher;
 mod watcher;
 mod worker;
+mod writer;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::{CommandError, CommandOutcome};
@@ -175,6 +178,7 @@ impl World {
             ),
             (Box::new(watcher::Watcher::default()), vec![]),
             (Box::new(pager::Pager::default()), vec![]),
+            (Box::new(back_end::BackEnd::default()), vec![]),
         ];
         for (workload, groups) in all {
             if self.random.permille(self.profile.workload_chance) {
@@ -215,7 +219,10 @@ impl World {
             (second, &[TASKS]),
         ];
         for (transport, names) in consumers {
-            let groups = Vec::from_iter(self.random.permille(500).then(|| group(OUTPUTS)));
+            let mut groups = Vec::from_iter(self.random.permille(500).then(|| group(OUTPUTS)));
+            if transport == Transport::Pull {
+                groups.extend(ROOMS.map(group));
+            }
             let consumer = Consumer::new(&mut self.random, transport, names, absence_ms.clone());
             self.add_workload(hub, Box::new(consumer), groups);
         }
@@ -307,6 +314,11 @@ impl WorkloadClient {
             }) => {
                 if link.check_message(world, id, &message)? {
                     workload.on_new_message(&message);
+                    if let Some(reader) = link.session_id()
+                        && let Some(event) = writer::streamed_event(reader, &message)
+                    {
+                        world.record(event);
+                    }
                 }
                 workload.on_message(link, world, id, message.payload.bytes);
             }

@@ -3,7 +3,7 @@
 
 use oncewire_protocol::hub::{HistoryPage, PageError, PageReader, PageStart};
 use oncewire_protocol::log::{Offset, Position, Time};
-use oncewire_protocol::wire::GroupName;
+use oncewire_protocol::wire::{GroupName, MessageDetail, StreamPart};
 
 use super::{Link, RESULTS, ROOMS, Workload, group};
 use crate::Failure;
@@ -34,6 +34,10 @@ struct Listing {
     now: Time,
     /// The last offset of the log when the listing began.
     began_at: Offset,
+    /// The `before` of the latest page.
+    before: Option<Offset>,
+    /// True if the listing starts at the `before` of an earlier one.
+    is_walking_back: bool,
     request: Option<Request>,
 }
 
@@ -61,27 +65,38 @@ impl Listing {
             last_offset, time, ..
         } = world.hubs[hub].oracle;
         let back = world.random.pick(&[0, 10, 100, 1_000]);
-        let start = match world.random.below(3) {
-            0 => PageStart::After(Position::new(
-                EPOCH,
-                Offset(last_offset.0.saturating_sub(back)),
-            )),
+        let position = Position::new(EPOCH, Offset(last_offset.0.saturating_sub(back)));
+        let start = match world.random.below(4) {
+            0 => PageStart::After(position),
             1 => PageStart::Since(Time(time.0.saturating_sub(30 * back))),
+            2 => PageStart::Before(position, world.random.pick(&[1, 5, 50])),
             _ => PageStart::Last(world.random.pick(&[1, 5, 50])),
         };
-        let messages = Vec::new();
-        let first = Offset(0);
-        let now = Time(0);
+        Self::new(group, start, last_offset)
+    }
+
+    fn new(group: GroupName, start: PageStart, began_at: Offset) -> Self {
         Self {
             group,
+            next: start.clone(),
             start,
-            next: start,
-            messages,
-            first,
-            now,
-            began_at: last_offset,
+            messages: Vec::new(),
+            first: Offset(0),
+            now: Time(0),
+            began_at,
+            before: None,
+            is_walking_back: false,
             request: None,
         }
+    }
+
+    /// Returns the listing of the messages before those of this one, which is complete.
+    fn older(&self, began_at: Offset) -> Option<Self> {
+        let start = PageStart::Before(Position::new(EPOCH, self.before?), 5);
+        Some(Self {
+            is_walking_back: true,
+            ..Self::new(self.group.clone(), start, began_at)
+        })
     }
 
     /// Continues the current page. Returns `None` until it is complete.
@@ -116,7 +131,7 @@ impl Listing {
             self.now = self.now.max(now);
             PageReader::new(
                 self.group.clone(),
-                self.next,
+                self.next.clone(),
                 world.random.pick(&[1, 4, 100, 100]),
                 EPOCH,
                 now,
@@ -151,25 +166,10 @@ impl Listing {
     /// Checks the messages so far. `end` is set if the listing is complete.
     fn check(&self, oracle: &Oracle, end: Option<Offset>) -> Result<(), &'static str> {
         let all: Vec<&Entry> = oracle.history.of(&self.group).collect();
-        let index_of = |content: &Content| {
-            let is_it = |entry: &&Entry| {
-                let revision = Some(entry.delivery.offset.0);
-                content.revision == revision
-                    && *content
-                        == Content {
-                            revision,
-                            ..entry.delivery.content.clone()
-                        }
-            };
-            all.iter()
-                .position(is_it)
-                .ok_or("a message was never published")
-        };
-        let listed = self
-            .messages
-            .iter()
-            .map(index_of)
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut listed = Vec::new();
+        for content in &self.messages {
+            listed.extend(entries_of(&all, content).ok_or("a message was never published")?);
+        }
         if !listed.is_sorted_by(|earlier, later| earlier < later) {
             return Err("a message is repeated or out of order");
         }
@@ -185,9 +185,25 @@ impl Listing {
         {
             return Err("a message was deleted before");
         }
+        if let Some(end) = end {
+            self.check_left_out(&all, end)?;
+        }
+        let wanted = match self.start {
+            PageStart::Last(count) | PageStart::Before(_, count) => count as usize,
+            PageStart::After(_) | PageStart::Since(_) | PageStart::Continue(_) => usize::MAX,
+        };
+        let tally = Tally::of(&all, &listed, wanted);
         // One of the last messages may expire before its page is read.
-        let is_counted =
-            |index: &usize| listed.contains(index) || all[*index].delivery.expires_at.is_some();
+        let may_have_expired = |index: &usize| {
+            all[*index].delivery.expires_at.is_some() && listed.binary_search(index).is_err()
+        };
+        let is_among_last = |index: usize| {
+            let offset = all[index].delivery.offset;
+            self.before <= Some(offset)
+                || oldest.is_some_and(|oldest| all[oldest].delivery.offset == offset)
+                || tally.awaited.contains(&index)
+                || tally.count + (index + 1..all.len()).filter(may_have_expired).count() < wanted
+        };
         let is_in_range = |index: usize| {
             let Entry {
                 delivery,
@@ -199,10 +215,8 @@ impl Listing {
                 || match self.start {
                     PageStart::After(position) => Some(delivery.offset) > position.offset_in(EPOCH),
                     PageStart::Since(since) => is_kept && *published_at >= since,
-                    PageStart::Last(count) => {
-                        is_kept
-                            && end.is_some()
-                            && (index + 1..all.len()).filter(is_counted).count() < count as usize
+                    PageStart::Last(_) | PageStart::Before(..) => {
+                        is_kept && end.is_some() && is_among_last(index)
                     }
                     PageStart::Continue(_) => false,
                 }
@@ -211,6 +225,7 @@ impl Listing {
             let delivery = &all[*index].delivery;
             (Some(index) < listed.last() || Some(delivery.offset) <= end)
                 && delivery.expires_at.is_none_or(|expiry| expiry > self.now)
+                && !self.may_be_dropped(all[*index])
         };
         if (0..all.len())
             .filter(is_due)
@@ -222,7 +237,14 @@ impl Listing {
             PageStart::After(position) => oldest
                 .is_some_and(|index| Some(all[index].delivery.offset) <= position.offset_in(EPOCH)),
             PageStart::Since(since) => oldest.is_some_and(|index| all[index].published_at < since),
-            PageStart::Last(count) => listed.len() > count as usize,
+            PageStart::Last(_) | PageStart::Before(..) => {
+                let in_range = all[oldest.unwrap_or(all.len())..].iter();
+                // A message that has expired since the search may have made it go further back.
+                let in_range = in_range.filter(|entry| Some(entry.delivery.offset) <= end);
+                let is_below_before =
+                    oldest.is_some_and(|index| Some(all[index].delivery.offset) < self.before);
+                is_below_before || (tally.has_surplus && in_range.count() == listed.len())
+            }
             PageStart::Continue(_) => false,
         };
         if has_too_many {
@@ -230,6 +252,39 @@ impl Listing {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that a listing which ends at `end` leaves out nothing before its position but its caller's stream.
+    fn check_left_out(&self, all: &[&Entry], end: Offset) -> Result<(), &'static str> {
+        let PageStart::Before(position, _) = self.start else {
+            return Ok(());
+        };
+        let position = position.offset_in(EPOCH).unwrap_or_default();
+        if end >= position.max(Offset(1)) {
+            return Err("the listing reaches its position");
+        }
+        let at_position = all.iter().find(|entry| entry.delivery.offset == position);
+        let stream_of =
+            |entry: &Entry| part_of(&entry.delivery.content).map(|part| part.stream_id.clone());
+        let callers = at_position.and_then(|entry| stream_of(entry));
+        for entry in all {
+            let offset = entry.delivery.offset;
+            if offset <= end || offset >= position || self.may_be_dropped(entry) {
+                continue;
+            }
+            let is_callers = callers.is_some() && stream_of(entry) == callers;
+            if !is_callers || (self.is_walking_back && entry.delivery.expires_at.is_none()) {
+                return Err("a message is left out");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the message may belong to a stream that has left a hole in the history buffer.
+    fn may_be_dropped(&self, entry: &Entry) -> bool {
+        part_of(&entry.delivery.content).is_some()
+            && entry.delivery.offset <= self.first
+            && !matches!(self.start, PageStart::After(_))
     }
 
     /// Returns true if the retained log has everything after the listing's position.
@@ -251,6 +306,86 @@ impl Listing {
     }
 }
 
+/// A listing's messages, counted from the newest back.
+#[derive(Default)]
+struct Tally {
+    /// The number of messages, where a stream counts as one.
+    count: usize,
+    /// The parts that are not listed, although the next part of their stream is.
+    awaited: Vec<usize>,
+    /// True if fewer messages would have been enough, and would have split no record and no stream.
+    has_surplus: bool,
+}
+
+impl Tally {
+    fn of(all: &[&Entry], listed: &[usize], wanted: usize) -> Self {
+        let mut tally = Self::default();
+        let mut newer_offset = None;
+        for &index in listed.iter().rev() {
+            let offset = Some(all[index].delivery.offset);
+            tally.has_surplus |=
+                tally.count >= wanted && tally.awaited.is_empty() && offset != newer_offset;
+            newer_offset = offset;
+            tally.count += usize::from(!tally.awaited.contains(&index));
+            tally.awaited.retain(|awaited| *awaited != index);
+            let previous = previous_parts(all, index).find(|it| !tally.awaited.contains(it));
+            tally.awaited.extend(previous);
+        }
+        tally
+    }
+}
+
+fn part_of(content: &Content) -> Option<&StreamPart> {
+    match content.detail.as_deref()? {
+        MessageDetail::Stream(part) => Some(part),
+        MessageDetail::Delivery(_) => None,
+    }
+}
+
+/// Returns the messages that may be the part before `all[index]`, nearest first. A publisher may reuse an id.
+fn previous_parts(all: &[&Entry], index: usize) -> impl Iterator<Item = usize> {
+    let part = part_of(&all[index].delivery.content);
+    let is_continuation = part.is_some_and(|part| part.number > 1);
+    let candidates = if is_continuation { 0..index } else { 0..0 };
+    candidates.rev().filter(move |earlier| {
+        let entry = all[*earlier];
+        let parts = part.zip(part_of(&entry.delivery.content));
+        entry.holder == all[index].holder
+            && parts.is_some_and(|(part, earlier)| {
+                earlier.stream_id == part.stream_id
+                    && earlier.number + 1 == part.number
+                    && !earlier.is_end
+            })
+    })
+}
+
+/// Returns the indexes of the published messages that a page's message consists of, oldest first.
+fn entries_of(all: &[&Entry], content: &Content) -> Option<Vec<usize>> {
+    let parts = part_of(content).map_or(1, |part| part.parts);
+    let mut last = content.clone();
+    if let Some(MessageDetail::Stream(part)) = last.detail.as_deref_mut() {
+        part.number += u64::from(parts) - 1;
+        part.parts = 1;
+    }
+    let mut index = all.iter().position(|entry| {
+        let published = &entry.delivery.content;
+        last.revision == Some(entry.delivery.offset.0)
+            && last.detail == published.detail
+            && (parts > 1 || last.payload == published.payload)
+    })?;
+    let mut indexes = vec![index];
+    for _ in 1..parts {
+        index = previous_parts(all, index).next()?;
+        indexes.push(index);
+    }
+    indexes.reverse();
+    let mut payload = Vec::new();
+    for index in &indexes {
+        payload.extend_from_slice(&all[*index].delivery.content.payload);
+    }
+    (payload[..] == content.payload[..]).then_some(indexes)
+}
+
 impl Workload for Pager {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if self.listing.is_none() && world.stage == Stage::Faulty {
@@ -268,6 +403,7 @@ impl Workload for Pager {
                 messages,
                 first,
                 end,
+                before,
                 next,
                 ..
             }) => {
@@ -277,9 +413,10 @@ impl Workload for Pager {
                 listing.first = listing
                     .first
                     .max(first.offset_in(EPOCH).unwrap_or_default());
+                listing.before = before.and_then(|before| before.offset_in(EPOCH));
                 (
                     listing.check(oracle, end.offset_in(EPOCH).filter(|_| next.is_none())),
-                    *next,
+                    next.clone(),
                 )
             }
             Err(_) if listing.is_retained(oracle) => (Err("its messages are retained"), None),
@@ -303,6 +440,12 @@ impl Workload for Pager {
         });
         match next {
             Some(cursor) => listing.next = PageStart::Continue(cursor),
+            None if result.is_ok()
+                && world.stage == Stage::Faulty
+                && world.random.below(2) == 0 =>
+            {
+                self.listing = listing.older(world.hubs[link.hub].oracle.last_offset);
+            }
             None => self.listing = None,
         }
     }

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 
 use oncewire_protocol::hub::{Action, CommandOutcome};
 use oncewire_protocol::log::{
-    Audience, Body, HistoryRecord, LogEpoch, Offset, Position, Rewind, RewindStart, Selection,
+    Audience, Body, HistoryRecord, LogEpoch, MessageRef, Offset, Position, Rewind, RewindStart,
+    Selection,
 };
 use oncewire_protocol::wire::{
     AckId, Downstream, ErrorName, GroupName, Message, Metadata, PositionFields, RewindOutcome,
     TransactionMessage, Upstream,
 };
 
+use super::link::position_of;
 use super::{Check, CommandResult, Link, RESULTS, ROOMS, Workload, group, text};
 use crate::coverage::Path;
 use crate::heal::Stage;
@@ -59,6 +61,10 @@ impl Rewinder {
                 EPOCH,
                 world.hubs[link.hub].oracle.last_offset,
             )),
+            14..16 => Rewind::AfterMessage(
+                Position::new(EPOCH, Offset(revision)),
+                world.random.pick(&[0, 1, 3]),
+            ),
             _ => Rewind::After(Position::new(
                 EPOCH,
                 Offset(revision.saturating_sub(world.random.below(2))),
@@ -80,6 +86,9 @@ impl Rewinder {
             Rewind::Last(count) => Some(RewindStart::Last(count)),
             Rewind::Since(seconds) => Some(RewindStart::Since(seconds)),
             Rewind::After(position) => position.offset_in(EPOCH).map(RewindStart::After),
+            Rewind::AfterMessage(position, part) => position
+                .offset_in(EPOCH)
+                .map(|offset| RewindStart::AfterMessage(MessageRef { offset, part })),
         });
         match ack {
             (None | Some(ErrorName::Duplicate), fields) => {
@@ -109,12 +118,12 @@ impl Rewinder {
             }
             (Some(ErrorName::Compacted), Some(_)) => {
                 let rule = rule_for(&oracle.rules, &join.group);
-                if let Some(Some(RewindStart::After(after))) = start
-                    && (oracle.configured_at..=Some(oracle.last_offset)).contains(&Some(after))
+                if let Some(after) = start.flatten().and_then(RewindStart::position)
+                    && (oracle.configured_at..=Some(oracle.last_offset))
+                        .contains(&Some(after.offset))
                     && rule.is_some_and(|rule| rule.seconds == LONG_SECONDS)
-                    && (oracle.history.of(&join.group)).all(|entry| {
-                        entry.delivery.offset <= after || entry.state == EntryState::Kept
-                    })
+                    && (oracle.history.of(&join.group))
+                        .all(|entry| entry.place() <= after || entry.state == EntryState::Kept)
                 {
                     return Err(format!("all messages after {after:?} are kept"));
                 }
@@ -156,6 +165,7 @@ fn check_fields(
 
 fn check_outcome(outcome: RewindOutcome, expected: &Rewound) -> Result<Path, String> {
     if outcome.rewound as usize != expected.count
+        || outcome.after.map(position_of) != expected.after
         || expected.is_complete == Some(!outcome.is_complete)
     {
         return Err(format!("it got {outcome:?}, not {expected:?}"));
@@ -213,6 +223,7 @@ impl Workload for Rewinder {
                         group: any,
                         ack_id: Some(ack_id),
                         rewind,
+                        metadata: Metadata::default(),
                     },
                 );
             }
@@ -287,10 +298,7 @@ impl Workload for Rewinder {
         match &response {
             Downstream::Connected { position, .. } => {
                 let session = link.history(world).ok_or("it has no session")?;
-                let expected = session
-                    .rewinds
-                    .get(&session.opened_at)
-                    .filter(|it| it.is_wanted);
+                let expected = session.rewinds.get(&session.opened_at);
                 let was_asked = expected.is_some_and(|it| it.start.is_some());
                 if link.received_count() > 0 || was_asked != link.rewind.is_some() {
                     return Err(format!(

@@ -12,6 +12,7 @@ use super::{Check, Link, ROOMS, Workload, group, text};
 use crate::coverage::Path;
 use crate::fault_profile::Fault;
 use crate::heal::Stage;
+use crate::oracle::streams::Owner;
 use crate::world::World;
 
 /// The maximum number of streams that are not closed.
@@ -50,6 +51,7 @@ impl Streamer {
         let room: GroupName = group(random.pick(&ROOMS));
         let options = StreamOptions {
             no_echo: random.permille(300),
+            ttl_seconds: random.pick(&[0, 0, 0, 1]),
             idle_timeout_ms: random.pick(&[1_000, 3_000, 20_000, 20_000]),
             ..StreamOptions::new(room)
         };
@@ -89,7 +91,8 @@ impl Workload for Streamer {
             stream.written = stream
                 .written_max
                 .min(stream.written + world.random.pick(&[0, 1, 1, 4]));
-            let logged = world.hubs[link.hub].oracle.streams.latest(&session, id);
+            let streams = &world.hubs[link.hub].oracle.streams;
+            let logged = streams.latest(Owner::Session(session.clone()), id);
             if may_be_forgotten
                 && world.stage != Stage::Faulty
                 && logged.is_some_and(|it| it.end.is_some())
@@ -136,7 +139,7 @@ impl Workload for Streamer {
             world.hubs[link.hub]
                 .oracle
                 .streams
-                .latest(link.session_id()?, id)
+                .latest(Owner::Session(link.session_id()?.clone()), id)
         };
         match &response {
             Downstream::Connected { .. } => self.awaits_connected = false,
@@ -175,6 +178,8 @@ impl Workload for Streamer {
                     None => world.cover(Path::StreamCompleted),
                     Some(ErrorName::InternalServerError) => world.cover(Path::StreamFailed),
                     Some(ErrorName::IdleTimeout | ErrorName::StreamNotFound) => {}
+                    Some(ErrorName::Cancelled)
+                        if logged(stream_id).is_some_and(|it| it.closing.is_some()) => {}
                     Some(_) => return Err(format!("it got {response:?}")),
                 }
             }
@@ -210,8 +215,8 @@ impl Workload for Streamer {
             let Some(copies) = world.hubs[link.hub]
                 .oracle
                 .streams
-                .0
-                .get(&(session.clone(), id.clone()))
+                .ended
+                .get(&(Owner::Session(session.clone()), id.clone()))
             else {
                 continue;
             };

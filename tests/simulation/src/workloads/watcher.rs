@@ -1,15 +1,21 @@
 //! A client that joins and leaves companion groups, and builds a list of members from their messages. At
-//! rest, each list must equal the membership.
+//! rest, each list must have the group's members, with their states. It also changes its own state in a group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use oncewire_protocol::wire::{GroupName, Message, Sender, Upstream};
+use oncewire_protocol::wire::{GroupName, Message, Metadata, Sender, Upstream};
 
 use super::{Check, Link, ROOMS, Workload, group};
 use crate::coverage::Path;
 use crate::oracle::presence::{json_values, rule_for};
 use crate::rules::PRESENCE_SUFFIX;
 use crate::world::World;
+
+/// The group that watchers join with metadata. Nobody publishes to it.
+const STATE_GROUP: &str = "gs";
+
+/// The value of a member's metadata key `state`, and true if the member is away.
+type State = (Option<String>, bool);
 
 #[derive(Default)]
 pub struct Watcher {
@@ -22,8 +28,8 @@ pub struct Watcher {
 struct List {
     /// The `at` of the latest `present`, if one has come. A session without an entry had left by then.
     listed_at: Option<u64>,
-    /// For each session, the `at` of the latest news, and true if it is a member.
-    sessions: BTreeMap<String, (u64, bool)>,
+    /// For each session, the `at` of the latest news, and its state if it is a member.
+    sessions: BTreeMap<String, (u64, Option<State>)>,
     is_suspended: bool,
 }
 
@@ -35,13 +41,31 @@ pub fn companion_of(watched: &str) -> GroupName {
 impl Workload for Watcher {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if link.accepts_work(world) && world.random.permille(200) {
-            let group = companion_of(world.random.pick(&["g0", "g1", ROOMS[0]]));
+            let group = companion_of(world.random.pick(&["g0", "g1", ROOMS[0], STATE_GROUP]));
             let ack_id = Some(link.next_ack_id());
             let request = if world.random.permille(700) {
                 Upstream::JoinGroup {
                     group,
                     ack_id,
                     rewind: None,
+                    metadata: Default::default(),
+                }
+            } else {
+                Upstream::LeaveGroup { group, ack_id }
+            };
+            link.submit(world, request);
+        }
+        if link.accepts_work(world) && world.random.permille(100) {
+            let group = group(STATE_GROUP);
+            let ack_id = Some(link.next_ack_id());
+            let request = if world.random.permille(800) {
+                let state = world.random.pick(&[None, Some("idle"), Some("typing")]);
+                let entries = state.map(|state| ("state", state));
+                Upstream::JoinGroup {
+                    group,
+                    ack_id,
+                    rewind: None,
+                    metadata: Metadata::new(entries).unwrap_or_default(),
                 }
             } else {
                 Upstream::LeaveGroup { group, ack_id }
@@ -66,10 +90,15 @@ impl Workload for Watcher {
             list.sessions.retain(|_, (changed_at, _)| *changed_at > at);
             list.listed_at = Some(at);
         }
-        for id in values("connectionId") {
-            let news = (at, event != Some("left"));
-            let known = list.sessions.entry(id.to_owned()).or_insert(news);
-            *known = if known.0 < at { news } else { *known };
+        let json = String::from_utf8_lossy(&message.payload.bytes);
+        for (id, member) in values("connectionId").zip(json.split("connectionId").skip(1)) {
+            if list.sessions.get(id).is_some_and(|known| known.0 >= at) {
+                continue;
+            }
+            let value = |name| json_values(member.as_bytes(), name).next();
+            let state = (value("state").map(str::to_owned), value("away").is_some());
+            let news = (event != Some("left")).then_some(state);
+            list.sessions.insert(id.to_owned(), (at, news));
         }
     }
 
@@ -84,25 +113,35 @@ impl Workload for Watcher {
             .unwrap_or_default();
         for companion in companions {
             let oracle = &world.hubs[link.hub].oracle;
-            let watched = group(companion.as_str().trim_end_matches(PRESENCE_SUFFIX));
+            let Some(watched) = companion.as_str().strip_suffix(PRESENCE_SUFFIX).map(group) else {
+                continue;
+            };
             let Some(rule) = rule_for(&oracle.rules, &watched) else {
                 continue;
             };
-            let members: BTreeSet<&str> =
-                oracle.members_of(&watched).map(|id| id.as_str()).collect();
+            let mut members: BTreeMap<&str, State> = BTreeMap::new();
+            for id in oracle.members_of(&watched) {
+                let metadata = oracle.presence.metadata.get(&(id.clone(), watched.clone()));
+                let state = metadata.and_then(|metadata| metadata.get_ignoring_case("state"));
+                let is_away = oracle.presence.away.contains(id);
+                members.insert(id.as_str(), (state.map(str::to_owned), is_away));
+            }
             let list = self
                 .lists
                 .get(&companion)
                 .ok_or(format!("{companion} has sent nothing"))?;
-            let listed = list
+            let listed: BTreeMap<&str, State> = list
                 .sessions
                 .iter()
-                .filter(|(_, (_, is_member))| *is_member)
-                .map(|(id, _)| &**id);
+                .filter_map(|(id, (_, state))| Some((id.as_str(), state.clone()?)))
+                .collect();
             let is_suspended = oracle.presence.suspended.contains(&watched);
-            let is_too_large = members.len() > rule.members_max as usize;
-            let is_listed = list.listed_at.is_some() && listed.eq(members.iter().copied());
-            let is_right = is_suspended == is_too_large && (is_suspended || is_listed);
+            let members_max = rule.members_max as usize;
+            let is_right = if is_suspended {
+                members.len() > (members_max * 9 / 10).max(1)
+            } else {
+                members.len() <= members_max && list.listed_at.is_some() && listed == members
+            };
             if !is_right || list.is_suspended != is_suspended {
                 return Err(format!(
                     "{watched} has {members:?}, suspended: {is_suspended}, but it sees {list:?}"

@@ -150,11 +150,12 @@ impl Subscriptions {
 
     /// Returns true if a settlement's lease is current.
     pub fn is_current(&self, settlement: &Settlement) -> bool {
-        self.get(&settlement.subscription).is_some_and(|queue| {
-            queue
-                .leases()
-                .any(|(_, lease)| lease.id == settlement.delivery)
-        })
+        self.has_lease(&settlement.subscription, settlement.delivery)
+    }
+
+    pub fn has_lease(&self, name: &SubscriptionName, delivery: DeliveryId) -> bool {
+        self.get(name)
+            .is_some_and(|queue| queue.leases().any(|(_, lease)| lease.id == delivery))
     }
 
     pub fn has_settled(&self, settlement: &Settlement) -> bool {
@@ -391,7 +392,7 @@ impl Subscriptions {
     }
 
     /// Applies the settlement at `place`.
-    fn settle(&mut self, settlement: &Settlement, place: MessageRef, time: Time) -> Check {
+    pub fn settle(&mut self, settlement: &Settlement, place: MessageRef, time: Time) -> Check {
         let queue = self
             .queues
             .get_mut(&settlement.subscription)

@@ -14,7 +14,7 @@ use crate::coverage::Path;
 /// One subscription.
 #[derive(Debug)]
 pub struct Queue {
-    pub(super) created: Offset,
+    pub created: Offset,
     pub(super) settings: SubscriptionSettings,
     /// The offset of the last record that outdates the leader's plans, or else `created`.
     pub(super) previous: Offset,
