@@ -161,10 +161,14 @@ export class OncewireClient {
     return this.#stop(false);
   }
 
-  /** Joins a group. `rewind` asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. A member gets none. */
-  async join(group: string, { rewind }: { rewind?: string } = {}): Promise<Api.JoinResult> {
-    const { position, rewound, complete } = await this.#request({ type: "joinGroup", group, rewind });
-    return { position, rewound, complete };
+  /**
+   * Joins a group. `rewind` asks for earlier messages, also for a member: a count (`"20"`), a time (`"15m"`) or a position.
+   * `metadata`, up to 1 KiB, is the member's state for watchers. Each join replaces it.
+   */
+  async join(group: string, { rewind, metadata }: { rewind?: string; metadata?: Metadata } = {}): Promise<Api.JoinResult> {
+    const frame: Upstream = { type: "joinGroup", group, rewind, metadata: metadata && { ...metadata } };
+    const { position, rewound, rewoundAfter, complete } = await this.#request(frame);
+    return { position, rewound, rewoundAfter, complete };
   }
 
   async leave(group: string): Promise<void> {
@@ -264,9 +268,12 @@ export class OncewireClient {
   async openStream(group: string, options: Api.StreamOptions = {}): Promise<StreamWriter> {
     this.#checkRunning();
     await this.#restored;
-    const { id = randomId(), idleTimeoutMs, noEcho, ttlSeconds, metadata, state } = options;
-    const stream = { streamId: id, idleTimeoutMs };
-    return this.#streams.open({ type: "sendToGroup", group, noEcho, ttlSeconds, metadata: { ...metadata }, stream }, id, state);
+    const { id = randomId(), idleTimeoutMs, noEcho, ttlSeconds, metadata, job, state } = options;
+    const lease = job && this.#subscriptions.leaseOf(job);
+    const stream = { streamId: id, idleTimeoutMs, ...lease?.names };
+    const writer = await this.#streams.open({ type: "sendToGroup", group, noEcho, ttlSeconds, metadata: { ...metadata }, stream }, id, state);
+    if (lease) writer.closed.then(() => lease.end(), (error) => lease.end(error));
+    return writer;
   }
 
   /**
@@ -459,11 +466,12 @@ export class OncewireClient {
     if (frame.delivery) {
       this.#inbox.skip(frame, bytes);
       this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
-    } else if (this.#watchers.onMessage(frame) || !this.#groups.accept(frame)) {
+    } else if (this.#watchers.onMessage(frame)) {
       this.#inbox.skip(frame, bytes);
     } else {
-      const { revision, stream } = frame;
-      this.#inbox.push(frame, bytes, { ...this.#envelope(frame), revision, stream, position: this.#groups.positionOf(frame) });
+      const news = this.#groups.accept(frame);
+      if (news) this.#inbox.push(news, bytes, { ...this.#envelope(news), revision: news.revision, stream: news.stream, position: this.#groups.positionOf(news) });
+      else this.#inbox.skip(frame, bytes);
     }
     this.#inbox.passUnread();
   }
@@ -493,7 +501,7 @@ export class OncewireClient {
     this.#journal.set(SESSION_KEY, this.#session);
     this.#inbox.onSession(connectionId);
     this.#groups.onNewSession(position);
-    // After `start`, the application joins its groups itself. A rewind would bring nothing if the session were a member already.
+    // After `start`, the application joins its groups itself.
     if (this.#hasStarted) this.#groups.rejoin();
     else this.#groups.clear();
     this.#greeting = { position, rewound, complete };

@@ -25,8 +25,8 @@ export interface Settlement {
 
 /** A frame from the client. */
 export type Upstream = { ackId?: number } & (
-  | ({ type: "sendToGroup"; stream?: { streamId: string; idleTimeoutMs?: number } } & Publish)
-  | { type: "joinGroup" | "leaveGroup"; group: string; rewind?: string }
+  | ({ type: "sendToGroup"; stream?: { streamId: string; idleTimeoutMs?: number; subscription?: string; delivery?: string } } & Publish)
+  | { type: "joinGroup" | "leaveGroup"; group: string; rewind?: string; metadata?: Metadata }
   | ({ type: "event"; event: string } & Content)
   | ({ type: "invoke"; target: "event"; event: string; invocationId: string } & Content)
   | { type: "cancelInvocation"; invocationId: string }
@@ -51,6 +51,7 @@ export interface Response extends Content {
   duplicate?: boolean;
   position?: string;
   rewound?: number;
+  rewoundAfter?: number;
   complete?: boolean;
 }
 
@@ -59,6 +60,8 @@ export interface StreamPosition {
   streamId: string;
   /** The number of the part, from 1. */
   streamSequenceId: number;
+  /** The number of parts from that one on, if history has joined several into this message. */
+  parts?: number;
   /** True for the terminal message, whose data is an empty text. */
   endOfStream?: boolean;
   /** On the terminal message of a stream that is incomplete. */

@@ -4,15 +4,19 @@
  * How far a group was read is kept only in memory. A stored place could be behind what the application has committed before a
  * crash, so a process rewinds only from a message or a join that it has seen itself.
  */
-import type { MessageFrame, Response } from "./frames.js";
+import type { MessageFrame, Metadata, Response } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { toPayload } from "./payload.js";
+import { checksum, extendTail, type Replay, type Tail, tailAt, trim, withAck, withMessage } from "./repeats.js";
 import type { Request, Requests } from "./requests.js";
 
 const KEY_PREFIX = "group/";
 const REPEATS_KEY_PREFIX = "repeats/";
 const KNOWN_KEY_PREFIX = "known/";
 const RECEIVED_START_KEY_PREFIX = "received-start/";
+const METADATA_KEY_PREFIX = "member/";
+const TAIL_KEY_PREFIX = "tail/";
+const REPLAY_KEY_PREFIX = "replay/";
 const EPOCH_KEY = "epoch";
 
 /** The last revision that has arrived from a group with history, or that of its join. */
@@ -24,6 +28,7 @@ interface Progress {
   checksums: number[];
   /** True if this process has seen an earlier revision, and so has seen this one from its first message. */
   isExact: boolean;
+  tail: Tail;
 }
 
 /**
@@ -67,6 +72,12 @@ export class Groups {
   /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
   readonly #rejoins = new Map<string, boolean>();
   #repeats = new Map<string, Repeat[]>();
+  /** Like `#repeats`, for the parts of a stream. */
+  #lostTails = new Map<string, Tail>();
+  /** The groups that the current session has rejoined from a position. */
+  #replays = new Map<string, Replay>();
+  /** The metadata of each group's last join, which a rejoin repeats. */
+  #metadata = new Map<string, Metadata>();
   readonly #received = new Map<string, Received>();
   /**
    * For each group, the revisions that earlier sessions have delivered in full. A session that starts in the group, such as by its
@@ -93,6 +104,9 @@ export class Groups {
     for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
     this.#restoredRequests = new WeakSet(requests);
     this.#repeats = new Map(stored.list<Repeat[]>(REPEATS_KEY_PREFIX));
+    this.#lostTails = new Map(stored.list<Tail>(TAIL_KEY_PREFIX));
+    this.#replays = new Map(stored.list<Replay>(REPLAY_KEY_PREFIX));
+    this.#metadata = new Map(stored.list<Metadata>(METADATA_KEY_PREFIX));
     this.#knownRevisions = new Map(stored.list<RevisionRange>(KNOWN_KEY_PREFIX));
     for (const [group, start] of stored.list<number>(RECEIVED_START_KEY_PREFIX)) this.#received.set(group, { start, end: start, isOpen: true });
     this.#joined = new Map(stored.list<boolean>(KEY_PREFIX));
@@ -103,24 +117,37 @@ export class Groups {
     return revision === undefined || this.#epoch === undefined ? undefined : `${this.#epoch}.${revision}`;
   }
 
-  /** Records a message. Returns false if the lost session has delivered it already. */
-  accept(frame: MessageFrame): boolean {
-    const { group, revision, sequenceId } = frame;
-    if (group === undefined || revision === undefined) return true;
+  /** Records a message. Returns it without the parts that the application has had, or nothing if it has had all of it. */
+  accept(received: MessageFrame): MessageFrame | undefined {
+    const { group, revision, sequenceId } = received;
+    if (group === undefined || revision === undefined) return received;
     this.#addReceived(group, revision);
+    const replay = this.#replays.get(group);
+    if (replay) {
+      const [next, isRepeat] = withMessage(replay, revision, sequenceId);
+      if (next !== replay) this.#setReplay(group, next);
+      if (isRepeat) return undefined;
+    }
     const known = this.#knownRevisions.get(group);
-    if (known && known.start <= revision && revision < known.end) return false;
-    const [checksum, repeats] = [checksumOf(frame), this.#repeats.get(group)];
+    if (known && known.start <= revision && revision < known.end) return undefined;
+    const lostTail = this.#lostTails.get(group);
+    const frame = lostTail ? trim(lostTail, revision, received) : received;
+    if (lostTail?.sequenceId === sequenceId) this.#setLostTail(group, lostTail);
+    if (!frame) return undefined;
+    const checksum = checksumOf(frame);
+    const repeats = frame.stream ? undefined : this.#repeats.get(group);
     const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
     if (repeat) {
       repeat.sequenceId = sequenceId;
       this.#setRepeats(group, repeats);
-      return false;
+      return undefined;
     }
     const last = this.#progress.get(group);
+    const tail = last && last.revision <= revision ? last.tail : tailAt(revision);
+    extendTail(tail, revision, frame);
     if (last?.revision === revision) last.checksums.push(checksum);
-    else this.#progress.set(group, { revision, checksums: [checksum], isExact: last !== undefined && last.revision < revision });
-    return true;
+    else this.#progress.set(group, { revision, checksums: [checksum], isExact: last !== undefined && last.revision < revision, tail });
+    return frame;
   }
 
   /** Learns the epoch from a position in any response. */
@@ -137,6 +164,7 @@ export class Groups {
     for (const [group, { epoch, revision }] of this.#progress) {
       const isSameEpoch = epoch !== undefined && epoch === this.#epoch;
       if (isSameEpoch ? revision >= openedRevision : !this.#joined.has(group)) this.#progress.delete(group);
+      if (!this.#progress.has(group) || (position !== undefined && !isSameEpoch)) this.#setLostTail(group, undefined);
     }
     for (const [group, { start, end }] of this.#received) {
       const last = this.#progress.get(group);
@@ -161,32 +189,40 @@ export class Groups {
       return;
     }
     if (frame.type === "leaveGroup") return this.#forget(group);
-    const { position, rewound, complete } = response;
+    const { position, rewound, rewoundAfter, complete } = response;
+    this.#set(this.#metadata, METADATA_KEY_PREFIX, group, frame.metadata);
     if (rewound && !request.isRejoin) {
       // The application has asked for these messages.
       this.#setKnownRevisions(group, undefined);
       this.#setRepeats(group, undefined);
+      this.#setLostTail(group, undefined);
+      this.#setReplay(group, undefined);
     }
     const isNew = request.isRejoin || !this.#joined.has(group);
     // The join is no place to continue from if earlier messages follow, or if an earlier process may have had later ones.
     if (position && !rewound && !this.#restoredRequests.has(request) && isNew && !this.#progress.has(group)) {
-      this.#progress.set(group, { revision: Number(position.split(".")[1]), checksums: [], isExact: true });
+      const revision = Number(position.split(".")[1]);
+      this.#progress.set(group, { revision, checksums: [], isExact: true, tail: tailAt(revision) });
     }
     this.#joined.set(group, position !== undefined);
     this.#journal.set(KEY_PREFIX + group, position !== undefined);
     if (!request.isRejoin) return;
     const isExact = this.#rejoins.get(group) === true;
     this.#rejoins.delete(group);
-    // A session that is in the group already, such as by its token, gets no rewind and is not told so. Only a rewound message
-    // proves that there was one.
-    this.#onRejoined({ group, complete: isExact && complete === true && (rewound ?? 0) > 0 });
+    const asked = this.#replays.get(group);
+    const replay = asked && rewoundAfter !== undefined ? withAck(asked, rewoundAfter) : undefined;
+    this.#setReplay(group, replay);
+    this.#onRejoined({ group, complete: isExact && complete === true && replay !== undefined && !replay.early });
   }
 
   /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
   onSessionLost(hasGap: boolean): void {
+    for (const group of this.#lostTails.keys()) this.#setLostTail(group, undefined);
+    for (const group of this.#replays.keys()) this.#setReplay(group, undefined);
     for (const [group, progress] of this.#progress) {
       progress.epoch ??= this.#epoch;
       if (hasGap) this.#progress.delete(group);
+      else this.#setLostTail(group, structuredClone(progress.tail));
     }
     for (const group of this.#repeats.keys()) this.#setRepeats(group, undefined);
     for (const group of this.#knownRevisions.keys()) this.#setKnownRevisions(group, undefined);
@@ -205,13 +241,11 @@ export class Groups {
         this.#progress.delete(group);
         // Without a rewind, the group's `rewind_on_join` could repeat messages.
         this.#join(group, hasHistory ? "0" : undefined);
-      } else if (last.isExact && last.checksums.length > 0) {
-        // The rest of the last revision may be missing, so it is requested again.
-        this.#setRepeats(group, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
-        this.#join(group, `${last.epoch}.${last.revision - 1}`);
-      } else {
-        this.#join(group, `${last.epoch}.${last.revision}`);
+        continue;
       }
+      // The rest of the last revision may be missing, so it is requested again.
+      if (last.isExact) this.#setRepeats(group, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
+      this.#join(group, `${last.epoch}.${last.tail.base}`);
     }
   }
 
@@ -223,6 +257,7 @@ export class Groups {
   #onRejoinRefused({ result }: Request, group: string, rewind: string | undefined, { error, position }: Response): void {
     this.#progress.delete(group);
     this.#setRepeats(group, undefined);
+    this.#setLostTail(group, undefined);
     if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === group).length > 0) return;
     if (rewind === undefined || !["Compacted", "BadRequest"].includes(error!.name)) {
       this.#forget(group);
@@ -235,7 +270,10 @@ export class Groups {
   }
 
   #join(group: string, rewind: string | undefined): void {
-    this.#requests.submit({ type: "joinGroup", group, rewind }, { isRejoin: true, isUrgent: true });
+    const base = rewind?.split(".")[1];
+    // An earlier try in this session has noted the messages that have arrived.
+    this.#setReplay(group, base === undefined ? undefined : (this.#replays.get(group) ?? { base: Number(base) }));
+    this.#requests.submit({ type: "joinGroup", group, rewind, metadata: this.#metadata.get(group) }, { isRejoin: true, isUrgent: true });
   }
 
   #forget(group: string): void {
@@ -245,6 +283,9 @@ export class Groups {
     this.#setRepeats(group, undefined);
     this.#setKnownRevisions(group, undefined);
     this.#setReceived(group, undefined);
+    this.#setLostTail(group, undefined);
+    this.#setReplay(group, undefined);
+    this.#set(this.#metadata, METADATA_KEY_PREFIX, group, undefined);
     this.#journal.set(KEY_PREFIX + group, undefined);
   }
 
@@ -267,23 +308,31 @@ export class Groups {
   }
 
   #setKnownRevisions(group: string, range: RevisionRange | undefined): void {
-    if (range) this.#knownRevisions.set(group, range);
-    else if (!this.#knownRevisions.delete(group)) return;
-    this.#journal.set(KNOWN_KEY_PREFIX + group, range);
+    this.#set(this.#knownRevisions, KNOWN_KEY_PREFIX, group, range);
   }
 
   #setRepeats(group: string, repeats: Repeat[] | undefined): void {
-    if (repeats) this.#repeats.set(group, repeats);
-    else if (!this.#repeats.delete(group)) return;
-    this.#journal.set(REPEATS_KEY_PREFIX + group, repeats);
+    this.#set(this.#repeats, REPEATS_KEY_PREFIX, group, repeats);
+  }
+
+  #setLostTail(group: string, tail: Tail | undefined): void {
+    this.#set(this.#lostTails, TAIL_KEY_PREFIX, group, tail);
+  }
+
+  #setReplay(group: string, replay: Replay | undefined): void {
+    this.#set(this.#replays, REPLAY_KEY_PREFIX, group, replay);
+  }
+
+  /** Sets or removes a group's entry in a map, and in the store. */
+  #set<T>(map: Map<string, T>, keyPrefix: string, group: string, value: T | undefined): void {
+    if (value) map.set(group, value);
+    else if (!map.delete(group)) return;
+    this.#journal.set(keyPrefix + group, value);
   }
 }
 
-/** The FNV-1a hash of a message's data. It is the same in both encodings. */
+/** The checksum of a message's data. It is the same in both encodings. */
 function checksumOf(frame: MessageFrame): number {
   const { text, json, binary, protobuf } = toPayload(frame);
-  const bytes = binary ?? protobuf ?? new TextEncoder().encode(text ?? JSON.stringify(json));
-  let hash = 0x811c9dc5;
-  for (const byte of bytes) hash = Math.imul(hash ^ byte, 0x01000193);
-  return hash >>> 0;
+  return checksum(binary ?? protobuf ?? new TextEncoder().encode(text ?? JSON.stringify(json)));
 }

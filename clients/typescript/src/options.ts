@@ -60,6 +60,8 @@ export interface StreamOptions extends MessageOptions, StateOption {
   id?: string;
   /** The gateway ends the stream after this long without a part or a keepalive. From 1,000 to 3,600,000; default 300,000. */
   idleTimeoutMs?: number;
+  /** The job that the stream answers. The stream ends when the job's lease does, and its own end settles the job. */
+  job?: Job;
 }
 
 export interface InvokeOptions extends StateOption {
@@ -83,6 +85,8 @@ export interface JoinResult {
   position?: string;
   /** The number of earlier messages that come first. */
   rewound?: number;
+  /** The sequence id after which the rewind starts. From there on, the group's messages have no gap or repeat. */
+  rewoundAfter?: number;
   /** False if some of the messages that `rewind` asked for are gone. */
   complete?: boolean;
 }

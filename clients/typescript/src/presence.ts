@@ -1,5 +1,5 @@
 /** The member lists of watched groups, built from the messages of their companion groups. */
-import type { MessageFrame } from "./frames.js";
+import type { MessageFrame, Metadata } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import type { Requests } from "./requests.js";
 
@@ -9,6 +9,10 @@ const KEY_PREFIX = "watch/";
 export interface Member {
   readonly connectionId: string;
   readonly userId?: string;
+  /** The metadata of the session's last join. */
+  readonly metadata: Metadata;
+  /** True while the session has had no socket for 5 s or more. */
+  readonly away: boolean;
 }
 
 export interface Presence {
@@ -20,12 +24,12 @@ export interface Presence {
   close(): Promise<void>;
 }
 
-type WireMember = { connectionId: string; userId?: string | null };
+type WireMember = { connectionId: string; userId?: string | null; metadata?: Metadata; away?: boolean };
 
 /** `at` is the offset in the hub's log at which the message was true. */
 type PresenceMessage =
   | { event: "present"; at: number; members: WireMember[] }
-  | ({ event: "joined" | "left"; at: number } & WireMember)
+  | ({ event: "joined" | "updated" | "away" | "back" | "left"; at: number } & WireMember)
   | { event: "suspended" | "resumed" };
 
 /** The departures that a list remembers, so that an older message which arrives later can't undo them. */
@@ -61,18 +65,21 @@ export class MemberList {
         for (const member of message.members) this.#set(member, message.at, true);
         return true;
       case "joined":
+      case "updated":
+      case "away":
+      case "back":
       case "left":
-        return message.at > this.#listAt && this.#set(message, message.at, message.event === "joined");
+        return message.at > this.#listAt && this.#set(message, message.at, message.event !== "left");
       default:
         return false;
     }
   }
 
-  #set({ connectionId, userId }: WireMember, at: number, isPresent: boolean): boolean {
+  #set({ connectionId, userId, metadata = {}, away = false }: WireMember, at: number, isPresent: boolean): boolean {
     if (at < ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))?.at ?? 0)) return false;
     this.#present.delete(connectionId);
     this.#departed.delete(connectionId);
-    if (isPresent) this.#present.set(connectionId, { at, member: { connectionId, userId: userId ?? undefined } });
+    if (isPresent) this.#present.set(connectionId, { at, member: { connectionId, userId: userId ?? undefined, metadata, away } });
     else this.#departed.set(connectionId, { at });
     if (this.#departed.size > DEPARTURES_MAX) this.#departed.delete(this.#departed.keys().next().value!);
     return true;

@@ -34,18 +34,18 @@ const error: [string, Type] = ["error", { 1: string("name"), 2: string("message"
 const ANY: Schema = { 1: string("typeUrl"), 2: ["value", "bytes"] };
 const MAP_ENTRY: Schema = { 1: string("key"), 2: string("value") };
 const MESSAGE_DATA: Schema = { 1: string("text"), 2: ["binary", "bytes"], 3: ["protobuf", "bytes"], 4: string("json") };
-const POSITION: Schema = { 1001: string("position"), 1002: integer("rewound"), 1003: boolean("complete") };
-const STREAM_START: Schema = { 1: streamId, 2: integer("idleTimeoutMs") };
+const POSITION: Schema = { 1001: string("position"), 1002: integer("rewound"), 1003: boolean("complete"), 1004: integer("rewoundAfter") };
+const STREAM_START: Schema = { 1: streamId, 2: integer("idleTimeoutMs"), 1001: subscription, 1002: string("delivery") };
 const ITEM: Schema = { 1: group, 2: data, 3: metadata, 4: boolean("noEcho"), 5: integer("ttlSeconds") };
 const OUTCOMES = ["", "complete", "abandon", "deadLetter", "renew"];
 const SETTLE: Schema = { 1: subscription, 2: string("delivery"), 3: ["outcome", OUTCOMES], 4: integer("delaySeconds"), 5: ackId, 6: string("reason") };
-const STREAM_POSITION: Schema = { 1: streamId, 2: integer("streamSequenceId"), 3: boolean("endOfStream"), 4: error };
+const STREAM_POSITION: Schema = { 1: streamId, 2: integer("streamSequenceId"), 3: boolean("endOfStream"), 4: error, 1001: integer("parts") };
 const DELIVERY: Schema = { 1: string("id"), 2: subscription, 3: integer("attempt"), 4: integer("waitSeconds") };
 
 const UPSTREAM: Schema = {
   1: ["sendToGroup", { 1: group, 2: ackId, 3: data, 4: boolean("noEcho"), 5: integer("ttlSeconds"), 6: metadata, 7: ["stream", STREAM_START] }],
   5: ["event", { 1: string("event"), 2: data, 3: ackId, 4: metadata }],
-  6: ["joinGroup", { 1: group, 2: ackId, 1001: string("rewind") }],
+  6: ["joinGroup", { 1: group, 2: ackId, 1001: string("rewind"), 1002: metadata }],
   7: ["leaveGroup", { 1: group, 2: ackId }],
   8: ["sequenceAck", { 1: integer("sequenceId") }],
   9: ["ping", {}],

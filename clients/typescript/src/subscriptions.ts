@@ -102,8 +102,13 @@ export class Lease {
     };
   }
 
+  /** The properties that name this lease in a request. */
+  get names(): Pick<Settlement, "subscription" | "delivery"> {
+    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id };
+  }
+
   settlement(outcome: Settlement["outcome"], { delaySeconds, reason }: AbandonOptions = {}): Settlement {
-    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id, outcome, delaySeconds, reason: reasonText(reason) };
+    return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 
   /** Starts renewing. A delivery that is not fresh may have waited in the outbox for longer than its lease. */

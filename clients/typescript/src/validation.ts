@@ -34,6 +34,7 @@ export function validate(frame: Upstream): void {
     case "joinGroup":
     case "leaveGroup":
       checkGroup(frame.group);
+      checkMetadata(frame.metadata, { isOfMember: true });
       return checkOptionalText("rewind", frame.rewind);
     case "event":
     case "invoke":
@@ -88,12 +89,13 @@ function checkId(id: string): void {
   check(isText(id) && id !== "" && new TextEncoder().encode(id).length <= ID_BYTES_MAX, `an id must have 1 to ${ID_BYTES_MAX} bytes`);
 }
 
-function checkMetadata(metadata: Metadata = {}): void {
+function checkMetadata(metadata: Metadata = {}, { isOfMember = false } = {}): void {
   let bytes = 0;
   for (const [key, value] of Object.entries(metadata)) {
     check(METADATA_KEY.test(key), "a metadata key must be a valid HTTP header name of up to 256 characters");
-    check(isText(value) && METADATA_VALUE.test(value), "a metadata value or message id must be up to 1024 ASCII characters");
-    bytes += key.length + value.length;
+    check(isText(value), "a metadata value must be a string");
+    check(isOfMember || METADATA_VALUE.test(value), "a metadata value or message id must be up to 1024 ASCII characters");
+    bytes += key.length + (isOfMember ? new TextEncoder().encode(value).length : value.length);
   }
   check(bytes <= METADATA_BYTES_MAX, `metadata may have ${METADATA_BYTES_MAX} bytes`);
 }

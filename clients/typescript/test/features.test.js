@@ -215,7 +215,7 @@ async function features(t, deployment, application, protocol) {
     await until("the handler", () => gate.waiting > 0);
     abort.abort();
     await assert.rejects(cancelled, { name: "AbortError" });
-    await until("the end of the handler's request", () => application.cancelled.length > 0);
+    await until("the cancel", () => client.frames("cancelInvocation").length === 1);
     gate.open();
   });
 

@@ -189,13 +189,13 @@ test("an iteration that is ended while it waits takes no message and no job", as
   assert.deepEqual(await Promise.all([...waiting, ...ended]), Array(4).fill({ value: undefined, done: true }));
 });
 
-test("a rejoin that gets no rewind is not complete, also if a live message comes before its ack", async (t) => {
+test("a rejoin is not complete if a live message comes before its ack", async (t) => {
   const { client, peer } = await setUp(t);
   const deliver = (revision) => peer.say({ type: "message", sequenceId: 1, group: "g", dataType: "text", data: "", revision });
   const acceptJoin = async (count, revision, before) => {
     await until("the join", () => peer.ackIds().length === count);
     before?.();
-    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, position: `e.${revision}`, rewound: 0, complete: true });
+    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, position: `e.${revision}`, rewound: 0, rewoundAfter: 1, complete: true });
   };
   await Promise.all([client.join("g"), acceptJoin(1, 1)]);
   deliver(2);
@@ -203,6 +203,75 @@ test("a rejoin that gets no rewind is not complete, also if a live message comes
   await acceptJoin(2, 9, () => deliver(8));
   await until("the event", () => client.events.rejoined.length === 1);
   assert.deepEqual(client.events.rejoined, [{ group: "g", complete: false }]);
+});
+
+/** Acknowledges the next join, and returns it. */
+async function acceptJoin(peer, fields) {
+  const unanswered = () => peer.frames.find(({ type, isAnswered }) => type === "joinGroup" && !isAnswered);
+  await until("the join", unanswered);
+  const join = Object.assign(unanswered(), { isAnswered: true });
+  peer.say({ type: "ack", ackId: join.ackId, success: true, position: "e.5", rewound: 0, rewoundAfter: 0, complete: true, ...fields });
+  return join;
+}
+
+test("a rejoin keeps the metadata, and a joined message loses the parts that have arrived", async (t) => {
+  const { client, peer } = await setUp(t);
+  const deliver = (sequenceId, revision, streamSequenceId, data) =>
+    peer.say({ type: "message", sequenceId, group: "g", dataType: "text", data, revision, stream: { streamId: "s", streamSequenceId, parts: data.length } });
+  await Promise.all([client.join("g", { metadata: { name: "Ann" } }), acceptJoin(peer)]);
+  const messages = collect(client);
+  deliver(1, 6, 1, "a");
+  deliver(2, 7, 2, "é");
+  for (const [revision, text] of [[9, "écd"], [9, "écd"], [10, "écde"]]) {
+    peer.socket.close(1008);
+    const { rewind, metadata } = await acceptJoin(peer, { rewound: 1 });
+    assert.deepEqual([rewind, metadata], ["e.6", { name: "Ann" }]);
+    deliver(1, revision, 2, text);
+  }
+  // Another attempt under the same id.
+  deliver(3, 12, 1, "aécde");
+  await until("the last message", () => messages.at(-1)?.revision === 12);
+  const parts = messages.map(({ stream, data }) => `${stream.streamSequenceId}+${stream.parts} ${data.text}`);
+  assert.deepEqual(parts, ["1+1 a", "2+1 é", "3+2 cd", "5+1 e", "1+5 aécde"]);
+});
+
+test("a member gets each message once and in order, wherever the rejoin's ack arrives", async (t) => {
+  // Revisions 8 and 9 arrive live, and then the rewind.
+  const revisions = [8, 9, 7, 8, 9, 10];
+  for (const ackIndex of revisions.keys()) {
+    const { client, peer } = await setUp(t);
+    await Promise.all([client.join("g"), acceptJoin(peer)]);
+    const messages = collect(client);
+    peer.socket.close(1008);
+    await until("the rejoin", () => peer.ackIds().length === 2);
+    for (const [index, revision] of revisions.entries()) {
+      if (index === ackIndex) await acceptJoin(peer, { position: "e.9", rewound: 3, rewoundAfter: 2 });
+      peer.say({ type: "message", sequenceId: index + 1, group: "g", dataType: "text", data: "", revision });
+    }
+    await until("the last message", () => messages.at(-1)?.revision === 10);
+    assert.deepEqual(messages.map(({ revision }) => revision), ackIndex === 0 ? [7, 8, 9, 10] : [8, 9, 10]);
+    assert.deepEqual(client.events.rejoined, [{ group: "g", complete: ackIndex === 0 }]);
+    await client.close();
+  }
+});
+
+test("presence follows a member's metadata, and whether it is away", async (t) => {
+  const { client, peer } = await setUp(t);
+  const states = [];
+  const watching = client.watch("g", ({ members: [{ metadata, away }] }) => states.push([metadata.name, away]));
+  await acceptJoin(peer);
+  peer.ack(peer.ackIds()[0]);
+  await watching;
+  const member = { connectionId: "c", metadata: { name: "Ann" } };
+  const changes = [
+    { event: "present", members: [{ connectionId: "c" }] },
+    { event: "updated", ...member },
+    { event: "away", ...member, away: true },
+    { event: "back", ...member },
+  ];
+  changes.forEach((change, at) => peer.say({ type: "message", sequenceId: at + 1, group: "g!presence", dataType: "json", data: { ...change, at } }));
+  await until("the changes", () => states.length === 4);
+  assert.deepEqual(states, [[undefined, false], ["Ann", false], ["Ann", true], ["Ann", false]]);
 });
 
 test("a restart between a rejoin and its rewind drops exactly the repeats", async (t) => {

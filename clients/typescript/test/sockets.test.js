@@ -113,12 +113,16 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     assert.deepEqual(client.events.rejoined, [{ group: "kept.long", complete: false }]);
   });
 
-  await t.test("the rejoin of a group in the token is not complete", async (t) => {
+  await t.test("the rejoin of a group in the token fills the gap", async (t) => {
     const route = await deployment.route();
     const [client, producer] = [await connect(t, route, { claims: { groups: ["kept.token"] } }), await connect(t, deployment.gateways[0])];
     await client.join("kept.token");
     await endSession(route, client, () => publishAll(producer, "kept.token", [1]));
-    assert.deepEqual(client.events.rejoined, [{ group: "kept.token", complete: false }]);
+    assert.deepEqual(client.events.rejoined, [{ group: "kept.token", complete: true }]);
+    const messages = collect(client);
+    await publishAll(producer, "kept.token", [2]);
+    await until("the last message", () => messages.at(-1)?.data.json === 2);
+    assert.deepEqual(messages.map(({ data }) => data.json), [1, 2]);
   });
 
   for (const isJoined of [false, true]) {

@@ -13,7 +13,7 @@ const RECEIPT_DELAY_MS = 100;
 /** The maximum number of recipient names recorded for one message. */
 const RECEIVED_BY_MAX = 100;
 
-/** The number of messages from history that a page asks for. Each part of a stream counts as one. */
+/** The number of messages from history that a page asks for. A stream counts as one. */
 const REWIND_MESSAGES = 1_000;
 
 export interface ChatMessage {
@@ -149,16 +149,17 @@ export class Room {
   #onPart({ fromUserId, data }: Message, part: StreamPosition): void {
     const [id, from] = [part.streamId, fromUserId ?? "anonymous"];
     const answer = this.#answers.get(id) ?? { id, from, text: "", lastPart: 0, rewoundParts: 0, state: "streaming" };
+    const parts = part.parts ?? 1;
     if (part.streamSequenceId <= answer.lastPart) return;
     this.#answers.set(id, answer);
     if (part.streamSequenceId > answer.lastPart + 1) answer.text += "… ";
-    answer.lastPart = part.streamSequenceId;
+    answer.lastPart = part.streamSequenceId + parts - 1;
     if (part.endOfStream) {
       answer.state = part.error ? "interrupted" : "complete";
     } else {
       answer.state = "streaming";
       answer.text += data.text ?? "";
-      if (this.#rewoundLeft > 0) answer.rewoundParts++;
+      if (this.#rewoundLeft > 0) answer.rewoundParts += parts;
     }
     this.#listener.onAnswer(answer);
   }
