@@ -8,7 +8,7 @@ import { chromium } from "playwright-core";
 
 import { PATIENCE_MS } from "../../sdk/js/support/waiting.js";
 
-const FLAGS = [
+export const FLAGS = [
   "--no-sandbox",
   "--disable-gpu",
   "--disable-quic",

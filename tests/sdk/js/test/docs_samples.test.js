@@ -352,17 +352,24 @@ test("the sample reads history over REST as the page says", async (t) => {
   assert.deepEqual(await reader.run("node read.mjs").done(), ["two", "three", "four"]);
 });
 
-test("the sample page gets the whole answer when it starts in the middle of it", async (t) => {
+test("the sample page gets the whole answer when it starts in the middle of it, and sees a stop", async (t) => {
   const [reader, STREAMS] = [await Reader.start(t), page("docs/streams.md")];
-  const files = { "oncewire.toml": ["toml"], "hub.mjs": ["js", "AccessKey"], "model.mjs": ["js", "openGroupStream"], "page.mjs": ["js", "onGroupStream"] };
+  const files = { "oncewire.toml": ["toml"], "hub.mjs": ["js", "AccessKey"], "model.mjs": ["js", ":append"], "page.mjs": ["js", "onGroupStream"], "stop.mjs": ["js", ":cancel"] };
   for (const [name, block] of Object.entries(files)) await reader.paste(name, STREAMS.block(...block).replace("7080", reader.port));
   await reader.run(STREAMS.block("sh", "oncewire serve")).printed(/^ready: /);
   const [, key] = /access_key = "(.*)"/.exec(STREAMS.block("toml"));
   const watcher = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token: { key, groups: ["answers.42"] } });
-  reader.run("node model.mjs");
+  reader.run("node model.mjs first");
   await watcher.received("answers.42", 400);
   const words = Array.from({ length: 800 }, (_, index) => `word${index + 1} `);
-  assert.equal(await reader.run("node page.mjs").printed(/\)$/), `${words.join("")}(complete)`);
+  const sample = reader.run("node page.mjs");
+  assert.equal(await sample.printed(/\)$/), `${words.join("")}(complete)`);
+
+  // The test opens this stream itself, so that it stays open however slow the machine is.
+  await reader.paste("open.mjs", `import { post } from "./hub.mjs";
+    await post("groups/answers.42/streams/second/:append", { from: 1, parts: [{ dataType: "text", data: "half " }] });`);
+  assert.deepEqual(await reader.run("node open.mjs && node stop.mjs second").done(), ["204"]);
+  await sample.printed(/^half \(Cancelled\)$/);
 });
 
 test("a REST request without an SDK reaches a client", async (t) => {
@@ -568,7 +575,7 @@ test("the commands of the Rust guide give a client URL and a subscription with a
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // tests/sdk/go, tests/sdk/java and tests/packages check the same for their pages.
-  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md"), page("docs/start/testing.md")];
+  // tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
+  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md"), page("docs/start/testing.md"), page("docs/sse.md")];
   assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
 });

@@ -150,6 +150,8 @@ describe("invoke", { concurrency: 3 }, () => {
       await until("both calls", () => gate.waiting === 2);
       controller.abort();
       await assert.rejects(aborted, failsWith(undefined));
+      // The ack shows that the gateway has the cancel, which the SDK would not send again after the cut.
+      await client.join("cancelled");
       await route.proxy.strike("cut_rst");
       // The ack shows that the session has resumed while the handler still works.
       await client.join("g");

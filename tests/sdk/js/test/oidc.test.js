@@ -136,6 +136,9 @@ test("reading, peeking into, changing and consuming subscriptions are four right
     [[consume], { path: `${path}/:settle`, json: settlement }, 409],
     [[consume], { path: "/:transaction", json: { settle } }, 409],
     [[consume, send], { path: "/:transaction", json: { messages: [{ group: "out", data: 1 }], settle } }, 409],
+    [[send], { path: "/groups/out/streams/s/:append", json: { from: 1 } }, 200],
+    [[send], { path: "/groups/out/streams/s/:cancel" }, 204],
+    [[consume, send], { path: "/groups/out/streams/s/:append", json: { from: 1, subscription: "s", delivery: settlement.delivery } }, 409],
     [[write], { method: "DELETE", path }, 204],
   ]) {
     const statusWith = (roles) => restStatus(gateway, issuer.sign({ roles }), { ...request, hub: "queues" });

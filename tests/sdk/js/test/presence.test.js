@@ -56,7 +56,7 @@ function knownMembers(messages) {
   const list = messages.findLast(({ event }) => event === "present");
   const members = new Set(list?.members.map(({ connectionId }) => connectionId));
   for (const { event, connectionId } of messages.filter(({ connectionId, at }) => connectionId && at > list?.at)) {
-    members[event === "joined" ? "add" : "delete"](connectionId);
+    members[event === "left" ? "delete" : "add"](connectionId);
   }
   return [...members].sort();
 }
@@ -172,7 +172,9 @@ describe("presence", { concurrency: 3 }, () => {
       }
       const changesOf = (events) => all.map(({ id }) => events.filter(({ connectionId }) => connectionId === id).map(({ change }) => change));
       const expected = all.map(({ changes }) => changes);
-      const messages = () => watchers[0].messages.map(({ group, data }) => ({ ...data, change: `${data.event} ${group.split("!")[0]}` }));
+      // Whether a member is away before it resumes or expires depends on the machine's speed.
+      const isChange = ({ data }) => data.event !== "away" && data.event !== "back";
+      const messages = () => watchers[0].messages.filter(isChange).map(({ group, data }) => ({ ...data, change: `${data.event} ${group.split("!")[0]}` }));
       await untilEqual("each message once and in order", () => changesOf(messages()), expected);
       const distinct = () => [...new Map(application.events.map((event) => [key(event), event])).values()];
       await untilEqual("each event under one id and in order", () => changesOf(distinct()), expected);
@@ -215,9 +217,9 @@ describe("presence", { concurrency: 3 }, () => {
     bob.stop();
     await events(5);
     ann.stop();
-    assert.deepEqual(await events(6), ["present", "joined", "suspended", "resumed", "present", "left"]);
+    assert.deepEqual(await events(7), ["present", "joined", "suspended", "resumed", "present", "away", "left"]);
     const metrics = async () => (await (await fetch(`${gateway.endpoint}/metrics`)).text()).match(/^oncewire_presence_.*/gm);
-    const counts = ["messages_total 6", "suspensions_total 1", "events_pending 0", "events_dropped_total 0"];
+    const counts = ["messages_total 7", "suspensions_total 1", "events_pending 0", "events_dropped_total 0"];
     await untilEqual("the metrics", metrics, counts.map((line) => `oncewire_presence_${line}`));
   });
 });

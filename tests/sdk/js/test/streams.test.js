@@ -150,10 +150,16 @@ describe("streams", { concurrency: 3 }, () => {
         if (part > 400) await sleep(1);
       }
       await stream.finish();
-      await expectStreams(deployment, await reloaded, ["answer"], 800);
-      await expectStreams(deployment, await page(), ["answer"], 800);
+      // A rewind joins the parts, so only the text is the same for every page.
+      const text = numbers(800).join("");
+      for (const reader of [await reloaded, await page()]) {
+        await reader.ended(1);
+        const streams = reader.streams.map(({ parts, ...stream }) => ({ ...stream, text: parts.join("") }));
+        assert.deepEqual(streams, [{ id: "answer", text, end: "complete" }]);
+      }
       const { value } = await callRest(deployment.gateways[0], "GET", "chat/groups/answers/messages");
-      assert.deepEqual(value[0].stream, { streamId: "answer", streamSequenceId: Number(value[0].data) });
+      assert.deepEqual(value[0].stream, { streamId: "answer", streamSequenceId: 1, parts: 800 });
+      assert.equal(value[0].data, text);
     });
   }
 

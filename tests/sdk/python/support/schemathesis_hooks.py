@@ -32,6 +32,8 @@ def before_call(context, case, kwargs):
         # A page of history has one start.
         for name in [name for name in ("from", "since", "last") if name in case.query][1:]:
             del case.query[name]
+        if "last" not in case.query:
+            case.query.pop("before", None)
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         # These limits count bytes, and the description counts characters.
@@ -41,6 +43,14 @@ def before_call(context, case, kwargs):
             for settlement in [case.body, *(case.body.get("settle") or [])]:
                 if settlement.get("reason"):
                     settlement["reason"] = settlement["reason"][:256]
+        if len(case.path_parameters.get("streamId", "")) > 64:
+            case.path_parameters["streamId"] = "s"
+        if case.path.endswith(":append"):
+            # Parts need a number, a stream has one end, and only the gateway can make a lease.
+            case.body["parts"] = [part | {"data": "AP8="} for part in case.body.get("parts") or []]
+            case.body |= {"from": 1, "metadata": {"k": "v"}, "subscription": None, "delivery": None}
+            if case.body.get("error"):
+                case.body["end"] = False
         if case.path.endswith(":transaction"):
             # It needs at least one part, and may settle a delivery only once.
             case.body["messages"] = [consistent(message) for message in case.body.get("messages") or [{}]]

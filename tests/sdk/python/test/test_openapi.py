@@ -97,6 +97,8 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
             # With "a", one less than the most groups that a connection can have.
             groups = {"groups": list(map(str, range(19_998)))}
             requests.post(f"{gateway.endpoint}/api/hubs/{hub}/:addToGroups", json=groups, auth=Signed()).raise_for_status()
+        if hub == "cancelStream":
+            requests.post(f"{gateway.endpoint}/api/hubs/{hub}/groups/a/streams/s/:append", json={"from": 1}, auth=Signed()).raise_for_status()
         statuses = {409} if hub in READS_BACKLOG else set()
         for attempt in (usual | changed for changed in attempts):
             group = attempt["group"]
@@ -104,12 +106,14 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
                 "sendTransaction": {"messages": [{"all": True, "data": group}]},
                 "putSubscription": {"groups": [group], "from": "0123456789abcdef.1" if group == "c" else "new"},
                 "replayDeadLetters": {},
+                "appendToStream": {"from": 2 if group == "c" else 1, "parts": [{"data": group}]},
                 "settleDelivery": {"subscription": group, "delivery": delivery, "outcome": "renew"},
             }.get(hub, {"groups": [group]})
+            query = {"targetName": group, "state": "dead", "connectionId": attempt["connectionId"], **attempt.get("query", {})}
             answer = requests.request(
                 method,
-                gateway.endpoint + path.format(name=group, subscription=group, **attempt),
-                params={"targetName": group, "state": "dead", "connectionId": attempt["connectionId"], **attempt.get("query", {})},
+                gateway.endpoint + path.format(name=group, subscription=group, streamId="s", **attempt),
+                params={name: value for name, value in query.items() if name in operation["query"]},
                 json=body | attempt.get("padding", {}) if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
