@@ -1,4 +1,4 @@
-//! Runs the programs of docs/start/rust.md and of the crate's README.
+//! Runs the programs of docs/clients/oncewire-rust.md and of the crate's README.
 
 use super::support::{Setup, run};
 use crate::support::with_timeout;
@@ -41,7 +41,7 @@ fn rust_blocks(page: &str) -> Vec<&str> {
 #[test]
 fn the_pages_show_the_samples_that_are_tested() {
     assert_eq!(
-        rust_blocks(include_str!("../../docs/start/rust.md")),
+        rust_blocks(include_str!("../../docs/clients/oncewire-rust.md")),
         SAMPLES
     );
     assert_eq!(

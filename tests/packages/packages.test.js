@@ -13,7 +13,7 @@ import { promisify } from "node:util";
 import { page } from "../sdk/js/support/pages.js";
 import { binary, repositoryFile } from "../sdk/js/support/processes.js";
 
-const [INSTALL, GUIDE] = ["docs/start/install.md", "docs/start/testing.md"].map(page);
+const [INSTALL, GUIDE] = ["docs/tutorials/install.md", "docs/tutorials/testing.md"].map(page);
 const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
 const here = (name) => path.join(import.meta.dirname, name);
 

@@ -43,7 +43,7 @@ test("it installs by path from a fresh clone, with types", async (t) => {
 });
 
 test("the README's samples are those of the guide, which run as tests", async () => {
-  const [readme, guide] = await Promise.all(["README.md", "../../docs/start/typescript.md"].map((file) => readFile(path.join(root, file), "utf8")));
+  const [readme, guide] = await Promise.all(["README.md", "../../docs/clients/oncewire-typescript.md"].map((file) => readFile(path.join(root, file), "utf8")));
   const blocks = readme.match(/^```(js|sh)\n.*?^```$/gms);
   assert.ok(blocks.length > 0);
   for (const block of blocks) assert.ok(guide.includes(block), block);

@@ -10,7 +10,7 @@ import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 
 const KEY_OF_DEV = "oncewire-development-key-for-loopback-only";
-const GUIDE = guide("docs/sse.md");
+const GUIDE = guide("docs/guides/sse.md");
 const WORDS = Array.from({ length: 90 }, (_, index) => `word${index + 1} `);
 
 function sign(claims) {

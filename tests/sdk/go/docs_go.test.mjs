@@ -14,7 +14,7 @@ const [, minor = 0] = /go1\.(\d+)/.exec(spawnSync("go", ["version"], { encoding:
 const skip = Number(minor) < 23 && "there is no Go 1.23 or later";
 
 test("the Go subscriber prints each message once, a large one too, also when the gateway is killed", { skip }, async (t) => {
-  const guide = page("docs/start/go.md");
+  const guide = page("docs/clients/azure-go.md");
   const reader = await Reader.start(t);
   await reader.paste("main.go", guide.block("go"));
   await reader.run(guide.block("sh", "go build"), { env: { CGO_ENABLED: "0" } }).done(BUILD_PATIENCE_MS);

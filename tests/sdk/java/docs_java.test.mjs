@@ -8,7 +8,7 @@ import { page } from "../js/support/pages.js";
 import { BUILD_PATIENCE_MS, dev, Reader } from "../js/support/reader.js";
 
 test("the Java program gets its own message, over http and with a trust store over https", async (t) => {
-  const [guide, tls] = [page("docs/start/java.md"), page("docs/operations/tls.md")];
+  const [guide, tls] = [page("docs/clients/azure-java.md"), page("docs/operations/tls.md")];
   const reader = await Reader.start(t);
   await dev(reader, " --tls");
   await reader.paste("pom.xml", guide.block("xml"));

@@ -26,7 +26,7 @@ export const BUILD_PATIENCE_MS = 900_000;
 
 /** Runs `dev`, and returns a way to kill the serving process. */
 export async function dev(reader, more = "") {
-  const commands = page("docs/start/install.md").block("sh", "oncewire dev");
+  const commands = page("docs/tutorials/install.md").block("sh", "oncewire dev");
   const running = reader.run(commands.replace("oncewire dev", `oncewire dev${more}`));
   const kill = await running.printed(/^kill -9 \d+$/);
   const connectionString = (await running.printed(/^connection string: /)).replace("connection string: ", "");

@@ -26,12 +26,12 @@ import { sleep, until, within } from "../support/waiting.js";
 const LINES = Array.from({ length: 40 }, (_, number) => `line ${number}`);
 
 const README = page("README.md");
-const JAVASCRIPT = page("docs/start/javascript.md");
-const PYTHON = page("docs/start/python.md");
-const PROTOCOLS = page("docs/clients.md");
-const REST = page("docs/rest.md");
-const EXACTLY_ONCE = page("docs/exactly-once.md");
-const HANDLERS = page("docs/event-handlers.md");
+const JAVASCRIPT = page("docs/clients/azure-javascript.md");
+const PYTHON = page("docs/clients/azure-python.md");
+const PROTOCOLS = page("docs/reference/protocol.md");
+const REST = page("docs/reference/rest.md");
+const EXACTLY_ONCE = page("docs/guides/exactly-once.md");
+const HANDLERS = page("docs/guides/event-handlers.md");
 const DEPLOY = page("docs/operations/deploy.md");
 const TLS = page("docs/operations/tls.md");
 
@@ -173,7 +173,7 @@ test("the commands that dev prints survive a gateway kill without loss or duplic
 
 test("the guide to the command line", async (t) => {
   const reader = await Reader.start(t);
-  const guide = page("docs/start/command-line.md");
+  const guide = page("docs/guides/command-line.md");
   await dev(reader);
   const listener = reader.run(guide.block("sh", "oncewire listen"));
   await until("the join", () => listener.errors.includes("listening to lobby"));
@@ -282,7 +282,7 @@ test("the sample worker publishes one output per input while its socket is cut",
 });
 
 test("the samples for durable subscriptions do what the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/subscriptions.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/guides/subscriptions.md")];
   const files = { "hub.py": "hmac", "worker.py": "def resize", "producer.py": "backlogMax" };
   for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word).replace("7080", reader.port));
   await dev(reader);
@@ -318,7 +318,7 @@ test("the samples for durable subscriptions do what the page says", async (t) =>
 });
 
 test("the samples for history do what the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/history.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/guides/history.md")];
   await reader.run(guide.block("sh", "dev --history")).printed(/^client URL: /);
   assert.deepEqual(await reader.run(guide.block("sh", "--rewind 3")).done(), ["3", "4", "5"]);
 
@@ -345,7 +345,7 @@ test("the samples for history do what the page says", async (t) => {
 });
 
 test("the sample reads history over REST as the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/history-rest.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/guides/history-rest.md")];
   await reader.paste("oncewire.toml", guide.block("toml").replace("7080", reader.port));
   await reader.paste("read.mjs", guide.block("js").replace("7080", reader.port));
   await reader.run(guide.block("sh")).printed(/^ready: /);
@@ -353,7 +353,7 @@ test("the sample reads history over REST as the page says", async (t) => {
 });
 
 test("the sample page gets the whole answer when it starts in the middle of it, and sees a stop", async (t) => {
-  const [reader, STREAMS] = [await Reader.start(t), page("docs/streams.md")];
+  const [reader, STREAMS] = [await Reader.start(t), page("docs/guides/streams.md")];
   const files = { "oncewire.toml": ["toml"], "hub.mjs": ["js", "AccessKey"], "model.mjs": ["js", ":append"], "page.mjs": ["js", "onGroupStream"], "stop.mjs": ["js", ":cancel"] };
   for (const [name, block] of Object.entries(files)) await reader.paste(name, STREAMS.block(...block).replace("7080", reader.port));
   await reader.run(STREAMS.block("sh", "oncewire serve")).printed(/^ready: /);
@@ -470,7 +470,7 @@ test("a request with the two repeatability headers is executed once", async (t) 
 });
 
 test("the presence guide's client lists the members, also after the gateway is killed", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/presence.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/guides/presence.md")];
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
   await reader.paste("who.mjs", guide.block("js", "new WebPubSubClient"));
   const gateway = await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
@@ -483,7 +483,7 @@ test("the presence guide's client lists the members, also after the gateway is k
 });
 
 test("the presence guide's handler gets joined and left", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/presence.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/guides/presence.md")];
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
   const program = guide.block("js", "onGroupJoined").replace("@azure/web-pubsub-express", "web-pubsub-express-1.1");
   await reader.paste("handler.mjs", program.replace("3000", reader.port));
@@ -497,7 +497,7 @@ test("the presence guide's handler gets joined and left", async (t) => {
 });
 
 test("the samples for the TypeScript client do what the guide says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/start/typescript.md")];
+  const [reader, guide] = [await Reader.start(t), page("docs/clients/oncewire-typescript.md")];
   await reader.run(guide.block("sh", "npm install")).done();
   const samples = { hello: "lobby", producer: "producer-session", consumer: "consumer-session", invoices: "invoices-session", worker: "subscribe(", tour: "openStream" };
   for (const [name, word] of Object.entries(samples)) await reader.paste(`${name}.mjs`, guide.block("js", word));
@@ -564,7 +564,7 @@ test("the documented repository commands exist", async () => {
 });
 
 test("the commands of the Rust guide give a client URL and a subscription with a task", async (t) => {
-  const guide = page("docs/start/rust.md");
+  const guide = page("docs/clients/oncewire-rust.md");
   const reader = await Reader.start(t);
   await dev(reader);
   const url = reader.run(`${guide.block("sh", "CLIENT_URL")}echo "$CLIENT_URL"`);
@@ -576,6 +576,6 @@ test("the commands of the Rust guide give a client URL and a subscription with a
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
   // tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
-  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md"), page("docs/start/testing.md"), page("docs/sse.md")];
+  const elsewhere = [page("docs/clients/azure-go.md"), page("docs/clients/azure-java.md"), page("docs/tutorials/testing.md"), page("docs/guides/sse.md")];
   assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
 });

@@ -1,5 +1,5 @@
 /**
- * The example application of docs/event-handlers.md, as it is, behind a gateway with the configuration that stands beside it.
+ * The example application of docs/guides/event-handlers.md, as it is, behind a gateway with the configuration that stands beside it.
  */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
