@@ -11,7 +11,13 @@ export const binaryPath: string;
  * `data_dir` and `demo`.
  * @throws {GatewayError} If the settings are invalid or the gateway can't start.
  */
-export function startGateway(settings?: Record<string, unknown>): Promise<Gateway>;
+export function startGateway(settings?: Record<string, unknown>, options?: StartOptions): Promise<Gateway>;
+
+/** How to run the gateway. */
+export interface StartOptions {
+  /** The path of an `oncewire` program. Default: the variable `ONCEWIRE_BINARY`, or else {@link binaryPath}. */
+  binary?: string;
+}
 
 /** A call failed. The message ends with the gateway's output. */
 export class GatewayError extends Error {}

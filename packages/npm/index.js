@@ -17,6 +17,7 @@ class GatewayError extends Error {
 }
 
 class Gateway {
+  #binary;
   #process;
   #ended;
   #isStopped = false;
@@ -25,15 +26,22 @@ class Gateway {
   /** The callbacks that wait for an answer, oldest first. */
   #waiting = [];
 
-  static async start(settings) {
+  static async start(settings, { binary = process.env.ONCEWIRE_BINARY || binaryPath, ...unknown }) {
+    for (const name of Object.keys(unknown)) throw new TypeError(`startGateway has no option ${name}`);
+    // The test may change its directory later.
+    binary = path.resolve(binary);
     const request = JSON.stringify(settings);
     // The child gets its own process group, so that it can clean up even if the test's whole group is killed.
-    const child = spawn(binaryPath, ["fixture"], { detached: true });
+    const child = spawn(binary, ["fixture"], { detached: true });
     await once(child, "spawn").catch((cause) => {
-      throw new GatewayError(`can't run ${binaryPath}: ${cause.code}`, { cause });
+      throw new GatewayError(`can't run ${binary}: ${cause.code}`, { cause });
     });
     const gateway = new Gateway(child);
-    const { endpoint, connectionString, accessKey } = await gateway.#request("start the gateway", request);
+    const { endpoint, connectionString, accessKey } = await gateway.#request("start the gateway", request).catch(async (error) => {
+      await gateway.stop();
+      throw error;
+    });
+    gateway.#binary = binary;
     gateway.#accessKey = accessKey;
     return Object.assign(gateway, { endpoint, connectionString });
   }
@@ -43,7 +51,7 @@ class Gateway {
     // A failed write is reported when the process has ended.
     child.stdin.on("error", () => {});
     child.stderr.setEncoding("utf8").on("data", (text) => (this.#log = (this.#log + text).slice(-LOG_CHARACTERS_MAX)));
-    readline.createInterface({ input: child.stdout }).on("line", (line) => this.#waiting.shift()?.(JSON.parse(line)));
+    readline.createInterface({ input: child.stdout }).on("line", (line) => this.#waiting.shift()?.(parseAnswer(line)));
     this.#ended = once(child, "close").then(([code, signal]) => {
       this.#isStopped = true;
       for (const answer of this.#waiting.splice(0)) answer({ error: `oncewire ended with ${signal ?? `exit code ${code}`}` });
@@ -67,7 +75,7 @@ class Gateway {
       ...groups.map((group) => `--group=${group}`),
     ];
     const env = { ONCEWIRE_ACCESS_KEY: this.#accessKey };
-    const { status, stdout, stderr, error } = spawnSync(binaryPath, ["token", ...flags], { env, encoding: "utf8" });
+    const { status, stdout, stderr, error } = spawnSync(this.#binary, ["token", ...flags], { env, encoding: "utf8" });
     if (status !== 0) throw new GatewayError(`can't create a client URL: ${error?.message ?? stderr.trim()}`);
     return stdout.trim();
   }
@@ -117,6 +125,14 @@ class Gateway {
   }
 }
 
+function parseAnswer(line) {
+  try {
+    return JSON.parse(line);
+  } catch {
+    return { error: "the program does not answer as oncewire does" };
+  }
+}
+
 function isStrings(values) {
   return Array.isArray(values) && values.every((value) => typeof value === "string");
 }
@@ -131,6 +147,6 @@ function socketRequest(command, filter) {
 
 exports.binaryPath = binaryPath;
 exports.GatewayError = GatewayError;
-exports.startGateway = function startGateway(settings = {}) {
-  return Gateway.start(settings);
+exports.startGateway = function startGateway(settings = {}, options = {}) {
+  return Gateway.start(settings, options);
 };

@@ -38,7 +38,7 @@ pub use keys::{
 pub use limits::{Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
 pub use load::{
-    DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
+    DefaultArgs, DevMode, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
     removal_advice, variable_advice,
 };
 pub use secrets::{

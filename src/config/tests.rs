@@ -203,7 +203,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
             defaults: DefaultArgs::default(),
         },
         demo: true,
-        history_and_presence_hubs: Vec::new(),
+        dev_mode: None,
         start_with_damaged_hubs: true,
         rules: RuleArgs {
             retry_guard: true,

@@ -537,6 +537,11 @@ impl From<CommandError> for RestError {
                      fewer groups, or select fewer connections."
                 ),
             ),
+            CommandError::NoPresenceRule => Self::bad_request(
+                "group",
+                "A group to watch has no presence rule with this suffix. Add a [[hubs.\"NAME\".presence]] \
+                 section whose groups match it to the gateway's configuration.",
+            ),
             CommandError::IdConflict => Self::new(
                 StatusCode::CONFLICT,
                 "Error.Request.Conflict",

@@ -15,7 +15,16 @@ pub struct Dev {
 
 impl Dev {
     pub fn start(flags: &[&str]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        Self::start_in(tempfile::tempdir().unwrap(), flags)
+    }
+
+    /// Runs `dev` with these settings in `oncewire.toml`, on the `data` in `directory`.
+    pub fn with_file(directory: tempfile::TempDir, settings: &str) -> Self {
+        std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
+        Self::start_in(directory, &["--config", "oncewire.toml"])
+    }
+
+    fn start_in(directory: tempfile::TempDir, flags: &[&str]) -> Self {
         let address = oncewire_test_nats::free_address().unwrap().to_string();
         let running = RunningProcess::start(
             oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags),
@@ -112,7 +121,7 @@ fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, S
 }
 
 #[track_caller]
-fn assert_exits((code, _, stderr): (i32, String, String), expected: i32, expected_text: &str) {
+pub fn assert_exits((code, _, stderr): (i32, String, String), expected: i32, expected_text: &str) {
     assert!(
         code == expected && stderr.contains(expected_text),
         "exit code {code}: {stderr}"
@@ -150,8 +159,8 @@ fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
 }
 
 #[test]
-fn listen_rewinds_in_the_hubs_that_dev_gives_history() {
-    let mut dev = Dev::start(&["--history", "--history", "news"]);
+fn listen_rewinds_in_every_hub_of_dev() {
+    let mut dev = Dev::start(&[]);
     for hub in ["chat", "news", "demo"] {
         assert_exits(
             with_input(
@@ -170,11 +179,6 @@ fn listen_rewinds_in_the_hubs_that_dev_gives_history() {
             "2\n3\n"
         );
     }
-    assert_exits(
-        listen(&["--hub", "other", "--rewind", "2"]),
-        1,
-        "`oncewire dev --history other`",
-    );
     assert_exits(listen(&["--rewind", "0123456789abcdef.1"]), 1, "Compacted");
     assert_exits(listen(&["--rewind", "1d"]), 2, "--rewind");
 

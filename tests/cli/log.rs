@@ -54,7 +54,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     );
     let (_, stdout, _) = log(directory.path(), &["verify"]);
     assert!(
-        stdout.contains("hub chat: 2 records") && stdout.contains("hub other: 0 records"),
+        stdout.contains("hub chat: 3 records") && stdout.contains("hub other: 0 records"),
         "{stdout}"
     );
 
@@ -72,7 +72,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     assert!(!directory.path().join("data/hubs/other").exists());
     let (code, stdout, _) = log(directory.path(), &["verify"]);
     assert_eq!(
-        (code, stdout.contains("hub chat: 2 records")),
+        (code, stdout.contains("hub chat: 3 records")),
         (0, true),
         "{stdout}"
     );
@@ -162,7 +162,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     assert!(
-        stdout.contains("hub chat: backed up, 3 records") && stdout.contains("begins a new epoch"),
+        stdout.contains("hub chat: backed up, 4 records") && stdout.contains("begins a new epoch"),
         "{stdout}"
     );
     // A backup doesn't overwrite an existing one.
@@ -189,7 +189,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     assert_eq!(
         (
             code,
-            stdout.contains("hub chat: 3 records, 0 checkpoints, 1 sessions: ok")
+            stdout.contains("hub chat: 4 records, 0 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{stdout}{stderr}"
@@ -227,7 +227,7 @@ fn has_only_backed_up_records(directory: &Path) -> bool {
     let (code, stdout, stderr) = log(directory, &["backup", "--to", "looked-at"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
     std::fs::remove_dir_all(&looked_at).unwrap();
-    stdout.contains("hub chat: backed up, 3 records")
+    stdout.contains("hub chat: backed up, 4 records")
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
     assert_eq!(
         (
             code,
-            verified.contains("hub chat: 2 records, 0 checkpoints, 1 sessions: ok")
+            verified.contains("hub chat: 3 records, 0 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{verified}"

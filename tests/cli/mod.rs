@@ -2,6 +2,7 @@
 
 mod client;
 mod configuration;
+mod dev;
 mod event_handlers;
 mod first_use;
 mod log;

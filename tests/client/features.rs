@@ -119,6 +119,10 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
         with_timeout(client.join("g")).await.unwrap_err().name(),
         Some(ErrorName::Forbidden)
     );
+    let Err(error) = with_timeout(client.watch_with_suffix("room", ".who")).await else {
+        panic!("watched without the role")
+    };
+    assert!(error.to_string().contains("permission to join"), "{error}");
     assert_eq!(
         with_timeout(client.open_stream("h"))
             .await
@@ -349,6 +353,8 @@ async fn presence_survives_a_restart_of_the_watcher(hub: &mut Hub) {
         Some("ann")
     );
     assert!(matches!(client.watch("room").await, Err(Error::Invalid(_))));
+    let without_rule = with_timeout(client.watch("hall")).await.err();
+    assert_eq!(without_rule.unwrap().name(), Some(ErrorName::BadRequest));
     with_timeout(client.suspend()).await.unwrap();
 
     let _second = hub.bystander(&["room"]).await;

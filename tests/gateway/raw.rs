@@ -125,7 +125,7 @@ async fn a_raw_client_without_the_role_is_closed_with_1008_at_its_first_frame() 
         let reason = raw.expect_close_reason(1008).await;
         assert_eq!(
             reason,
-            "The connection is not authorized for raw sendToGroup mode."
+            "The connection is not authorized for raw sendToGroup mode. It needs the role webpubsub.sendToGroup.GROUP."
         );
         assert_eq!(raw.next().await, Event::Dropped);
     }

@@ -107,7 +107,7 @@ describe("the packages", { concurrency: true }, () => {
     });
     await t.test("pytest-xdist", async () => {
       await cp(here("python"), cwd, { recursive: true });
-      await paste("test_handler.py", GUIDE.block("python", "oncewire_settings"));
+      await paste("test_settings.py", GUIDE.block("python", "oncewire_settings"));
       await run(`.venv/bin/pip install --no-compile --requirement "${here("requirements.txt")}"`);
       await run(".venv/bin/pytest --numprocesses 2 --ignore test_chat.py");
     });

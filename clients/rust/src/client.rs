@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::Stream;
+use oncewire_protocol::log::PRESENCE_SUFFIX;
 use oncewire_protocol::wire::{
     EventName, InvokeResponse, Metadata, Payload, StreamOptions, Upstream,
 };
@@ -20,9 +21,6 @@ use crate::settings::Acknowledge;
 use crate::stream::StreamWriter;
 use crate::subscription::Subscription;
 use crate::transaction::Transaction;
-
-/// The default suffix of a companion group, which carries the presence messages of a watched group.
-const PRESENCE_SUFFIX: &str = "!presence";
 
 /// A session with a hub. It survives the loss of a socket. With a [`Store`](crate::Store), it also survives a
 /// restart of the process.
@@ -253,7 +251,8 @@ impl Client {
     /// [`Client::next_message`].
     ///
     /// # Errors
-    /// Fails as [`Client::join`] does, and if this client already watches the group.
+    /// Fails as [`Client::join`] does, and if this client already watches the group. Fails with the name
+    /// `BadRequest` if the group has no presence rule.
     pub async fn watch(&self, group: &str) -> Result<Presence, Error> {
         self.watch_with_suffix(group, PRESENCE_SUFFIX).await
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::wire::{GroupName, Metadata, Upstream};
+use oncewire_protocol::wire::{ErrorName, GroupName, Metadata, Upstream};
 use tokio::sync::watch;
 
 use crate::command::Command;
@@ -35,7 +35,12 @@ impl Presence {
             group: group.clone(),
             ack_id: UNASSIGNED,
         };
-        handle.request(leave, None).await?;
+        // Without the permission, the join fails too, and its error is the one that the caller expects.
+        if let Err(error) = handle.request(leave, None).await
+            && error.name() != Some(ErrorName::Forbidden)
+        {
+            return Err(error);
+        }
         let join = Upstream::JoinGroup {
             group,
             ack_id: UNASSIGNED,
@@ -47,8 +52,7 @@ impl Presence {
     }
 
     /// Returns the members, sorted by connection id. Returns `None` until the gateway has sent the list in
-    /// the current session, and while the group is suspended for being too large. The gateway sends no list
-    /// if no presence rule matches the group.
+    /// the current session, and while the group is suspended for being too large.
     pub fn members(&self) -> Option<Vec<Member>> {
         self.roster.borrow().members()
     }

@@ -25,13 +25,15 @@ class GatewayError(Exception):
     """A call failed. The message ends with the gateway's output."""
 
 
-def start_gateway(settings: Mapping[str, Any] | None = None) -> Gateway:
+def start_gateway(settings: Mapping[str, Any] | None = None, *, binary: str | os.PathLike[str] | None = None) -> Gateway:
     """Starts a gateway on a free loopback port, with a new access key and a temporary data directory, and waits until it is ready.
 
     `settings` has the keys of the configuration file, such as `{"hubs": {"chat": {"anonymous": True}}}`, except for `listen`,
     `data_dir` and `demo`. Raises GatewayError if they are invalid or the gateway can't start.
+
+    `binary` is the path of an `oncewire` program. The default is the variable ONCEWIRE_BINARY, or else the one in this package.
     """
-    return Gateway(settings or {})
+    return Gateway(settings or {}, binary or os.environ.get("ONCEWIRE_BINARY"))
 
 
 class Gateway:
@@ -47,16 +49,18 @@ class Gateway:
     connection_string: str
     """For a server SDK."""
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
+    def __init__(self, settings: Mapping[str, Any], binary: str | os.PathLike[str] | None = None) -> None:
         request = json.dumps(dict(settings), default=os.fspath)
         self._lock = threading.Lock()
         self._unanswered = 0
         self._final_log: str | None = None
         self._log_file = tempfile.TemporaryFile()
         try:
+            # The test may change its directory later.
+            self._binary = os.path.abspath(binary or binary_path())
             # The child gets its own process group, so that it can clean up even if the test's whole group is killed.
             self._process: Any = subprocess.Popen(
-                [binary_path(), "fixture"],
+                [self._binary, "fixture"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._log_file,
@@ -95,7 +99,7 @@ class Gateway:
         flags = [f"--endpoint={self.endpoint}", f"--hub={hub}", *([] if user is None else [f"--user={user}"])]
         flags += [f"--role={role}" for role in roles] + [f"--group={group}" for group in groups]
         environment = {"ONCEWIRE_ACCESS_KEY": self._access_key}
-        result = subprocess.run([binary_path(), "token", *flags], env=environment, capture_output=True, encoding="utf-8")
+        result = subprocess.run([self._binary, "token", *flags], env=environment, capture_output=True, encoding="utf-8")
         if result.returncode != 0:
             raise GatewayError(f"can't create a client URL: {result.stderr.strip()}")
         return result.stdout.strip()
@@ -149,7 +153,14 @@ class Gateway:
             while self._unanswered:
                 text = self._process.stdout.readline()
                 self._unanswered -= 1
-            answer = json.loads(text) if text else {"error": f"oncewire ended with exit code {self._process.wait()}"}
+            answer = _parse_answer(text) if text else {"error": f"oncewire ended with exit code {self._process.wait()}"}
             if "error" in answer:
                 raise GatewayError(f"can't {action}: {answer['error']}\n{self.log}".strip())
             return answer
+
+
+def _parse_answer(line: bytes) -> Any:
+    try:
+        return json.loads(line)
+    except ValueError:
+        return {"error": "the program does not answer as oncewire does"}

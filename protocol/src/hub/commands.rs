@@ -62,6 +62,11 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
             return respond_without_record(ctx, command, outcome);
         }
     }
+    if let Action::Add { groups, .. } = &action
+        && !ctx.state.rules.allows_watches(groups)
+    {
+        return respond(ctx, command, Err(CommandError::NoPresenceRule));
+    }
     let reservation = match reserve_memory(ctx, &action) {
         Ok(reservation) => reservation,
         Err(error) => return respond(ctx, command, Err(error)),

@@ -174,6 +174,9 @@ pub enum OpenError {
     /// The initial groups exceed the limit on their number or on the total length of their names.
     #[error("too many groups")]
     TooManyGroups,
+    /// An initial group is named like a companion group, but no presence rule makes it one.
+    #[error("a group to watch has no presence rule")]
+    NoPresenceRule,
     /// The rewind that the client asked for can't be delivered.
     #[error(transparent)]
     Rewind(RewindError),
@@ -261,6 +264,9 @@ pub enum CommandError {
     /// The request would add more than `MEMBERSHIPS_PER_REQUEST_MAX` memberships.
     #[error("more than {MEMBERSHIPS_PER_REQUEST_MAX} memberships by one request")]
     TooManyMemberships,
+    /// A group is named like a companion group, but no presence rule makes it one.
+    #[error("a group to watch has no presence rule")]
+    NoPresenceRule,
     /// A different request has already used the same id.
     #[error("a different request has already used this id")]
     IdConflict,

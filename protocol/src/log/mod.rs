@@ -69,14 +69,14 @@ pub use records::{
     IdempotencyKey, IdentifiedMessage, Import, Invoked, Key, LogRetention, MESSAGE_ID_KEY,
     MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState, NewPage, NodeGone,
     NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent,
-    OpenStream, OpenStreamsById, Opened, Paged, PartSet, Permission, PresenceEventRule,
-    PresenceKind, PresenceMessage, PresenceNotification, PresenceRule, Producer, ProducerEpoch,
-    ProducerName, Published, Publisher, PurgeTarget, Purged, QueuedMessage, RECORD_VERSION, Record,
-    RecordError, Refusal, Release, RememberedStream, Replayed, Report, RequestDigest, RequestParts,
-    ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent, SessionIdentity, SessionRecord,
-    Settlement, SettlementError, Stream, StreamChange, StreamOwner, Streamed, SubscriptionChange,
-    SubscriptionError, SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenExpiry,
-    Transaction, TransactionItem, WebhookRecord, WorkerChange,
+    OpenStream, OpenStreamsById, Opened, PRESENCE_SUFFIX, Paged, PartSet, Permission,
+    PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification, PresenceRule, Producer,
+    ProducerEpoch, ProducerName, Published, Publisher, PurgeTarget, Purged, QueuedMessage,
+    RECORD_VERSION, Record, RecordError, Refusal, Release, RememberedStream, Replayed, Report,
+    RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent,
+    SessionIdentity, SessionRecord, Settlement, SettlementError, Stream, StreamChange, StreamOwner,
+    Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, TokenExpiry, Transaction, TransactionItem, WebhookRecord, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

@@ -696,6 +696,9 @@ impl Session {
                         ack_id,
                         metadata,
                     } => {
+                        if let Err(error) = (hub.check_watch)(group) {
+                            return Slot::Response(refusal(message, error));
+                        }
                         let is_new = !pending_groups.contains(group);
                         let rewind = rewind.as_deref().map(Rewind::parse).transpose();
                         let plan = rewind.and_then(|rewind| {
@@ -781,7 +784,7 @@ impl Session {
                         .on_append_failed(now, vec![attempt]);
                 }
                 if is_raw && rejection == Rejection::CompanionGroup {
-                    close = Some(raw_refusal_close(message));
+                    close = Some(Close::RAW_SEND_REFUSED);
                 }
                 let original = (hub.original_position)(&body, rejection);
                 Slot::Response(

@@ -107,9 +107,14 @@ impl Close {
         CloseCode::PolicyViolation,
         "The client sends faster than it may.",
     );
-    /// A raw client has no permission to publish to its group, or that group is a companion group, to which
-    /// no client may publish.
+    /// A raw client has no permission to publish to its group.
     pub const RAW_SEND_FORBIDDEN: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The connection is not authorized for raw sendToGroup mode. It needs the role webpubsub.sendToGroup.GROUP.",
+    );
+    /// A raw client has the permission to publish, but its group is a companion group, or its producer has
+    /// been replaced.
+    pub const RAW_SEND_REFUSED: Self = Self::new(
         CloseCode::PolicyViolation,
         "The connection is not authorized for raw sendToGroup mode.",
     );

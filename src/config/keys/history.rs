@@ -6,13 +6,15 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Config, Durability, GIB, MIB, Store};
+use super::{Config, DEMO_HUB, Durability, GIB, MIB, Store};
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
 pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
 /// A hub's retained log may use at most the store's capacity in bytes, divided by this number. The rest is
 /// for records that have not been trimmed yet, for checkpoints and for other hubs.
 pub const LOG_RETENTION_DIVISOR: u64 = 8;
+/// The default of `history_bytes_max` if there is enough memory.
+const DEFAULT_HISTORY_BYTES: u64 = 64 * MIB;
 
 /// A history rule: the groups that keep their last messages, and the limits on those messages.
 // The `table!` macro is not used here, because it needs a default for every key, and `groups` has none.
@@ -99,18 +101,30 @@ impl Config {
             as u64
     }
 
+    /// Returns a hub's `history_bytes_max`, or the default if it is unset.
+    ///
+    /// The default leaves room for two hubs. Lowering a hub's limit needs an operator, so the default does not
+    /// depend on the number of hubs, and is rounded so that small differences in memory don't change it.
+    pub(in crate::config) fn hub_history_bytes_max(&self, hub: &str) -> u64 {
+        let own = self.hub_section(hub).and_then(|hub| hub.history_bytes_max);
+        if let Some(bytes_max) = own.or(self.history_bytes_max) {
+            return bytes_max;
+        }
+        let share = (self.history_memory_bytes_max() / 2).clamp(MIB, DEFAULT_HISTORY_BYTES);
+        1 << share.ilog2()
+    }
+
     /// Returns the memory that history would use if every hub filled its history to the limit, in bytes.
     /// `unnamed_hubs` is the assumed number of hubs that have no section in the configuration file.
     ///
-    /// Unlike `file_history_memory_bytes`, this includes the hubs that get history without a rule in the
-    /// file: the demo page's hub and those of `oncewire dev --history`.
+    /// Unlike `file_history_memory_bytes`, this includes the demo page's hub, which gets history without a
+    /// rule in the file.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
-        let demo_bytes: u64 = self
-            .hubs_with_demo_history()
-            .map(|hub| self.rules(hub).history_bytes_max)
-            .sum();
-        self.file_history_memory_bytes(unnamed_hubs)
-            .saturating_add(demo_bytes)
+        let file_bytes = self.file_history_memory_bytes(unnamed_hubs);
+        if !self.demo || !self.history_rules(DEMO_HUB).is_empty() {
+            return file_bytes;
+        }
+        file_bytes.saturating_add(self.rules(DEMO_HUB).history_bytes_max)
     }
 
     /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
@@ -119,7 +133,7 @@ impl Config {
     pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
-            _ => self.hub(hub).history_bytes_max,
+            _ => self.hub_history_bytes_max(hub),
         };
         let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
         // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
@@ -267,7 +281,11 @@ mod tests {
     #[test]
     fn the_history_of_all_hubs_must_fit_half_the_memory_limit() {
         let load = |mib: u64, text: &str| {
-            load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
+            let limits = format!(
+                "history_bytes_max = 67108864\nmessage_memory_bytes_max = {}",
+                mib * MIB
+            );
+            load(&format!("{limits}\n{text}"))
         };
         for (text, mib) in [
             (format!("hubs.a.{ROOMS}\nhubs.b.anonymous = true"), 128),
@@ -294,7 +312,11 @@ mod tests {
     #[test]
     fn the_history_of_the_demo_counts_against_the_memory_limit_and_takes_only_what_is_left() {
         let load = |mib: u64| {
-            let text = format!("message_memory_bytes_max = {}\nhubs.a.{ROOMS}", mib * MIB);
+            let limits = format!(
+                "history_bytes_max = 67108864\nmessage_memory_bytes_max = {}",
+                mib * MIB
+            );
+            let text = format!("{limits}\nhubs.a.{ROOMS}");
             let overrides = Overrides {
                 demo: true,
                 ..Overrides::default()
@@ -304,17 +326,30 @@ mod tests {
         assert_eq!(load(256).unwrap().rules("demo").history_bytes_max, 64 * MIB);
         assert_eq!(load(130).unwrap().rules("demo").history_bytes_max, MIB);
         assert!(load(128).unwrap_err().starts_with("history_bytes_max"));
+    }
 
-        let with_hubs = |count: u32| {
-            let history_and_presence_hubs =
-                (0..count).map(|number| format!("hub{number}")).collect();
-            let overrides = Overrides {
-                history_and_presence_hubs,
-                ..Overrides::default()
-            };
-            Config::from_toml("message_memory_bytes_max = 1048576", overrides)
+    #[test]
+    fn two_hubs_with_the_default_limit_fit_into_any_memory_and_a_third_is_checked() {
+        let two_hubs = format!("{ROOMS}\nhubs.a.anonymous = true");
+        let load = |mib: u64, text: &str| {
+            load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
         };
-        assert!(with_hubs(8).is_ok() && with_hubs(9).is_err());
+        for (memory_mib, history_mib) in
+            [(4, 1), (63, 8), (64, 16), (255, 32), (256, 64), (4096, 64)]
+        {
+            let rules = load(memory_mib, &two_hubs).unwrap().rules("a");
+            assert_eq!(
+                rules.history_bytes_max,
+                history_mib * MIB,
+                "{memory_mib} MiB"
+            );
+        }
+        let three_hubs = format!("{two_hubs}\nhubs.b.anonymous = true");
+        assert!(
+            load(64, &three_hubs)
+                .unwrap_err()
+                .starts_with("history_bytes_max")
+        );
     }
 
     #[test]

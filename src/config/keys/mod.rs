@@ -397,14 +397,14 @@ config_tables! {
         is_key_public: bool = false;
 
         /// True if a change of rules may delete data without `oncewire rules apply`, as with the `dev`
-        /// command. Not a key of the TOML file.
+        /// command without a file. Not a key of the TOML file.
         #[serde(skip)]
         confirms_rule_changes: bool = false;
 
-        /// The hubs that get history and presence in all groups, as the demo's hub does. The `dev` command
-        /// sets this. Not a key of the TOML file.
+        /// True if every hub gets history and presence in all groups, as with the `dev` command without a
+        /// file. Not a key of the TOML file.
         #[serde(skip)]
-        history_and_presence_hubs: Vec<String> = Vec::new();
+        has_demo_rules_everywhere: bool = false;
 
         /// The metadata key whose value is a message's id, in any letter case. A hub publishes each id of an
         /// owner once, and refuses other content under it. The default key works besides any other, which
@@ -422,6 +422,18 @@ config_tables! {
         #[schemars(extend("x-hub-override" = true))]
         log_retention_bytes_max: Option<u64> = None,
             range: MIB..=1024 * GIB, example: 1_073_741_824, reloadable: true;
+
+        /// Maximum size of a hub's history, in bytes, for all its groups together. Defaults to 64 MiB, or to
+        /// a quarter of `message_memory_bytes_max`, rounded down to a power of two, if that is less. Each
+        /// message counts as its content plus 300 bytes. At the limit, the oldest message is dropped from the
+        /// group in which the largest publisher has the most. This is a hub rule: lowering it needs
+        /// `oncewire rules apply`. Set it if a cluster has gateways with less than 1 GiB of memory and
+        /// different amounts of it.
+        ///
+        /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
+        /// `message_memory_bytes_max`, and comes on top of it.
+        #[schemars(extend("x-hub-override" = true))]
+        history_bytes_max: Option<u64> = None, range: MIB..=512 * MIB, example: 67_108_864, reloadable: true;
 
         /// The groups that keep their last messages for clients that join later, one `[[history]]` section
         /// for each pattern. The first section that matches a group applies. `[[hubs."name".history]]`
@@ -536,14 +548,6 @@ config_tables! {
         /// Danger: a message that is sent again after its id was dropped is published twice.
         message_id_messages_max: u32 = 100_000, range: 1000..=10_000_000, reloadable: true;
 
-        /// Maximum size of a hub's history, in bytes, for all its groups together. Each message counts as its
-        /// content plus 300 bytes. At the limit, the oldest message is dropped from the group in which the
-        /// largest publisher has the most. This is a hub rule: lowering it needs `oncewire rules apply`.
-        ///
-        /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
-        /// `message_memory_bytes_max`, and comes on top of it.
-        history_bytes_max: u64 = 64 * MIB, range: MIB..=512 * MIB, reloadable: true;
-
         /// Time for which a hub's log is kept so that the REST API can read earlier messages of any group, in
         /// seconds. Off if 0. This is a hub rule: lowering it needs `oncewire rules apply`.
         ///
@@ -586,6 +590,9 @@ config_tables! {
         /// Maximum size of this hub's retained log, in bytes. Overrides the general
         /// `log_retention_bytes_max`.
         log_retention_bytes_max: Option<u64> = None, range: MIB..=1024 * GIB, reloadable: true;
+
+        /// Maximum size of this hub's history, in bytes. Overrides the general `history_bytes_max`.
+        history_bytes_max: Option<u64> = None, range: MIB..=512 * MIB, reloadable: true;
 
         /// The groups that keep their last messages, one `[[hubs."name".history]]` section for each pattern.
         /// They replace the general `[[history]]` sections.

@@ -1,6 +1,6 @@
 //! Settings for presence: messages to companion groups, and events to handlers.
 
-use oncewire_protocol::log::{PresenceEventRule, PresenceRule};
+use oncewire_protocol::log::{PRESENCE_SUFFIX, PresenceEventRule, PresenceRule};
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -24,7 +24,8 @@ pub struct Presence {
     pub groups: String,
 
     /// The text that is appended to a group's name to get the name of its companion group, 1 to 64 bytes. A
-    /// group whose name ends in it has no presence and no history itself.
+    /// group whose name ends in it has no presence and no history itself, and can be joined only if it is
+    /// a companion group.
     ///
     /// Danger: anyone who may join a companion group learns the user ids and metadata of the group's members.
     #[serde(default = "default_suffix", deserialize_with = "deserialize_suffix")]
@@ -78,7 +79,7 @@ impl Config {
 }
 
 fn default_suffix() -> String {
-    "!presence".to_owned()
+    PRESENCE_SUFFIX.to_owned()
 }
 
 fn default_members_max() -> u32 {

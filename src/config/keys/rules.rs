@@ -2,7 +2,7 @@
 //! take effect only once they are written to the hub's log. The general rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
+use oncewire_protocol::log::{HistoryRule, MessageIdRules, PRESENCE_SUFFIX, PresenceRule, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -46,36 +46,17 @@ impl Config {
             history_bytes_max: if history.is_empty() {
                 0
             } else {
-                settings.history_bytes_max
+                self.hub_history_bytes_max(hub)
             },
             history,
             log_retention: self.log_retention(hub),
             presence: self.presence_rules(hub),
             presence_events: self.presence_event_rules(hub),
         };
-        if self
-            .hubs_with_demo_rules()
-            .any(|name| name.eq_ignore_ascii_case(hub))
-        {
-            self.add_demo_rules(&mut rules, settings.history_bytes_max);
+        if self.has_demo_rules_everywhere || self.demo && hub.eq_ignore_ascii_case(DEMO_HUB) {
+            self.add_demo_rules(&mut rules, self.hub_history_bytes_max(hub));
         }
         rules
-    }
-
-    /// Returns the hubs that get the demo rules: history and presence in all groups, without a setting in
-    /// the configuration file. These are the hubs named by `oncewire dev --history`, and `DEMO_HUB` if the
-    /// demo is on.
-    fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
-        self.history_and_presence_hubs
-            .iter()
-            .map(String::as_str)
-            .chain(self.demo.then_some(DEMO_HUB))
-    }
-
-    /// Returns those of `hubs_with_demo_rules` to which the configuration file gives no history rule.
-    pub(super) fn hubs_with_demo_history(&self) -> impl Iterator<Item = &str> {
-        self.hubs_with_demo_rules()
-            .filter(|hub| self.history_rules(hub).is_empty())
     }
 
     /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
@@ -86,12 +67,11 @@ impl Config {
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
-            let hubs = self.hubs_with_demo_history().count() as u64;
             let spare_bytes = self
                 .history_memory_bytes_max()
                 .saturating_sub(self.file_history_memory_bytes(1));
             rules.history_bytes_max = history_bytes_max
-                .min(spare_bytes / hubs.max(1))
+                .min(spare_bytes)
                 .max(DEMO_HISTORY_BYTES_MIN);
             let groups = groups.clone();
             let rewind_on_join = String::new();
@@ -105,7 +85,7 @@ impl Config {
         if rules.presence.is_empty() {
             rules.presence = vec![PresenceRule {
                 groups,
-                suffix: "!presence".to_owned(),
+                suffix: PRESENCE_SUFFIX.to_owned(),
                 members_max: 1000,
             }];
         }
@@ -117,7 +97,7 @@ impl Config {
         let general = self.rules("");
         let mut distinct = vec![("", general.clone())];
         let named_hubs = self.hubs.keys().map(String::as_str);
-        for hub in named_hubs.chain(self.hubs_with_demo_rules()) {
+        for hub in named_hubs.chain(self.demo.then_some(DEMO_HUB)) {
             let rules = self.rules(hub);
             if rules != general {
                 distinct.push((hub, rules));
@@ -270,21 +250,19 @@ mod tests {
     }
 
     #[test]
-    fn the_hubs_like_the_demo_get_history_and_presence_within_the_memory_limit() {
+    fn the_hub_of_the_demo_gets_history_and_presence_within_the_memory_limit() {
         let config = load("message_memory_bytes_max = 8388608");
         let config = Config {
             demo: true,
-            history_and_presence_hubs: vec!["Chat".to_owned()],
             ..config
         };
         assert_eq!(
-            describe_rule_changes(&Rules::default(), &config.rules("chat")),
+            describe_rule_changes(&Rules::default(), &config.rules("Demo")),
             "history_bytes_max: (off) -> 2097152, history[0].groups: (off) -> **, \
              history[0].messages_max: (off) -> 1000, history[0].seconds: (off) -> 86400, \
              presence[0].groups: (off) -> **, presence[0].suffix: (off) -> !presence, \
              presence[0].members_max: (off) -> 1000"
         );
-        assert_eq!(config.rules("demo"), config.rules("chat"));
         assert_eq!(
             [config.rules("other"), load("").rules("demo")],
             [Rules::default(), Rules::default()]

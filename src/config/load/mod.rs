@@ -4,6 +4,7 @@
 //! The gateway needs all secrets. The `load_for_*` functions are for command-line tools, which need only
 //! some.
 
+mod dev_mode;
 mod overrides;
 mod parse;
 mod removed_key;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{Config, ConfigError, HubOverrides, Store};
+pub use dev_mode::DevMode;
 pub use overrides::{
     DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
 };
@@ -92,6 +94,7 @@ impl Config {
     /// shown.
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
+        self.history_bytes_max = Some(self.hub_history_bytes_max(""));
         self.drain_seconds = Some(self.drain_duration().as_secs());
         match self.node() {
             Some(node) => {

@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use url::Url;
 
+use super::DevMode;
 use crate::config::{
     AllowedOrigin, Config, Durability, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
     parse_listen_address, parse_public_url,
@@ -92,9 +93,9 @@ pub struct Overrides {
     #[arg(skip)]
     pub log: Option<String>,
 
-    /// See [`Config::history_and_presence_hubs`].
+    /// Set by the `dev` command.
     #[arg(skip)]
-    pub history_and_presence_hubs: Vec<String>,
+    pub dev_mode: Option<DevMode>,
 
     /// See [`Config::start_with_damaged_hubs`].
     #[arg(skip)]
@@ -140,12 +141,14 @@ impl Overrides {
         config.tls_self_signed |= self.tls_self_signed;
         config.demo |= self.demo;
         config.start_with_damaged_hubs |= self.start_with_damaged_hubs;
-        config.history_and_presence_hubs = self.history_and_presence_hubs;
         replace(&mut config.store, self.storage.store);
         replace(&mut config.data_dir, self.storage.data_dir);
         replace(&mut config.durability, self.storage.durability);
         self.rules.apply(config);
         self.cluster.apply(config);
+        if let Some(mode) = self.dev_mode {
+            mode.apply(config);
+        }
     }
 }
 

@@ -364,6 +364,7 @@ impl PendingSession {
         };
         let (socket, has_gap) = result.map_err(|error| match error {
             OpenError::TooManyGroups => too_many_groups,
+            OpenError::NoPresenceRule => Refusal::NoPresenceRule,
             OpenError::Rewind(error) => error.into(),
             OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
             OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => {

@@ -56,8 +56,13 @@ pub(in crate::edge) enum Refusal {
     TooManyGroups,
     #[error("the group name is not valid")]
     BadGroupInPath,
-    #[error("the client may not join this group")]
+    #[error("the client may not join this group: it needs the role webpubsub.joinLeaveGroup.GROUP")]
     ForbiddenGroup,
+    #[error(
+        "a group to watch has no presence rule with this suffix: add a [[hubs.\"NAME\".presence]] section \
+         whose groups match it to the gateway's configuration"
+    )]
+    NoPresenceRule,
     #[error("Last-Event-ID or lastEventId is not the id of an event")]
     BadEventId,
     #[error("webpubsub_mode, group or noEcho is not valid")]
@@ -87,7 +92,9 @@ impl Refusal {
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
                 StatusCode::BAD_REQUEST
             }
-            Self::BadGroupInPath | Self::BadEventId => StatusCode::BAD_REQUEST,
+            Self::BadGroupInPath | Self::BadEventId | Self::NoPresenceRule => {
+                StatusCode::BAD_REQUEST
+            }
             Self::ForbiddenGroup => StatusCode::FORBIDDEN,
             // Not 501, which a proxy may treat as a failure of the gateway.
             Self::Unsupported(_) => StatusCode::NOT_FOUND,
@@ -322,6 +329,7 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         | Refusal::BadGroup
         | Refusal::BadGroupInPath
         | Refusal::BadEventId
+        | Refusal::NoPresenceRule
         | Refusal::TooManyGroups
         | Refusal::BadMode => UpgradeRefusal::BadRequest,
         Refusal::Rewind(RewindError::Compacted(_)) => UpgradeRefusal::Compacted,

@@ -184,8 +184,11 @@ async fn try_resume(
         Err(OpenError::Unavailable | OpenError::AtCapacity | OpenError::UserAtCapacity) => {
             Err(Refusal::Unavailable)
         }
-        Err(OpenError::Refused | OpenError::TooManyGroups | OpenError::Rewind(_)) => {
-            refuse(RecoveryRefusal::UnknownSession)
-        }
+        Err(
+            OpenError::Refused
+            | OpenError::TooManyGroups
+            | OpenError::NoPresenceRule
+            | OpenError::Rewind(_),
+        ) => refuse(RecoveryRefusal::UnknownSession),
     }
 }

@@ -24,6 +24,7 @@ mod jobs;
 mod message_ids;
 mod protobuf;
 mod recovery_url;
+mod refusals;
 mod rest_streams;
 mod retry_guard;
 mod streams;

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readdirSync, rmSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import readline from "node:readline";
@@ -130,4 +130,32 @@ test("no request reaches the faults under serve, or through a test gateway's por
     socket.send('{"type":"ping"}');
     await until(() => socket.frames.length === 2);
   }
+});
+
+test("an existing binary is used for the gateway and its tokens", async (t) => {
+  const folder = mkdtempSync(path.join(os.tmpdir(), "ow-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  t.after(() => delete process.env.ONCEWIRE_BINARY);
+  const binary = path.join(folder, "wrapper");
+  writeFileSync(binary, `#!/bin/sh\necho "$1" >> "$0.calls"\nexec "${binaryPath}" "$@"\n`, { mode: 0o755 });
+  for (const [variable, options] of [["missing", { binary }], [path.relative(".", binary), {}]]) {
+    process.env.ONCEWIRE_BINARY = variable;
+    const gateway = await startGateway({}, options);
+    gateway.clientUrl();
+    await gateway.stop();
+  }
+  assert.equal(readFileSync(`${binary}.calls`, "utf8"), "fixture\ntoken\nfixture\ntoken\n");
+
+  await assert.rejects(startGateway({}, { binary: `${binary}.missing` }), { name: "GatewayError", message: /wrapper\.missing: ENOENT/ });
+  await assert.rejects(startGateway({}, { binary: "/bin/echo" }), { name: "GatewayError", message: /does not answer as oncewire/ });
+  await assert.rejects(startGateway({}, { binray: binary }), TypeError);
+});
+
+test("a gateway has the defaults of serve, so its groups have no history and no presence", async (t) => {
+  const gateway = await startGateway();
+  t.after(() => gateway.stop());
+  const { search } = new URL(gateway.clientUrl());
+  const read = async (group, query) => (await fetch(`${gateway.endpoint}/client/hubs/chat/groups/${group}/events${search}${query}`)).text();
+  assert.match(await read("lobby", "&rewind=1"), /keeps no history/);
+  assert.match(await read("lobby!presence", ""), /no presence rule/);
 });

@@ -146,3 +146,27 @@ def test_the_wheel_has_its_licences_and_no_dependencies():
     assert "Apache License" in files["LICENSE"].read_text()
     assert "==== tokio v" in files["THIRD-PARTY-LICENSES"].read_text()
     assert not metadata.requires("oncewire")
+
+
+class TestExistingBinary:
+    @pytest.fixture
+    def oncewire_binary(self, tmp_path):
+        wrapper = tmp_path / "wrapper"
+        wrapper.write_text(f'#!/bin/sh\necho "$1" >> "$0.calls"\nexec "{oncewire.binary_path()}" "$@"\n')
+        wrapper.chmod(0o755)
+        return wrapper
+
+    def test_the_fixture_runs_it(self, oncewire_gateway, oncewire_binary):
+        oncewire_gateway.client_url()
+        assert oncewire_binary.with_suffix(".calls").read_text().split() == ["fixture", "token"]
+
+    def test_the_variable_names_it_and_the_argument_wins(self, oncewire_binary, monkeypatch):
+        monkeypatch.chdir(oncewire_binary.parent)
+        monkeypatch.setenv("ONCEWIRE_BINARY", "wrapper")
+        with oncewire.start_gateway() as gateway:
+            monkeypatch.chdir("/")
+            gateway.client_url()
+        assert oncewire_binary.with_suffix(".calls").read_text().split() == ["fixture", "token"]
+        for binary, message in [("/missing", "/missing"), ("/bin/echo", "does not answer as oncewire")]:
+            with pytest.raises(oncewire.GatewayError, match=message):
+                oncewire.start_gateway(binary=binary)

@@ -182,6 +182,7 @@ impl World {
                 | OpenError::UserAtCapacity
                 | OpenError::TooEarly { .. }
                 | OpenError::Rewind(_)
+                | OpenError::NoPresenceRule
                 | OpenError::TooManyGroups,
             ) => {
                 self.reply(conn, UpgradeResponse::Failed);

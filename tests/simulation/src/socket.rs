@@ -560,7 +560,9 @@ impl World {
         let reason = frame.payload.get(2..).filter(|reason| !reason.is_empty());
         let is = |code: CloseCode| sent == Some(code as u16) && reason.is_some();
         if is(CloseCode::PolicyViolation) {
-            let is_raw = reason == Some(Close::RAW_SEND_FORBIDDEN.reason.as_bytes());
+            let is_raw = [Close::RAW_SEND_FORBIDDEN, Close::RAW_SEND_REFUSED]
+                .iter()
+                .any(|close| reason == Some(close.reason.as_bytes()));
             self.cover(if is_raw {
                 Path::RawForbidden
             } else {

@@ -55,7 +55,7 @@ impl LoadArgs {
         let [rate, members, idle] = [self.rate_hundreds * 100, self.members, self.idle_sessions]
             .map(|count| number(count.into()));
         format!(
-            "One client publishes {rate} messages a second to {members} subscribers, and {idle} more sessions are idle.\n\
+            "One client publishes {rate} messages a second to {members} members, and {idle} more sessions are idle.\n\
              The sessions are divided evenly among the gateways."
         )
     }

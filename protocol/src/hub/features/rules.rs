@@ -10,9 +10,10 @@ use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::{Action, HubState, IgnoreReason};
 use crate::log::{
     Body, Configured, HistoryRule, HubCheckpoint, MESSAGE_ID_KEY, MessageIdRules, Offset,
-    PresenceRule, Rules, RulesCheckpoint, Sent,
+    PRESENCE_SUFFIX, PresenceRule, Rules, RulesCheckpoint, Sent,
 };
 use crate::session::GroupPattern;
+use crate::wire::{AckError, ErrorName, GroupName};
 
 /// The rules in force. This is hub-wide state.
 #[derive(Debug, Default)]
@@ -168,6 +169,41 @@ impl HubRules {
             .presence
             .iter()
             .any(|rule| group.ends_with(&rule.suffix))
+    }
+
+    /// Checks that a session may be put into `group`, as far as presence is concerned.
+    ///
+    /// # Errors
+    /// Fails if the name ends in [`PRESENCE_SUFFIX`] or in the suffix of a rule, but no rule makes it a companion
+    /// group. Its members would wait for presence messages that never come.
+    pub fn check_watch(&self, group: &GroupName) -> Result<(), AckError> {
+        let name = group.as_str();
+        let mut suffixes = self.rules.presence.iter().map(|rule| &rule.suffix);
+        let watched = name
+            .strip_suffix(PRESENCE_SUFFIX)
+            .or_else(|| suffixes.find_map(|suffix| name.strip_suffix(suffix)));
+        let Some(watched) = watched else {
+            return Ok(());
+        };
+        if self.watched_by(name).is_some() {
+            return Ok(());
+        }
+        let message = match self.presence_rule(watched) {
+            Some(PresenceRule { suffix, .. }) => format!(
+                "The presence rule of group '{watched}' has the suffix '{suffix}'. To watch it, join \
+                 '{watched}{suffix}'."
+            ),
+            None => format!(
+                "Group '{watched}' has no presence rule, so it can't be watched. Add a \
+                 [[hubs.\"NAME\".presence]] section with groups = \"{watched}\" to the gateway's configuration."
+            ),
+        };
+        Err(AckError::new(ErrorName::BadRequest, message))
+    }
+
+    /// Returns true if each of `groups` passes [`HubRules::check_watch`].
+    pub fn allows_watches(&self, groups: &[GroupName]) -> bool {
+        groups.iter().all(|group| self.check_watch(group).is_ok())
     }
 
     pub fn message_ids(&self) -> Option<&MessageIdRules> {

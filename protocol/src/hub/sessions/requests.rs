@@ -186,6 +186,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             .as_mut()
             .map(|check| check as &mut BacklogCheck),
         must_wait: &mut must_wait,
+        check_watch: &|group| ctx.state.rules.check_watch(group),
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, producer, why)
@@ -303,7 +304,7 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             session.outbox.lock().on_ack_floor_lost();
         }
         if session.identity.subprotocol.encoding() == Encoding::Raw {
-            end::close_for_refusal(ctx, key, CloseRequest::Now(Close::RAW_SEND_FORBIDDEN));
+            end::close_for_refusal(ctx, key, CloseRequest::Now(Close::RAW_SEND_REFUSED));
         }
     }
     respond_to_resolved(ctx, key);

@@ -44,6 +44,9 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::TooManyGroups);
     }
     let groups: Vec<GroupName> = groups.into_iter().collect();
+    if !ctx.state.rules.allows_watches(&groups) {
+        return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
+    }
     let rewind = match ctx
         .rewind_check()
         .plan(rewind, &groups, |_| true, || ctx.config.outbox)

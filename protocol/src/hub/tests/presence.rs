@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{AWAY_AFTER_MS, Action, CommandError, HubConfig, NewSession};
+use crate::hub::{AWAY_AFTER_MS, Action, CommandError, HubConfig, NewSession, OpenError};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
 use crate::session::Principal;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
@@ -129,13 +129,7 @@ fn only_real_changes_of_watched_groups_cost_a_record() {
     let (mut world, watcher) = watched_world(10);
     let alice = world.open_in("alice", &["g"]);
     assert_eq!(read(&world, &watcher), ["joined alice 1"]);
-    let requests = [
-        join(1, "g"),
-        leave(2, "g2"),
-        join(3, "other"),
-        join(4, "other!"),
-        join(5, "g!!"),
-    ];
+    let requests = [join(1, "g"), leave(2, "g2"), join(3, "other")];
     let records = world.log.len() + requests.len();
     world.send(&alice, requests);
     world.commit_all();
@@ -156,6 +150,45 @@ fn watching_needs_the_permission_for_the_companion_group() {
         world.round_trip(&alice, join(1, "g!")),
         ["connected", "ack 1 Forbidden"]
     );
+}
+
+#[test]
+fn no_way_leads_into_a_companion_group_that_no_rule_reports_to() {
+    for (rules, name) in [
+        (Rules::default(), "g!presence"),
+        (presence_rules(10), "g!presence"),
+        (presence_rules(10), "other!"),
+        (presence_rules(10), "g!!"),
+    ] {
+        let mut world = World::with_rules(rules);
+        let alice = world.open("alice");
+        let records = world.log.len();
+        assert_eq!(
+            world.round_trip(&alice, join(1, name)),
+            ["ack 1 BadRequest"]
+        );
+        let opened = world.try_open(session_in("bob", name));
+        assert_eq!(opened.err(), Some(OpenError::NoPresenceRule));
+        let added = world.execute(Action::Add {
+            selection: everyone(),
+            groups: vec![group("h"), group(name)],
+            rewind: None,
+        });
+        assert_eq!(added, Err(CommandError::NoPresenceRule));
+        assert_eq!(world.log.len(), records, "{name}");
+    }
+}
+
+#[test]
+fn a_watcher_outlasts_its_rule_and_can_leave() {
+    let (mut world, watcher) = watched_world(10);
+    let mut rules = presence_rules(10);
+    rules.presence[0].groups = "h".to_owned();
+    world.configure(rules.clone());
+    world.configure(presence_rules(10));
+    assert_eq!(read(&world, &watcher), ["present"]);
+    world.configure(rules);
+    assert_eq!(world.round_trip(&watcher, leave(1, "g!")), ["ack 1"]);
 }
 
 #[test]

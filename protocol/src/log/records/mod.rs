@@ -65,8 +65,8 @@ pub use queued_message::{MessageKey, QueuedMessage};
 pub use report::{Confirmation, Report};
 pub use rewind::{RewindPlan, RewindStart};
 pub use rules::{
-    Configured, HistoryRule, LogRetention, MESSAGE_ID_KEY, MessageIdRules, PresenceEventRule,
-    PresenceRule, Rules,
+    Configured, HistoryRule, LogRetention, MESSAGE_ID_KEY, MessageIdRules, PRESENCE_SUFFIX,
+    PresenceEventRule, PresenceRule, Rules,
 };
 pub use selection::{Audience, Selection};
 pub use send::{Published, Sent};

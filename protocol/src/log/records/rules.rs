@@ -103,6 +103,9 @@ pub struct LogRetention {
     pub bytes_max: u64,
 }
 
+/// The default suffix of a companion group. Names that end in it are reserved for presence in every hub.
+pub const PRESENCE_SUFFIX: &str = "!presence";
+
 /// Reports the members of some groups, each to its companion group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PresenceRule {

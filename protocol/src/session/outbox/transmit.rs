@@ -283,7 +283,7 @@ impl Outbox {
 
     /// Returns true if the writer need not call `transmit` again after the write: there are no replies to
     /// free, no unreliable messages to drop, and no pending close. This is the usual state between publishes,
-    /// so skipping the call saves one call per subscriber and publish.
+    /// so skipping the call saves one call per member and publish.
     fn can_idle_after_write(&self) -> bool {
         self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
     }

@@ -14,7 +14,7 @@ mod subscriptions;
 use std::collections::BTreeMap;
 
 use super::group_name_bytes;
-use crate::log::{OpenStreamsById, Permission, PermissionRulesCheckpoint};
+use crate::log::{OpenStreamsById, PRESENCE_SUFFIX, Permission, PermissionRulesCheckpoint};
 use crate::wire::limits::{GROUP_NAME_UTF16_MAX, PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, StreamAction, SubscriptionName, Upstream, allocation_bytes};
 pub use pattern::GroupPattern;
@@ -101,6 +101,27 @@ impl Permissions {
         } = Self::from_roles(&[role.to_owned()]);
         let grants = |rules: &Rules| rules.allows_all || rules.group_rules.is_some();
         grants(&join_leave) || grants(&send) || subscriptions.is_some()
+    }
+
+    /// Returns the text for a request that lacks `permission` for `group`. It names the narrowest role that
+    /// gives it. `verb` is what the request does, such as "join group".
+    pub(super) fn describe_refusal(
+        permission: Permission,
+        verb: &str,
+        group: &GroupName,
+    ) -> String {
+        let role = match permission {
+            Permission::JoinLeaveGroup => "webpubsub.joinLeaveGroup",
+            Permission::SendToGroup => "webpubsub.sendToGroup",
+        };
+        // A client that starts to watch first leaves the companion group, to get a new list of members.
+        let action = match (permission, group.as_str().strip_suffix(PRESENCE_SUFFIX)) {
+            (Permission::JoinLeaveGroup, Some(watched)) => format!("watch group '{watched}'"),
+            _ => format!("{verb} '{group}'"),
+        };
+        format!(
+            "The client does not have permission to {action}. It needs the role '{role}.{group}'."
+        )
     }
 
     /// Returns the roles and entries of one permission, for a checkpoint.

@@ -127,6 +127,8 @@ pub struct HubChecks<'a> {
     pub guard_period_ms: u64,
     /// The session's open streams.
     pub open_streams: &'a OpenStreamsById,
+    /// Fails if a join asks for the presence messages of a group that has none.
+    pub check_watch: &'a dyn Fn(&GroupName) -> Result<(), AckError>,
     /// Builds the rewind plan for a join's record (see `CheckedRewind`). Fails if the join must be refused
     /// because of its rewind.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,
@@ -436,7 +438,7 @@ impl RequestValidator<'_> {
         if self.permissions.allows(permission, group) {
             return Ok(());
         }
-        let text = format!("The client does not have permission to {verb} '{group}'.");
+        let text = Permissions::describe_refusal(permission, verb, group);
         Err(refusal(message, AckError::new(ErrorName::Forbidden, text)))
     }
 }

@@ -394,6 +394,6 @@ fn not_found_error() -> StreamError {
 }
 
 fn forbidden_error(group: &GroupName) -> StreamError {
-    let message = format!("The client does not have permission to send to group '{group}'.");
+    let message = Permissions::describe_refusal(Permission::SendToGroup, "send to group", group);
     StreamError::new(ErrorName::Forbidden, message)
 }

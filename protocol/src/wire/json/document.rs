@@ -1,4 +1,4 @@
-//! Checks that a payload is JSON that subscribers can parse.
+//! Checks that a payload is JSON that clients can parse.
 
 use serde_json::value::RawValue;
 

@@ -26,9 +26,10 @@ Examples:
       Try it on this machine.
   oncewire send lobby hello
       Send a message to the group \"lobby\" of that gateway.
-  ONCEWIRE_ACCESS_KEY=\"$(cat access-key)\" oncewire serve --listen 0.0.0.0:7080 \\
-      --public-url https://chat.example.com
-      Run in production, behind a proxy that handles TLS.
+  [ -f access-key ] || (umask 077 && openssl rand -base64 48 > access-key)
+  oncewire serve --access-key '{file:access-key}' --listen 0.0.0.0:7080 \\
+    --public-url https://chat.example.com
+      Make a key once, and run in production, behind a proxy that handles TLS.
 
 Exit codes:
   0  success

@@ -71,9 +71,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a gateway for development, with a demo page and no setup.
-    #[command(
-        after_help = "The development key is public, so this gateway listens on loopback only."
-    )]
+    #[command(after_help = dev::NOTES)]
     Dev(dev::DevArgs),
     /// Run a gateway for production, until SIGTERM or SIGINT.
     #[command(
@@ -195,7 +193,12 @@ fn check_variables() -> Result<(), Failure> {
 
 /// Returns the error message for a flag or variable that names a removed setting, and that no command has.
 fn removal_message(name: &str) -> Option<String> {
-    let advice = removal_advice(name)?;
+    let advice = match name {
+        "--history" | "--presence" => {
+            "`oncewire dev` keeps history and presence in every hub, and prints the rules that `serve` needs for that"
+        }
+        _ => removal_advice(name)?,
+    };
     if has_flag_or_variable(&Cli::command(), name) {
         return None;
     }

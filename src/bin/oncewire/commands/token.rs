@@ -17,10 +17,12 @@ use crate::failure::{Failure, print, usage_failure};
 
 /// The last section of `token --help`.
 pub const EXAMPLES: &str = "\
-Examples:
-  oncewire token --hub chat --user ann --role webpubsub.joinLeaveGroup --role webpubsub.sendToGroup
+Examples, with the key of `oncewire dev`:
+  oncewire token --access-key oncewire-development-key-for-loopback-only \\
+    --hub chat --user ann --role webpubsub.joinLeaveGroup --role webpubsub.sendToGroup
       Allow the user ann to join and publish to any group.
-  oncewire token --hub chat --group news --minutes 1440 --endpoint https://chat.example.com
+  oncewire token --access-key oncewire-development-key-for-loopback-only \\
+    --hub chat --group news --minutes 1440
       Put a read-only client in the group news. The URL is valid for a day.";
 
 /// Arguments of `token`.

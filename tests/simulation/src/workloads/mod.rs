@@ -172,10 +172,7 @@ impl World {
                 ROOMS.map(group).to_vec(),
             ),
             (Box::new(rewinder::Rewinder::default()), vec![group("g0")]),
-            (
-                Box::new(watcher::Watcher::default()),
-                vec![watcher::companion_of("g0")],
-            ),
+            (Box::new(watcher::Watcher::default()), vec![]),
             (Box::new(watcher::Watcher::default()), vec![]),
             (Box::new(pager::Pager::default()), vec![]),
             (Box::new(back_end::BackEnd::default()), vec![]),

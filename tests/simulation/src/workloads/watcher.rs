@@ -34,7 +34,7 @@ struct List {
 }
 
 /// Returns the name of a group's companion group.
-pub fn companion_of(watched: &str) -> GroupName {
+fn companion_of(watched: &str) -> GroupName {
     group(&format!("{watched}{PRESENCE_SUFFIX}"))
 }
 

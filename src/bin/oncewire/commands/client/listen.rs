@@ -6,7 +6,7 @@ use std::os::fd::AsFd as _;
 
 use oncewire_client::{Client, ErrorName};
 use oncewire_protocol::log::Rewind;
-use oncewire_protocol::wire::{GroupName, SequenceId};
+use oncewire_protocol::wire::{GroupName, HubName, SequenceId};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
@@ -125,12 +125,9 @@ async fn join(
 
 /// Returns the sentence that tells the user how to turn history on for the hub.
 fn history_advice(connection: &ConnectionArgs) -> String {
-    let hub = match &connection.hub {
-        Some(hub) => format!(" {}", hub.as_str()),
-        None => String::new(),
-    };
+    let hub = connection.hub.as_ref().map_or("NAME", HubName::as_str);
     format!(
-        " To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`"
+        " To keep history, add a [[hubs.\"{hub}\".history]] section to the gateway's configuration"
     )
 }
 

@@ -25,7 +25,7 @@ Examples:
   oncewire send lobby hello
   oncewire send lobby --type json '{\"temperature\": 21}'
   oncewire send orders --id order-17 paid
-  tail -f app.log | oncewire send logs")]
+  seq 3 | oncewire send lobby")]
 pub struct SendArgs {
     /// The group to send to
     #[arg(value_parser = GroupName::new)]

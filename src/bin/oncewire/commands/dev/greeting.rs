@@ -16,6 +16,17 @@ use crate::access::{
 };
 use crate::failure::Failure;
 
+/// The rules of every hub without a configuration file, as a file for one hub.
+const RULES: &str = "
+Here all groups of every hub have history and presence. For the same in the hub \"chat\", `serve --config` needs:
+
+  [[hubs.chat.history]]
+  groups = \"**\"
+  messages_max = 1000
+  [[hubs.chat.presence]]
+  groups = \"**\"
+";
+
 /// Returns the greeting: the demo page's address, the connection string, a client URL, and commands to try.
 pub fn format_greeting(
     addresses: &[(Scheme, SocketAddr)],
@@ -60,6 +71,9 @@ pub fn format_greeting(
              \x20 Python, server SDK:  REQUESTS_CA_BUNDLE='{certificate}' python server.py\n\
              \x20 browsers:            open {base_url} once and accept the warning, or import the file\n"
         );
+    }
+    if config.has_demo_rules_everywhere {
+        greeting.push_str(RULES);
     }
     let program = command_name();
     // Use the plain HTTP listener, so that the commands need no certificate.

@@ -4,37 +4,42 @@ mod greeting;
 mod supervisor;
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{
-    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, RuleArgs, Secret,
+    Config, ConfigWarning, DefaultArgs, DevMode, FlatConfig, Overrides, RuleArgs, Secret,
     StorageArgs, Store, parse_listen_address,
 };
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
-use oncewire_protocol::wire::HubName;
 use tokio::process::Command;
 
-use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
 use crate::args::LoggingArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
 use crate::process::supervised::{self, SupervisorSocket};
 
+/// The last section of `dev --help`.
+pub const NOTES: &str = "\
+The development key is public, so this gateway listens on loopback only.
+
+Without --config, all groups of every hub have history and presence. With it, the hubs have the
+file's rules, and a change that deletes data needs `oncewire rules apply`, as with `serve`. The
+file's access_key, admin_key, public_urls and allowed_origins are ignored.";
+
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// Loopback address and port to listen on; port 0 picks a free port
-    #[arg(
-        long,
-        value_name = "ADDRESS:PORT",
-        env = "ONCEWIRE_LISTEN",
-        default_value = DEVELOPMENT_ADDRESS,
-        value_parser = parse_listen_address
-    )]
-    listen: SocketAddr,
+    /// Configuration file in TOML, as for `serve`. It is reloaded when it changes
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    /// Loopback address and port to listen on; port 0 picks a free port [default: 127.0.0.1:7080]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
+    listen: Option<SocketAddr>,
 
     /// Also serve HTTPS, with a self-signed certificate stored in the data directory. Clients must trust it
     #[arg(
@@ -45,15 +50,9 @@ pub struct DevArgs {
     )]
     tls_self_signed: bool,
 
-    /// Loopback address and port for HTTPS; port 0 picks a free port
-    #[arg(
-        long,
-        value_name = "ADDRESS:PORT",
-        env = "ONCEWIRE_TLS_LISTEN",
-        default_value = "127.0.0.1:8443",
-        value_parser = parse_listen_address
-    )]
-    tls_listen: SocketAddr,
+    /// Loopback address and port for HTTPS; port 0 picks a free port [default: 127.0.0.1:8443]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = parse_listen_address)]
+    tls_listen: Option<SocketAddr>,
 
     /// Loopback address and port of the admin page [default: 127.0.0.1:7081, or a free port if --listen is
     /// changed]
@@ -65,18 +64,6 @@ pub struct DevArgs {
 
     #[command(flatten)]
     rules: RuleArgs,
-
-    /// Give all groups of this hub history (1,000 messages) and presence, as the demo's hub has. Can be
-    /// repeated. A later start without the flag deletes that history [default hub: chat]
-    #[arg(
-        long,
-        visible_alias = "presence",
-        value_name = "HUB",
-        num_args = 0..=1,
-        default_missing_value = DEVELOPMENT_HUB,
-        value_parser = HubName::new
-    )]
-    history: Vec<HubName>,
 
     #[command(flatten)]
     logging: LoggingArgs,
@@ -97,9 +84,10 @@ pub struct DevArgs {
 /// Runs the supervisor or, in the child process that it starts with `--supervised`, the gateway.
 pub fn run(args: &DevArgs) -> Result<(), Failure> {
     // The supervisor builds the configuration too, so that invalid flags fail before it starts a child.
-    let config = build_config(args)?;
+    let overrides = build_overrides(args)?;
+    let config = load_config(args.config.as_deref(), &overrides)?;
     if args.supervised {
-        return run_gateway(config, args);
+        return run_gateway(config, overrides, args);
     }
     let program = supervised::program()?;
     let build_command = |addresses: &[String]| {
@@ -117,66 +105,101 @@ pub fn run(args: &DevArgs) -> Result<(), Failure> {
     }
 }
 
-fn build_config(args: &DevArgs) -> Result<Config, Failure> {
-    if !args.listen.ip().is_loopback() || !args.tls_listen.ip().is_loopback() {
+/// Returns the settings that override the file. After a restart, they include the previous child's ports.
+fn build_overrides(args: &DevArgs) -> Result<Overrides, Failure> {
+    let addresses = [args.listen, args.tls_listen, args.admin_listen];
+    if addresses
+        .iter()
+        .flatten()
+        .any(|address| !address.ip().is_loopback())
+    {
         return Err(usage_failure(
             "dev listens on loopback only, because its key is public; use serve",
         ));
     }
-    // A non-default --listen suggests that another `dev` is running, and has the default admin port. So use
-    // port 0, which picks a free port, and the user need not pass --admin-listen as well.
-    let admin_port = if args.listen.to_string() == DEVELOPMENT_ADDRESS {
-        DEVELOPMENT_ADMIN_PORT
-    } else {
-        0
-    };
-    let overrides = Overrides {
-        listen: Some(args.listen),
+    let mut overrides = Overrides {
+        listen: args.listen,
         tls_self_signed: args.tls_self_signed,
-        tls_listen: Some(args.tls_listen),
+        tls_listen: args.tls_listen,
+        admin_listen: args.admin_listen,
         access_key: Some(Secret::new(DEVELOPMENT_KEY)),
         log: args.logging.filter.clone(),
-        admin_listen: args
-            .admin_listen
-            .or(Some((args.listen.ip(), admin_port).into())),
-        admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
-        demo: true,
-        history_and_presence_hubs: args.history.iter().map(HubName::to_string).collect(),
+        dev_mode: Some(match args.config {
+            Some(_) => DevMode::WithFile,
+            None => DevMode::WithoutFile,
+        }),
         rules: args.rules.clone(),
         storage: args.storage.clone(),
         ..Overrides::default()
     };
-    if args.storage.store == Some(Store::Nats) {
-        return Err(usage_failure(
-            "dev runs a single gateway; for a cluster, use serve --store nats",
-        ));
-    }
-    let config = Config::from_toml("", overrides).map_err(usage_failure)?;
-    Ok(Config {
-        is_key_public: true,
-        confirms_rule_changes: true,
-        ..config
-    })
-}
-
-/// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
-/// and does not print the greeting (the addresses and commands to try) again.
-fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
-    let supervisor = SupervisorSocket::open()?;
-    exit_with_supervisor()?;
     for listener in &args.previous_listeners {
         let (name, address) = listener.split_once('=').unwrap_or_default();
-        let address = address.parse().map_err(usage_failure)?;
+        let address = Some(address.parse().map_err(usage_failure)?);
         match name {
-            "http" => config.listen = Some(address),
-            "https" => config.tls_listen = address,
-            "admin" => config.admin_listen = Some(address),
+            "http" => overrides.listen = address,
+            "https" => overrides.tls_listen = address,
+            "admin" => overrides.admin_listen = address,
             _ => {}
         }
     }
+    Ok(overrides)
+}
+
+fn load_config(file: Option<&Path>, overrides: &Overrides) -> Result<Config, Failure> {
+    if file.is_some_and(|file| file.exists() && !file.is_file()) {
+        return Err(usage_failure(
+            "--config must be a regular file, because dev reads it at each restart",
+        ));
+    }
+    // Look at the store first, so that nobody is asked to mend the settings of a cluster that won't run.
+    let in_file = Config::load_for_lookup(file, &DefaultArgs::default()).map_err(usage_failure)?;
+    if overrides.storage.store.unwrap_or(in_file.store) == Store::Nats {
+        return Err(usage_failure(
+            "dev runs a single gateway; add --store disk, or for a cluster, use serve --store nats",
+        ));
+    }
+    Config::load(file, overrides.clone()).map_err(usage_failure)
+}
+
+/// Logs what `serve` would warn of, and the settings of `file` that are not in effect.
+fn warn_about_file(file: &Path, config: &Config) -> Result<(), Failure> {
+    for warning in config.warnings() {
+        if warning != ConfigWarning::DemoEnabled {
+            tracing::warn!("{warning}");
+        }
+    }
+    let keys = FlatConfig::keys_in(&Config::read_file(file).map_err(usage_failure)?);
+    for key in DevMode::IGNORED_KEYS {
+        if keys.contains(key) {
+            tracing::warn!("dev ignores {key}: it has its own keys, and serves only this machine");
+        }
+    }
+    let in_file =
+        Config::load_for_lookup(Some(file), &DefaultArgs::default()).map_err(usage_failure)?;
+    for (listener, address) in in_file.listeners() {
+        if address.is_some_and(|address| !address.ip().is_loopback()) {
+            tracing::warn!(
+                "dev moves {} to loopback, because its keys are public",
+                listener.key
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Runs the gateway in the supervised child process. After a restart, it does not print the greeting (the
+/// addresses and commands to try) again.
+fn run_gateway(config: Config, overrides: Overrides, args: &DevArgs) -> Result<(), Failure> {
+    let supervisor = SupervisorSocket::open()?;
+    exit_with_supervisor()?;
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
+    let file = args.config.as_deref();
+    if let Some(file) = file {
+        warn_about_file(file, &config)?;
+    }
+    let reload_source = file.is_some().then_some((file, overrides));
     let prepare = |gateway: Gateway| gateway.with_supervisor(true);
-    lifecycle::run(config, None, prepare, |addresses, config| {
+    lifecycle::run(config, reload_source, prepare, |addresses, config| {
         let mut listeners = Vec::new();
         for (scheme, address) in addresses {
             listeners.push(format!("{scheme}={address}"));

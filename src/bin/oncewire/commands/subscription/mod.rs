@@ -34,8 +34,8 @@ Examples:
       List the dead letters, each with the reason why it failed.
   oncewire subscription replay mailer
       Put them at the end of the queue.
-  ONCEWIRE_CONNECT=\"$(cat connection-string)\" oncewire subscription list --hub shop
-      Show the backlog of each subscription of a hub in production.";
+  oncewire subscription list
+      Show the backlog of each subscription. For another gateway, set ONCEWIRE_CONNECT.";
 
 /// The subcommands of `subscription`.
 #[derive(Debug, Subcommand)]

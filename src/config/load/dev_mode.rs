@@ -1,0 +1,52 @@
+//! What `oncewire dev` changes in a configuration. A reload changes the new one in the same way.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use crate::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Secret};
+
+/// The two ways to run `oncewire dev`. Both use publicly known keys, and so serve only this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DevMode {
+    /// Every hub has history and presence, and a change of rules needs no confirmation.
+    WithoutFile,
+    /// The hubs have the file's rules, as with `serve`.
+    WithFile,
+}
+
+impl DevMode {
+    /// The keys of a file that have no effect. The two lists would let other hosts and their pages in.
+    pub const IGNORED_KEYS: [&str; 4] =
+        ["access_key", "admin_key", "public_urls", "allowed_origins"];
+
+    pub(super) fn apply(self, config: &mut Config) {
+        config.admin_key = Some(Secret::new(DEVELOPMENT_ADMIN_KEY));
+        config.public_urls.clear();
+        config.allowed_origins.clear();
+        config.is_key_public = true;
+        config.demo = true;
+        config.has_demo_rules_everywhere = self == Self::WithoutFile;
+        config.confirms_rule_changes = self == Self::WithoutFile;
+
+        let usual_address = Config::default().default_listen;
+        let listen = on_loopback(config.listen.unwrap_or(usual_address));
+        // Another address suggests that another `dev` is running, and has the usual admin port.
+        let admin_port = if listen == usual_address {
+            DEVELOPMENT_ADMIN_PORT
+        } else {
+            0
+        };
+        let admin_listen = config
+            .admin_listen
+            .unwrap_or((listen.ip(), admin_port).into());
+        config.listen = Some(listen);
+        config.admin_listen = Some(on_loopback(admin_listen));
+        config.tls_listen = on_loopback(config.tls_listen);
+    }
+}
+
+fn on_loopback(address: SocketAddr) -> SocketAddr {
+    if address.ip().is_loopback() {
+        return address;
+    }
+    (Ipv4Addr::LOCALHOST, address.port()).into()
+}

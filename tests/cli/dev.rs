@@ -1,0 +1,160 @@
+//! The rules and addresses of `oncewire dev`, with and without a configuration file.
+
+use std::time::Instant;
+
+use super::client::{Dev, assert_exits};
+use super::*;
+
+fn run(dev: &Dev, arguments: &str) -> (i32, String, String) {
+    run_to_completion(&mut dev.command(&Vec::from_iter(arguments.split(' '))))
+}
+
+/// Asserts that the group `lobby` has `text` as its last message, and can be watched.
+#[track_caller]
+fn assert_history_and_presence(dev: &Dev, hub: &str, text: &str) {
+    let (_, last, errors) = run(
+        dev,
+        &format!("listen lobby --hub {hub} --rewind 1 --count 1"),
+    );
+    assert_eq!(last.trim_end(), text, "{errors}");
+    let (_, list, errors) = run(dev, &format!("listen lobby!presence --hub {hub} --count 1"));
+    assert!(list.contains(r#""event":"present""#), "{errors}");
+}
+
+#[test]
+fn without_a_file_every_hub_has_history_and_presence() {
+    let dev = Dev::start(&[]);
+    assert_exits(run(&dev, "send lobby --hub shop hello"), 0, "");
+    assert_history_and_presence(&dev, "shop", "hello");
+    for flag in ["--history", "--presence"] {
+        let message = expect_usage_error(&mut oncewire(&["dev", flag]));
+        assert!(message.contains("in every hub"), "{message}");
+    }
+}
+
+#[test]
+fn serve_takes_over_from_dev_with_the_rules_that_it_prints() {
+    let running = RunningProcess::start(&mut oncewire(&["dev", "--listen", "127.0.0.1:0"]));
+    let mut rules = running.line_starting_with("  [[");
+    for line in std::iter::repeat_with(|| running.line()).take_while(|line| !line.is_empty()) {
+        rules = format!("{rules}\n{line}");
+    }
+    let dev = Dev::start(&[]);
+    assert_exits(run(&dev, "send lobby hello"), 0, "");
+
+    let serve = Dev::serve(dev.stop(), &rules);
+    assert_history_and_presence(&serve, "chat", "hello");
+    let apply = ["rules", "apply", "--dry-run", "--hub", "chat"];
+    let (_, changes, errors) = run_to_completion(&mut oncewire_in(serve.directory.path(), &apply));
+    assert!(
+        changes.starts_with("nothing to change"),
+        "{changes}{errors}"
+    );
+}
+
+#[test]
+fn with_a_file_the_hubs_have_its_rules_and_follow_its_changes() {
+    let history = "hubs.chat.history = [{ groups = 'lobby' }]";
+    let mut dev = Dev::with_file(tempfile::tempdir().unwrap(), history);
+    assert_exits(run(&dev, "send lobby hello"), 0, "");
+    assert_exits(
+        run(&dev, "listen lobby --hub shop --rewind 1"),
+        1,
+        r#"[[hubs."shop".history]]"#,
+    );
+    let watch = "listen lobby!presence --count 1";
+    assert_exits(run(&dev, watch), 1, "has no presence rule");
+
+    dev.kill();
+    let with_presence = format!("{history}\nhubs.chat.presence = [{{ groups = 'lobby' }}]");
+    std::fs::write(dev.directory.path().join("oncewire.toml"), with_presence).unwrap();
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while run(&dev, watch).0 != 0 {
+        assert!(Instant::now() < deadline, "the file was not reloaded");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert_history_and_presence(&dev, "chat", "hello");
+}
+
+#[test]
+fn with_a_file_a_change_that_deletes_data_waits_for_the_operator() {
+    let dev = Dev::start(&[]);
+    assert_exits(run(&dev, "send lobby hello"), 0, "");
+
+    let dev = Dev::with_file(dev.stop(), "# No history.");
+    assert_history_and_presence(&dev, "chat", "hello");
+    let apply = ["rules", "apply", "--hub", "chat"];
+    assert_exits(
+        run_to_completion(&mut oncewire_in(dev.directory.path(), &apply)),
+        0,
+        "",
+    );
+    assert_exits(run(&dev, "listen lobby --rewind 1"), 1, "keeps no history");
+}
+
+#[test]
+fn a_file_for_production_does_not_open_dev_to_other_machines() {
+    let directory = tempfile::tempdir().unwrap();
+    let port = oncewire_test_nats::free_address().unwrap().port();
+    let settings = format!(
+        "listen = '0.0.0.0:{port}'\nadmin_listen = '[::]:0'\ntls_listen = '0.0.0.0:0'\ntls_self_signed = true\n\
+         access_key = '{KEY}'\nadmin_key = '{{env:UNSET}}'\n\
+         public_urls = ['https://chat.example.com']\nallowed_origins = ['*']"
+    );
+    std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
+    let arguments = ["dev", "--config", "oncewire.toml"];
+    let running = RunningProcess::start(&mut oncewire_in(directory.path(), &arguments));
+    let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
+    assert!(endpoint.starts_with("https://127.0.0.1:"), "{endpoint}");
+    assert_eq!(key, oncewire::auth::DEVELOPMENT_KEY);
+
+    for (headers, status) in [
+        ("Host: localhost", "200"),
+        ("Host: chat.example.com", "403"),
+        ("Host: localhost\r\nOrigin: https://evil.example", "403"),
+    ] {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        write!(stream, "GET /api/health HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line).unwrap();
+        assert!(line.contains(status), "{headers}: {line}");
+    }
+
+    running.signal("TERM");
+    let (_, log) = running.end();
+    let listeners = Vec::from_iter(log.lines().filter(|line| line.contains("listening")));
+    assert_eq!(listeners.len(), 3, "{log}");
+    assert!(
+        listeners
+            .iter()
+            .all(|line| line.contains("address=127.0.0.1:")),
+        "{log}"
+    );
+    for key in ["access_key", "admin_key", "public_urls", "allowed_origins"] {
+        assert!(log.contains(&format!("dev ignores {key}")), "{log}");
+    }
+    for key in ["listen", "tls_listen", "admin_listen"] {
+        assert!(
+            log.contains(&format!("dev moves {key} to loopback")),
+            "{log}"
+        );
+    }
+    assert!(!log.contains(KEY), "{log}");
+}
+
+#[test]
+fn a_file_that_dev_cannot_use_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("cluster.toml"), "store = 'nats'").unwrap();
+    std::fs::write(directory.path().join("typo.toml"), "histroy = []").unwrap();
+    for (file, expected) in [
+        ("cluster.toml", "single gateway"),
+        ("typo.toml", "histroy"),
+        ("missing.toml", "missing.toml"),
+        ("/dev/stdin", "regular file"),
+    ] {
+        let mut command = oncewire_in(directory.path(), &["dev", "--config", file]);
+        let message = expect_usage_error(&mut command);
+        assert!(message.contains(expected), "{message}");
+    }
+}
