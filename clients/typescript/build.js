@@ -17,9 +17,23 @@ rmSync(path.join(out, "types"), { recursive: true, force: true });
 const tsc = path.join(root, "node_modules/typescript/bin/tsc");
 execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(out, "types")], { stdio: "inherit" });
 
+/** The oldest supported browsers. The guide names them, and `lib` in tsconfig.json keeps newer parts of the language out. */
+const BROWSERS = ["chrome100", "edge100", "firefox97", "safari15.4"];
+
 // Shorter syntax keeps the build for Node.js within its size limit. Names and line breaks stay.
-const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022", minifySyntax: true };
+const common = { absWorkingDir: root, bundle: true, format: "esm", target: ["es2022", ...BROWSERS], minifySyntax: true };
 await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
+// These two share one chunk, and so one React context. They import the core by the package's name, and so get the application's copy.
+rmSync(path.join(out, "react"), { recursive: true, force: true });
+await build({
+  ...common,
+  entryPoints: { react: "src/react/index.ts", ai: "src/ai/index.ts" },
+  outdir: path.join(out, "react"),
+  splitting: true,
+  packages: "external",
+  banner: { js: '"use client";' },
+  plugins: [{ name: "core", setup: (plugin) => plugin.onResolve({ filter: /^\.\.\/index\.js$/ }, () => ({ path: "oncewire-client", external: true })) }],
+});
 await build({
   ...common,
   entryPoints: ["src/node/index.ts"],

@@ -24,16 +24,24 @@ export function sleep(milliseconds: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
 
+/** Settles like `promise`, or resolves to `undefined` after a time. */
+export function within<T>(milliseconds: number, promise: Promise<T>): Promise<T | undefined> {
+  let timer: ReturnType<typeof setTimeout>;
+  const timeout = new Promise<undefined>((resolve) => (timer = setTimeout(() => resolve(undefined), Math.min(milliseconds, 2 ** 31 - 1))));
+  return Promise.race([promise, timeout]).finally(() => clearTimeout(timer));
+}
+
 /**
  * Starts a generator with a signal that `return()` aborts. A plain generator delays `return()` until it has answered a waiting
  * `next()`, and so would take one more item that nobody reads.
  */
-export function cancellable<T>(generate: (signal: AbortSignal) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
+export function cancellable<T>(generate: (signal: AbortSignal) => AsyncGenerator<T, void>, onReturn = ignore): AsyncGenerator<T, void> {
   const abort = new AbortController();
   const generator = generate(abort.signal);
   const finish = generator.return.bind(generator);
   generator.return = (value) => {
     abort.abort();
+    onReturn();
     return finish(value);
   };
   return generator;
@@ -58,12 +66,6 @@ export class Queue<T> {
     const reader = this.#readers.shift();
     if (reader) reader(item);
     else this.#items.push(item);
-  }
-
-  /** Returns an item that was taken to the front of the queue. */
-  putBack(item: T): void {
-    if (this.#readers.length > 0) this.push(item);
-    else this.#items.unshift(item);
   }
 
   /** Resolves to `undefined` once the queue has ended and is empty, or `signal` is aborted. */

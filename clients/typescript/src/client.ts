@@ -1,11 +1,13 @@
 /** The client: it owns the session, and routes frames between the connection and the features. */
-import { cancellable, deferred, ignore, optional, randomId } from "./async.js";
+import { backoff, cancellable, deferred, ignore, optional, randomId, within } from "./async.js";
+import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
 import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target } from "./connection.js";
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
-import { Groups } from "./groups.js";
-import { type Envelope, Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
-import { Journal } from "./journal.js";
+import { type Group, openGroup } from "./group.js";
+import { Groups, type JoinOptions } from "./groups.js";
+import { type Envelope, type GroupMessage, Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
+import { Journal, Stored } from "./journal.js";
 import type * as Api from "./options.js";
 import { type Payload, toContent, toPayload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
@@ -16,12 +18,18 @@ import { type AbandonOptions, type Job, type Lease, type SubscribeOptions, type 
 import { check } from "./validation.js";
 
 const SESSION_KEY = "session";
+const OWNER_KEY = "owner";
+/** An owner that no URL names. */
+const NOBODY = "";
+
+/** How long `start` waits for `getUrl` before it asks again, in response timeouts. */
+const URL_TIMEOUTS = 6;
 
 /** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
 const RESUMES_PER_URL = 5;
 
 /** A listener for any other name would never be called. */
-const EVENT_NAMES: (keyof Api.ClientEvents)[] = ["connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"];
+const EVENT_NAMES: (keyof Api.ClientEvents)[] = ["status", "connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"];
 
 /** What it takes to resume a session. */
 interface Session {
@@ -58,13 +66,24 @@ export class OncewireClient {
   readonly #started = deferred<boolean>();
   #hasStarted = false;
   #stopped: Promise<void> | undefined;
+  /** True once a stopping client has no more use for its socket. */
+  #isOver = false;
+  #status: Api.Status = "idle";
   #session: Session | undefined;
   /** Set while a new session is being written to the store. */
   #sessionStored: Promise<void> | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
-  /** The endpoint in the latest result of `getUrl`. */
-  #endpoint = "";
+  /** The latest result of `getUrl`. */
+  #url: ClientUrl | undefined;
+  /** True if `start` has called `getUrl`, and no attempt has used the result. */
+  #isUrlUnused = false;
+  /** The rewind that the current attempt has added to its URL, and the number of attempts since the session was lost. */
+  #tokenRewind: { rewind?: string; attempts: number } = { attempts: 0 };
+  /** True until the application has been told that the previous client has ended with the only copies of messages. */
+  #hasLostOrphans = false;
+  /** The messages from the first one that waits for a join's ack. They are unacknowledged, so the gateway's outbox limits them. */
+  #waiting: { frame: MessageFrame; bytes: number }[] = [];
   /** True if the current attempt has called `getUrl`. */
   #isUrlFresh = false;
   /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
@@ -102,12 +121,19 @@ export class OncewireClient {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
       onBacklog: (backlog) => this.#emit("backlog", backlog),
     });
-    this.#groups = new Groups(journal, requests, (rejoined) => {
-      if (rejoined.error || !this.#watchers.has(rejoined.group)) this.#emit("rejoined", rejoined);
+    this.#groups = new Groups(journal, requests, {
+      onRejoined: (rejoined, isInternal) => {
+        if (rejoined.error || !isInternal) this.#emit("rejoined", rejoined);
+      },
+      storedId: () => this.#inbox.storedId,
     });
-    this.#watchers = new Watchers(journal, requests);
+    this.#watchers = new Watchers(this.#groups);
     this.#streams = new Streams(journal, requests, (frame) => this.#sendOnce(frame));
     this.#subscriptions = new Subscriptions(journal, requests);
+  }
+
+  get status(): Api.Status {
+    return this.#status;
   }
 
   /** The session's id, also while it has no socket. */
@@ -122,22 +148,27 @@ export class OncewireClient {
 
   /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
   on<Name extends keyof Api.ClientEvents>(name: Name, listener: (event: Api.ClientEvents[Name]) => void): () => void {
-    if (!EVENT_NAMES.includes(name)) throw new TypeError(`the events are ${EVENT_NAMES.join(", ")}; messages come from messages()`);
+    if (!EVENT_NAMES.includes(name)) throw new TypeError(`the events are ${EVENT_NAMES.join(", ")}; messages come from group() or messages()`);
     const listeners = this.#listeners.get(name) ?? new Set();
     this.#listeners.set(name, listeners.add(listener));
     return () => void listeners.delete(listener);
   }
 
   /**
-   * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
-   * `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a `ClosedError` if the
-   * client is stopped first. A client can be started once.
+   * Resumes the stored session, if it is of the hub and user that `getUrl` names, or opens a new one. It keeps trying while the
+   * gateway is unreachable, and waits for a client of the same store that is stopping. A client can be started once.
+   *
+   * It rejects with a `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a
+   * `ClosedError` if the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
     if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
     try {
       const restoring = this.#restore();
       this.#restored = restoring.catch(ignore);
+      this.#setStatus("connecting");
+      if (isPage()) this.#allowUnread();
+      globalThis.addEventListener?.("pagehide", this.#onPageHide);
       const { state, pending, streams } = await restoring;
       if (!this.#stopped) this.#connection.start();
       const resumed = await this.#started.promise;
@@ -156,23 +187,32 @@ export class OncewireClient {
     return this.#stop(true);
   }
 
-  /** Stops the client and ends the session. Outstanding requests are rejected and forgotten, so wait for them first. */
+  /** Stops the client, abandons its jobs and ends the session. Outstanding requests are rejected and forgotten, so wait for them first. */
   close(): Promise<void> {
     return this.#stop(false);
   }
 
   /**
-   * Joins a group. `rewind` asks for earlier messages, also for a member: a count (`"20"`), a time (`"15m"`) or a position.
-   * `metadata`, up to 1 KiB, is the member's state for watchers. Each join replaces it.
+   * Opens a handle that has a group's messages. It may be called before `start`, and any number of times for a group. A handle
+   * lives in memory: after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument is invalid.
    */
-  async join(group: string, { rewind, metadata }: { rewind?: string; metadata?: Metadata } = {}): Promise<Api.JoinResult> {
-    const frame: Upstream = { type: "joinGroup", group, rewind, metadata: metadata && { ...metadata } };
-    const { position, rewound, rewoundAfter, complete } = await this.#request(frame);
+  group(name: string, options: JoinOptions = {}): Group {
+    if (this.#settings.acknowledge === "processed") throw new TypeError('with acknowledge: "processed", use join() and messages()');
+    this.#allowUnread();
+    return openGroup(this.#groups, name, options, (frame) => this.#groupMessage(frame));
+  }
+
+  /** Joins a group for `messages()`. A member that asks for a `rewind` gets those messages again. */
+  async join(group: string, options: JoinOptions = {}): Promise<Api.JoinResult> {
+    this.#checkRunning();
+    const { position, rewound, rewoundAfter, complete } = await this.#groups.join(group, options);
     return { position, rewound, rewoundAfter, complete };
   }
 
+  /** Undoes `join`. The session stays in the group while that has open handles. */
   async leave(group: string): Promise<void> {
-    await this.#request({ type: "leaveGroup", group });
+    this.#checkRunning();
+    await this.#groups.leave(group);
   }
 
   /** Publishes to a group, and resolves when the hub has stored the message. At `maxOutstanding`, it first waits for a place. */
@@ -194,11 +234,11 @@ export class OncewireClient {
   }
 
   /**
-   * The messages, each once and in order, until the client stops. Several iterations share them. A call of `next()` takes a
-   * message even if nobody waits for it any more, unless `return()` has ended the iteration.
+   * The messages, each once and in order, until the client stops, without those of groups that only handles are in. Every running
+   * iteration gets every message. One that falls 30,000 or 32 MiB behind another throws a `MessagesDroppedError`.
    *
-   * A client that has called `subscribe` or `watch` need not read messages. It keeps up to 30,000 or 32 MiB for a first read. If it
-   * has dropped some, or the previous client has stopped with them, that read throws a `MessagesDroppedError`.
+   * A page, or a client that has called `group`, `subscribe` or `watch`, need not read messages. It keeps as many for the next
+   * iteration. If it has dropped some, or the previous client has stopped with them, that iteration throws the same error.
    */
   messages(): AsyncGenerator<Message, void> {
     return cancellable((signal) => this.#messages(signal));
@@ -278,13 +318,11 @@ export class OncewireClient {
 
   /**
    * Follows the members of a group with presence, without joining it. `onChange` is called with the first list and after each
-   * change. `suffix` is that of the hub's presence rule.
+   * change. `suffix` is that of the hub's presence rule. It may be called before `start`, and any number of times for a group.
    */
   async watch(group: string, onChange?: (presence: Presence) => void, { suffix = "!presence" } = {}): Promise<Presence> {
-    this.#checkRunning();
+    if (this.#stopped) throw new ClosedError("the client has stopped");
     this.#allowUnread();
-    // A session that turns out to be lost during `start` forgets its groups.
-    await this.#started.promise;
     return this.#watchers.watch(group + suffix, (presence) => this.#call(() => onChange?.(presence)));
   }
 
@@ -301,7 +339,7 @@ export class OncewireClient {
   }
 
   async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
-    for (let message; (message = await this.#inbox.take(signal)); ) {
+    for await (const message of this.#inbox.read(signal)) {
       if (this.#settings.acknowledge === "received") void message.processed();
       yield message;
     }
@@ -345,24 +383,20 @@ export class OncewireClient {
   }
 
   async #restore(): Promise<Omit<Api.StartResult, "resumed">> {
-    const stored = await this.#journal.open();
+    const stored = await this.#keepIfOwn(await this.#journal.open());
     // It is read only now, because until the store was locked, another process could have advanced it.
     const watermark = await this.#settings.watermark?.();
     // If it were ignored, as that of another session is, messages would be processed twice.
     if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
     this.#session = stored.get<Session>(SESSION_KEY);
-    if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
-    this.#watchers.restore(stored);
+    if (this.#session && this.#url) this.#moveSession(this.#session, this.#url);
+    const isAhead = this.#session !== undefined && this.#inbox.restore(this.#session.connectionId, stored, watermark);
     const requests = this.#requests.restore(stored, this.#session !== undefined);
-    const streams = this.#streams.restore(stored, requests);
-    this.#groups.restore(stored, requests);
-    this.#subscriptions.restore(stored);
-    if (stored.get(ORPHANS_KEY)) {
-      // Messages have ended with the previous process. A rejoin reports the gap.
-      if (this.#session && !this.#stopped) this.#groups.rejoin();
-      this.#journal.set(ORPHANS_KEY, undefined);
-    }
     const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== undefined);
+    const streams = this.#streams.restore(stored, requests);
+    this.#groups.restore(stored, requests, isAhead || withInput !== undefined);
+    this.#subscriptions.restore(stored);
+    this.#hasLostOrphans = stored.get(ORPHANS_KEY) === true;
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
     const pending = requests.map(({ frame, result }) => ({
       ...this.#describe(frame),
@@ -371,48 +405,107 @@ export class OncewireClient {
     return { state: stored.get(STATE_KEY), pending, streams };
   }
 
+  /** Returns the store's content if it is of the hub and user that `getUrl` names. Otherwise it drops it, and ends its session. */
+  async #keepIfOwn(stored: Stored): Promise<Stored> {
+    const owner = stored.get<string>(OWNER_KEY);
+    // Requests can be stored before `getUrl` has said whose they are.
+    if (stored.keys.length === 0) this.#journal.set(OWNER_KEY, NOBODY);
+    if (owner === undefined) return stored;
+    try {
+      await this.#awaitUrl();
+    } catch (error) {
+      // A client that is stopping gives out nothing, and still has to end the session or keep it.
+      if (!this.#stopped) throw error;
+    }
+    this.#isUrlUnused = true;
+    if (!this.#url || this.#url.owner === owner) return stored;
+    const session = stored.get<Session>(SESSION_KEY);
+    if (session) void this.#endSession(session);
+    for (const key of stored.keys) this.#journal.set(key, undefined);
+    this.#journal.set(OWNER_KEY, this.#url.owner);
+    return new Stored();
+  }
+
+  /** Calls `getUrl` until it answers. Rejects as `start` does, if the client is stopped or the URL is invalid. */
+  async #awaitUrl(): Promise<void> {
+    const failed = this.#started.promise;
+    for (let failures = 0; !this.#stopped; failures++) {
+      const asked = this.#freshUrl().catch((error) => this.#emit("error", error));
+      await within(URL_TIMEOUTS * this.#settings.responseTimeoutMs, Promise.race([asked, failed]));
+      if (this.#url) return;
+      await within(backoff(failures), failed);
+    }
+  }
+
   #stop(keep: boolean): Promise<void> {
+    if (this.#stopped) return this.#stopped;
     const error = new ClosedError("the client has stopped");
+    const ready = deferred();
+    const closed = this.#journal.closeAfter(ready.promise);
+    const stopped = deferred();
+    this.#stopped = stopped.promise;
+    this.#started.reject(error);
+    globalThis.removeEventListener?.("pagehide", this.#onPageHide);
     const stop = async () => {
-      this.#started.reject(error);
-      // While the store is being read, its content is not known. Otherwise all happens at once, since a page may be unloading.
+      // While the store is being read, its content is not known. Without jobs, all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
-      this.#acknowledge(this.#inbox.storedId);
-      this.#isAttached = false;
-      const disconnected = this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL);
+      const canAbandon = !keep && this.#isAttached && this.#subscriptions.isWorking;
+      if (canAbandon) await within(this.#settings.responseTimeoutMs, this.#subscriptions.abandonAll(error));
+      const disconnected = this.#disconnect(keep);
       this.#inbox.close();
       this.#subscriptions.close(error);
       this.#requests.close(error, keep);
       this.#streams.closeAll(error, keep);
-      if (!keep) {
-        this.#groups.clear();
-        this.#groups.onSessionLost(true);
-        this.#journal.set(SESSION_KEY, (this.#session = undefined));
-      }
+      this.#groups.close(keep);
+      if (!keep) this.#journal.set(SESSION_KEY, (this.#session = undefined));
+      ready.resolve();
       await disconnected;
-      await this.#journal.close();
+      await closed;
     };
-    return (this.#stopped ??= stop());
+    stop().then(stopped.resolve, stopped.reject);
+    this.#setStatus("closed");
+    return stopped.promise;
   }
+
+  async #disconnect(keep: boolean): Promise<void> {
+    const ended = !keep && !this.#isAttached && this.#session && this.#endSession(this.#session);
+    this.#acknowledge(this.#inbox.storedId);
+    this.#isOver = true;
+    this.#isAttached = false;
+    await Promise.all([this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL), ended]);
+  }
+
+  #endSession(session: Session): Promise<void> {
+    return this.#connection.endSession(resumeUrlOf(session).href, CODECS[session.protocol]).catch(ignore);
+  }
+
+  /** Nobody can resume a session whose store ends with the page, and it would stay in its groups until it expires. */
+  readonly #onPageHide = (): void => {
+    if (this.#settings.store.isVolatile) this.#connection.hangUp();
+  };
 
   #target(failures: number): Target {
     const session = this.#session;
     this.#isUrlFresh = !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
-    const url = session ? this.#resumeUrl(session) : this.#freshUrl().then(({ href }) => href);
+    const url = session ? this.#resumeUrl(session) : this.#openingUrl();
+    this.#isUrlUnused = false;
     return { url, codec: CODECS[session?.protocol ?? this.#settings.protocol], isResume: session !== undefined };
   }
 
+  async #openingUrl(): Promise<string> {
+    const attempt = this.#tokenRewind;
+    attempt.rewind = undefined;
+    const { url, groups, owner } = this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
+    if (!this.#session) this.#journal.set(OWNER_KEY, owner);
+    attempt.rewind = this.#groups.rewindOfToken(this.#hasStarted ? groups : [], attempt.attempts);
+    if (this.#hasStarted) attempt.attempts++;
+    if (attempt.rewind) url.searchParams.set("oncewire_rewind", attempt.rewind);
+    return url.href;
+  }
+
   async #resumeUrl(session: Session): Promise<string> {
-    if (this.#isUrlFresh) {
-      await this.#freshUrl();
-      if (this.#session === session && session.endpoint !== this.#endpoint) {
-        session.endpoint = this.#endpoint;
-        this.#journal.set(SESSION_KEY, session);
-      }
-    }
-    const url = new URL(session.endpoint);
-    url.searchParams.set("awps_connection_id", session.connectionId);
-    url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
+    if (this.#isUrlFresh) this.#moveSession(session, await this.#freshUrl());
+    const url = resumeUrlOf(session);
     url.searchParams.set("oncewire_sequence", String(this.#inbox.storedId));
     // It lets the gateway notice that its log was rolled back. New messages would otherwise be dropped here as redeliveries.
     url.searchParams.set("oncewire_received", String(this.#inbox.receivedId));
@@ -421,34 +514,34 @@ export class OncewireClient {
     return url.href;
   }
 
-  /** Asks the application for a URL, and remembers its endpoint. */
-  async #freshUrl(): Promise<URL> {
+  /** Follows a gateway to a new address. */
+  #moveSession(session: Session, { endpoint }: ClientUrl): void {
+    if (this.#session !== session || session.endpoint === endpoint) return;
+    session.endpoint = endpoint;
+    this.#journal.set(SESSION_KEY, session);
+  }
+
+  async #freshUrl(): Promise<ClientUrl> {
     const text = await this.#settings.getUrl();
-    // The errors of `URL` and `WebSocket` would quote the access token.
-    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) {
-      const error = new TypeError("getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN");
+    try {
+      return (this.#url = parseClientUrl(text));
+    } catch (error) {
       this.#started.reject(error);
       throw error;
     }
-    const url = new URL(text.replace(/^http/i, "ws"));
-    url.hash = "";
-    // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
-    url.searchParams.set("oncewire_order", "strict");
-    const endpoint = new URL(url);
-    for (const name of ["access_token", "oncewire_rewind"]) endpoint.searchParams.delete(name);
-    this.#endpoint = endpoint.href;
-    return url;
   }
 
   #onFrame(frame: Downstream, bytes: number): void {
     const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
     this.#emit("frame", { direction: "received", frame: "reconnectionToken" in frame ? { ...frame, reconnectionToken: "" } : frame, repeat });
-    if (this.#stopped) return;
+    if (this.#isOver) return;
     switch (frame.type) {
       case "message":
-        return repeat ? undefined : this.#onMessage(frame, bytes);
+        if (!repeat) this.#waiting.push({ frame, bytes });
+        return this.#routeWaiting();
       case "ack":
-        return this.#requests.onAck(frame.ackId, frame);
+        this.#requests.onAck(frame.ackId, frame);
+        return this.#routeWaiting();
       case "invokeResponse":
         return this.#onInvokeResponse(frame.invocationId, frame);
       case "streamAck":
@@ -462,16 +555,21 @@ export class OncewireClient {
     }
   }
 
+  #routeWaiting(): void {
+    while (this.#waiting[0] && !this.#isOver && !this.#groups.awaitsAck(this.#waiting[0].frame)) {
+      const { frame, bytes } = this.#waiting.shift()!;
+      if (!this.#inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
+    }
+  }
+
   #onMessage(frame: MessageFrame, bytes: number): void {
     if (frame.delivery) {
       this.#inbox.skip(frame, bytes);
       this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
-    } else if (this.#watchers.onMessage(frame)) {
-      this.#inbox.skip(frame, bytes);
     } else {
-      const news = this.#groups.accept(frame);
-      if (news) this.#inbox.push(news, bytes, { ...this.#envelope(news), revision: news.revision, stream: news.stream, position: this.#groups.positionOf(news) });
-      else this.#inbox.skip(frame, bytes);
+      const { frame: news, onPassed } = this.#groups.route(frame, bytes);
+      if (news) this.#inbox.push(news, bytes, this.#groupMessage(news), onPassed);
+      else this.#inbox.skip(frame, bytes, onPassed);
     }
     this.#inbox.passUnread();
   }
@@ -490,20 +588,24 @@ export class OncewireClient {
       this.#groups.onPosition(response.position);
       if (frame.type === "transaction" && frame.sequenceId !== undefined) this.#inbox.onCommitted(frame.sequenceId);
     }
-    this.#groups.onOutcome(request, response);
+    this.#groups.onOutcome(request, response, this.#waiting.at(-1)?.frame.sequenceId ?? this.#inbox.receivedId);
     this.#streams.onOutcome(request, response);
   }
 
-  #onConnected({ connectionId, reconnectionToken, userId, position, rewound, complete }: ConnectedFrame): void {
+  #onConnected(frame: ConnectedFrame): void {
     // A resumed session that publishes streams is greeted again.
     if (this.#session) return;
-    this.#session = { connectionId, reconnectionToken, userId: userId || undefined, endpoint: this.#endpoint, protocol: this.#settings.protocol };
+    const { connectionId, reconnectionToken, position, rewound, complete } = frame;
+    const [url, userId] = [this.#url!, frame.userId || undefined];
+    this.#session = { connectionId, reconnectionToken, userId, endpoint: url.endpoint, protocol: this.#settings.protocol };
     this.#journal.set(SESSION_KEY, this.#session);
+    // If a `connect` handler has chosen the user, such as by a cookie, the next page can't tell whether that is still the same.
+    if (isPage() && userId !== url.userId) this.#journal.set(OWNER_KEY, NOBODY);
     this.#inbox.onSession(connectionId);
-    this.#groups.onNewSession(position);
     // After `start`, the application joins its groups itself.
-    if (this.#hasStarted) this.#groups.rejoin();
-    else this.#groups.clear();
+    if (!this.#hasStarted) this.#groups.clear();
+    this.#groups.onNewSession(frame, url.groups, this.#tokenRewind.rewind);
+    this.#tokenRewind = { attempts: 0 };
     this.#greeting = { position, rewound, complete };
     this.#sessionStored = this.#journal.flush();
     this.#attach();
@@ -519,14 +621,18 @@ export class OncewireClient {
       };
       return void stored.then(retry, ignore);
     }
-    if (this.#stopped || !this.#session) return;
+    if (this.#isOver || !this.#session) return;
     const { connectionId, userId } = this.#session;
     const event = { ...this.#greeting, connectionId, userId, resumed: !this.#greeting };
     this.#greeting = undefined;
     this.#isAttached = this.#hasStarted = true;
     this.#started.resolve(event.resumed);
     this.#subscriptions.attach();
+    this.#setStatus("connected");
     this.#emit("connected", event);
+    this.#groups.onAttached(this.#hasLostOrphans && event.resumed);
+    if (this.#hasLostOrphans) this.#journal.set(ORPHANS_KEY, undefined);
+    this.#hasLostOrphans = false;
     this.#acknowledge(this.#inbox.storedId);
     this.#requests.attach();
   }
@@ -536,12 +642,16 @@ export class OncewireClient {
     this.#farewell = "";
     this.#socketCount++;
     this.#isAttached = false;
+    // A resumed session sends them again.
+    this.#waiting = [];
     this.#requests.detach();
     this.#subscriptions.detach();
+    if (this.#hasStarted) this.#setStatus("reconnecting");
     this.#emit("disconnected", { code, reason });
     if (this.#stopped) return;
     if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
-    const isFinal = this.#isUrlFresh && status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
+    const isOwnUrl = this.#isUrlFresh && this.#tokenRewind.rewind === undefined;
+    const isFinal = isOwnUrl && status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
     if (isFinal && this.#hasStarted) this.#emit("error", new HandshakeError(status, reason));
     else if (isFinal) this.#started.reject(new HandshakeError(status, reason));
     else if (!this.#hasStarted && this.#socketCount === 1 && code !== CLOSE_SESSION_ENDED && !this.#listeners.get("disconnected")?.size) {
@@ -554,12 +664,16 @@ export class OncewireClient {
     this.#journal.set(SESSION_KEY, (this.#session = undefined));
     const unknown = this.#requests.onSessionLost().map(({ frame }) => this.#describe(frame));
     const dropped = this.#inbox.onSessionLost();
-    const groups = this.#groups.names.filter((group) => !this.#watchers.has(group));
+    const groups = this.#groups.names;
     this.#groups.onSessionLost(dropped > 0);
     this.#streams.closeAll(new SessionLostError());
     this.#watchers.onSessionLost();
     // The store is written only after this function, so a crash can repeat the event but can't suppress it.
     this.#emit("sessionLost", { connectionId, reason, unknown, groups, dropped });
+  }
+
+  #groupMessage(frame: MessageFrame): GroupMessage {
+    return { ...this.#envelope(frame), revision: frame.revision, stream: frame.stream, position: this.#groups.positionOf(frame) };
   }
 
   #envelope(frame: Content & { group?: string; fromUserId?: string | null }): Envelope {
@@ -590,6 +704,10 @@ export class OncewireClient {
       default:
         return { type: "settle", id: "delivery" in frame ? frame.delivery : undefined };
     }
+  }
+
+  #setStatus(status: Api.Status): void {
+    if (this.#status !== status && this.#status !== "closed") this.#emit("status", (this.#status = status));
   }
 
   #emit<Name extends keyof Api.ClientEvents>(name: Name, event: Api.ClientEvents[Name]): void {
@@ -630,6 +748,13 @@ function withDefaults(options: Api.ClientOptions): Settings {
   ];
   for (const [holds, rule] of rules) if (!holds) throw new TypeError(rule);
   return { ...options, store, acknowledge, maxOutstanding, protocol, messageIdKey, messageBytesMax, responseTimeoutMs };
+}
+
+function resumeUrlOf({ endpoint, connectionId, reconnectionToken }: Session): URL {
+  const url = new URL(endpoint);
+  url.searchParams.set("awps_connection_id", connectionId);
+  url.searchParams.set("awps_reconnection_token", reconnectionToken);
+  return url;
 }
 
 function content(data: Payload, metadata: Metadata | undefined): Content {

@@ -1,7 +1,7 @@
 /** Keeps one working socket to the gateway: it dials, notices a dead socket, and dials again. */
 import { openSocket } from "#open_socket";
 
-import { backoff, deferred } from "./async.js";
+import { backoff, deferred, ignore, within } from "./async.js";
 import { type Codec, type Downstream, type Encoded, jsonCodec, type Upstream } from "./frames.js";
 import { protobufCodec } from "./protobuf.js";
 import type { Socket } from "./socket.js";
@@ -57,6 +57,7 @@ export interface ConnectionOwner {
 /** One socket, from the decision to dial until its end. */
 interface Attempt extends Pick<Target, "codec" | "isResume"> {
   socket?: Socket;
+  isOpen?: boolean;
   isConfirmed: boolean;
   ticks: number;
   silentTicks: number;
@@ -99,17 +100,30 @@ export class Connection {
     clearTimeout(this.#redialTimer);
     globalThis.removeEventListener?.("online", this.#onOnline);
     this.#closeAbandoned();
-    const socket = this.#attempt?.socket;
-    if (socket) {
+    const attempt = this.#attempt;
+    if (attempt?.socket) {
       const closed = deferred();
-      const timer = setTimeout(closed.resolve, this.#timeoutMs);
       this.#onClosed = closed.resolve;
-      socket.close(code);
-      await closed.promise;
-      clearTimeout(timer);
-      socket.terminate();
+      // The gateway may have opened a session for a handshake that is under way. Only an open socket can end it.
+      if (attempt.isOpen || attempt.isResume) attempt.socket.close(code);
+      await within(this.#timeoutMs, closed.promise);
+      attempt.socket.terminate();
     }
     this.#attempt = undefined;
+  }
+
+  /** Ends the session without stopping. If the page comes back, the client finds the session lost, and opens another. */
+  hangUp(): void {
+    this.#attempt?.socket?.close(CLOSE_NORMAL);
+  }
+
+  /** Tries once to end a session that has no socket, so that it does not stay in its groups. `url` resumes it. */
+  async endSession(url: string, codec: Codec): Promise<void> {
+    const closed = deferred();
+    const onOpen = () => socket.close(CLOSE_NORMAL);
+    const socket = openSocket(url, codec.subprotocol, { onOpen, onMessage: ignore, onClose: () => closed.resolve() });
+    await within(this.#timeoutMs, closed.promise);
+    socket.terminate();
   }
 
   /** Does nothing without an open socket. */
@@ -135,8 +149,12 @@ export class Connection {
       const address = await url;
       if (!isCurrent()) return;
       attempt.socket = openSocket(address, codec.subprotocol, {
-        // A resumed session gets no greeting, so a pong has to confirm it.
-        onOpen: () => isCurrent() && isResume && this.send({ type: "ping" }),
+        onOpen: () => {
+          attempt.isOpen = true;
+          if (!this.#isRunning && !isResume) attempt.socket?.close(CLOSE_NORMAL);
+          // A resumed session gets no greeting, so a pong has to confirm it.
+          if (isCurrent() && isResume) this.send({ type: "ping" });
+        },
         onMessage: (encoded) => isCurrent() && this.#onMessage(attempt, encoded),
         onClose: (code, reason, status) => {
           if (isCurrent()) this.#end(attempt, { code, reason, status });

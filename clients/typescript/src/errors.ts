@@ -36,7 +36,7 @@ export class ClosedError extends Error {
   override readonly name = "ClosedError";
 }
 
-/** Messages are gone that arrived before the application first read any. A new call of `messages()` continues after them. */
+/** Messages are gone, because too many were left unread. A new call of `messages()` continues after them. */
 export class MessagesDroppedError extends Error {
   override readonly name = "MessagesDroppedError";
 

@@ -1,58 +1,29 @@
 /**
- * The groups that the client has joined, and how far it has read them, so that a new session can take over from a lost one.
+ * The session's groups, and their readers: any number of handles, and the inbox, from which `messages()` reads.
  *
- * How far a group was read is kept only in memory. A stored place could be behind what the application has committed before a
- * crash, so a process rewinds only from a message or a join that it has seen itself.
+ * Each reader joins for itself, with its own rewind, and has its own cursor. After a lost session, it joins again from there.
+ * Only a group of the token, which the session may lack the right to join, is rewound by the new session's URL instead.
  */
-import type { MessageFrame, Metadata, Response } from "./frames.js";
+import { ignore } from "./async.js";
+import { Cursor, epochOf, type Overlap, type Place, revisionOf, rewindAfter } from "./cursor.js";
+import { ClosedError, RefusedError } from "./errors.js";
+import type { ConnectedFrame, MessageFrame, Metadata, Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
-import { toPayload } from "./payload.js";
-import { checksum, extendTail, type Replay, type Tail, tailAt, trim, withAck, withMessage } from "./repeats.js";
 import type { Request, Requests } from "./requests.js";
 
-const KEY_PREFIX = "group/";
-const REPEATS_KEY_PREFIX = "repeats/";
-const KNOWN_KEY_PREFIX = "known/";
-const RECEIVED_START_KEY_PREFIX = "received-start/";
-const METADATA_KEY_PREFIX = "member/";
-const TAIL_KEY_PREFIX = "tail/";
-const REPLAY_KEY_PREFIX = "replay/";
+const KEY_PREFIX = "membership/";
+const PLACE_KEY_PREFIX = "place/";
 const EPOCH_KEY = "epoch";
+const HEARD_AT_KEY = "heardAt";
 
-/** The last revision that has arrived from a group with history, or that of its join. */
-interface Progress {
-  /** It is filled in when the session is lost. */
-  epoch?: string;
-  revision: number;
-  /** The checksums of the messages with this revision. Those of a transaction share one, so a session can be lost between them. */
-  checksums: number[];
-  /** True if this process has seen an earlier revision, and so has seen this one from its first message. */
-  isExact: boolean;
-  tail: Tail;
-}
+/** The start of a handle whose join has no ack yet. It gets no message that history keeps. */
+const NOT_STARTED = Infinity;
 
-/**
- * A message of the lost session that the rejoin's rewind brings again. Counting them would not do, because a rewind omits expired
- * messages and adds those that were not echoed.
- */
-interface Repeat {
-  revision: number;
-  checksum: number;
-  /** Its id in the current session, once it has arrived. */
-  sequenceId?: number;
-}
+/** The largest count of a rewind. */
+const REWIND_ALL = "1000";
 
-/** The revisions from `start` up to, but not including, `end`. */
-interface RevisionRange {
-  start: number;
-  end: number;
-}
-
-/** Revisions of a group that have arrived without a gap. */
-interface Received extends RevisionRange {
-  /** False from the loss of a session until the next message, which continues the range only if it is within it. */
-  isOpen: boolean;
-}
+/** How long a message may have been on its way. A rewind by time reaches back this much further. */
+const TRANSIT_MS_MAX = 60_000;
 
 export interface Rejoined {
   group: string;
@@ -62,277 +33,603 @@ export interface Rejoined {
   error?: Error;
 }
 
+export interface JoinOptions {
+  /** Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. Default: the group's `rewind_on_join`. */
+  rewind?: string;
+  /** The member's state for watchers, up to 1 KiB. A session has one for each group, and keeps it if a join has none. */
+  metadata?: Metadata;
+}
+
+/** Where a handle's messages go. */
+export interface Sink {
+  /** Set for the companion group of a presence, which is no concern of the application's. */
+  readonly isInternal?: boolean;
+  onJoined(response: Response): void;
+  onMessage(frame: MessageFrame, bytes: number): void;
+  /** Messages may be missing. */
+  onGap(): void;
+  /** The gateway has refused a join, or without an error, the client has stopped. */
+  onEnd(error?: Error): void;
+}
+
+/** A handle's share in a group. */
+export interface Hold {
+  setMetadata(metadata: Metadata): Promise<void>;
+  release(): void;
+}
+
+export interface GroupsOwner {
+  /** `isInternal` is that of the group's sinks. */
+  onRejoined(rejoined: Rejoined, isInternal: boolean): void;
+  /** The highest sequence id that can't come again after a restart. */
+  storedId(): number;
+}
+
+/** What the inbox gets of a message. */
+export interface InboxNews {
+  frame?: MessageFrame;
+  /** Stores the cursor as it was after this message. Call it in the same step as the watermark passes the message. */
+  onPassed?(): void;
+}
+
+interface Reader {
+  /** The inbox has none. */
+  readonly sink?: Sink;
+  readonly cursor: Cursor;
+  /** True once a join has succeeded. Otherwise the reader is in the group by the token or the server, or its join is under way. */
+  isJoined: boolean;
+  /** The rewind that the application has asked for. */
+  rewind?: string;
+  /** Of the messages that history keeps, it gets only those after this sequence id and revision. */
+  start: { sequenceId: number; revision: number };
+  /** The number of messages that its last rewind has yet to bring. */
+  awaited: number;
+}
+
+/** The messages of one reader's rewind: those after a sequence id that precede the revision of the join. */
+interface Replay {
+  after: number;
+  revision: number;
+  reader?: Reader;
+}
+
+interface Membership {
+  readonly name: string;
+  readonly handles: Set<Reader>;
+  inbox?: Reader;
+  isInToken: boolean;
+  /** True if the session may be in the group on behalf of handles, also those of an earlier page. */
+  isHeld: boolean;
+  hasHistory?: boolean;
+  metadata?: Metadata;
+  /** Oldest first. */
+  replays: Replay[];
+  /** The joins that have no outcome. */
+  readonly joins: Map<Request, Reader>;
+  /** Set from a new session's start until all readers have continued. */
+  rejoined?: Rejoined;
+}
+
+interface StoredMembership extends Pick<Membership, "isInToken" | "isHeld" | "hasHistory" | "metadata"> {
+  inbox?: Pick<Reader, "isJoined" | "start"> & { epoch?: string; overlap?: Overlap };
+  replays: { after: number; revision: number; isForInbox: boolean }[];
+}
+
 export class Groups {
   readonly #journal: Journal;
   readonly #requests: Requests;
-  readonly #onRejoined: (rejoined: Rejoined) => void;
-  /** For each joined group, whether it has history. */
-  #joined = new Map<string, boolean>();
-  readonly #progress = new Map<string, Progress>();
-  /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
-  readonly #rejoins = new Map<string, boolean>();
-  #repeats = new Map<string, Repeat[]>();
-  /** Like `#repeats`, for the parts of a stream. */
-  #lostTails = new Map<string, Tail>();
-  /** The groups that the current session has rejoined from a position. */
-  #replays = new Map<string, Replay>();
-  /** The metadata of each group's last join, which a rejoin repeats. */
-  #metadata = new Map<string, Metadata>();
-  readonly #received = new Map<string, Received>();
-  /**
-   * For each group, the revisions that earlier sessions have delivered in full. A session that starts in the group, such as by its
-   * token, may get them again through `rewind_on_join` or its URL.
-   */
-  #knownRevisions = new Map<string, RevisionRange>();
-  #restoredRequests = new WeakSet<Request>();
+  readonly #owner: GroupsOwner;
+  readonly #memberships = new Map<string, Membership>();
+  /** The joins of the previous client, which may have read on since they took effect. */
+  #restoredJoins = new WeakSet<Request>();
   /** The first half of every position in the hub's log. */
   #epoch: string | undefined;
-  /** The epoch of the last lost session. */
-  #lostEpoch: string | undefined;
+  /** The last message of this session that history keeps. */
+  #latest = { sequenceId: 0, revision: 0 };
+  /** The rewind of the token's groups, until all its messages have arrived. */
+  #opening: { awaited: number; revision: number } | undefined;
+  /** A time, by `Date.now()`, up to which all messages of the token's groups have arrived. */
+  #heardAt = 0;
+  #dialedAt = 0;
+  #sweepTimer: ReturnType<typeof setTimeout> | undefined;
+  /** The joins of handles that wait until the store has been read, which tells whether the session is a member. */
+  #earlyJoins: (() => unknown)[] | undefined = [];
+  #isClosed = false;
 
-  constructor(journal: Journal, requests: Requests, onRejoined: (rejoined: Rejoined) => void) {
+  constructor(journal: Journal, requests: Requests, owner: GroupsOwner) {
     this.#journal = journal;
     this.#requests = requests;
-    this.#onRejoined = onRejoined;
+    this.#owner = owner;
   }
 
+  /** The groups that a new session would continue. */
   get names(): string[] {
-    return [...this.#joined.keys()];
+    const continues = ({ inbox, isInToken, handles }: Membership) => isInToken || inbox?.isJoined || [...handles].some(({ sink }) => !sink?.isInternal);
+    return [...this.#memberships.values()].filter(continues).map(({ name }) => name);
   }
 
-  restore(stored: Stored, requests: Request[]): void {
-    for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
-    this.#restoredRequests = new WeakSet(requests);
-    this.#repeats = new Map(stored.list<Repeat[]>(REPEATS_KEY_PREFIX));
-    this.#lostTails = new Map(stored.list<Tail>(TAIL_KEY_PREFIX));
-    this.#replays = new Map(stored.list<Replay>(REPLAY_KEY_PREFIX));
-    this.#metadata = new Map(stored.list<Metadata>(METADATA_KEY_PREFIX));
-    this.#knownRevisions = new Map(stored.list<RevisionRange>(KNOWN_KEY_PREFIX));
-    for (const [group, start] of stored.list<number>(RECEIVED_START_KEY_PREFIX)) this.#received.set(group, { start, end: start, isOpen: true });
-    this.#joined = new Map(stored.list<boolean>(KEY_PREFIX));
+  /** With `isBehind`, the application has processed messages that the store does not know of, so the stored places are useless. */
+  restore(stored: Stored, requests: Request[], isBehind: boolean): void {
+    for (const [name, { inbox, replays, ...rest }] of stored.list<StoredMembership>(KEY_PREFIX)) {
+      const membership = Object.assign(this.#membership(name), rest);
+      if (inbox) {
+        const reader = Object.assign(this.#inboxOf(membership), { isJoined: inbox.isJoined, start: inbox.start });
+        const place = isBehind ? undefined : stored.get<Place>(PLACE_KEY_PREFIX + name);
+        Object.assign(reader.cursor, { epoch: inbox.epoch, overlap: inbox.overlap, place });
+      }
+      membership.replays = replays.map(({ after, revision, isForInbox }) => ({ after, revision, reader: isForInbox ? membership.inbox : undefined }));
+      if (isBehind) this.#storePlace(membership);
+    }
+    this.#restoredJoins = new WeakSet(requests);
+    for (const request of requests) {
+      if (request.frame.type !== "joinGroup") continue;
+      const membership = this.#membership(request.frame.group);
+      membership.joins.set(request, this.#inboxOf(membership));
+      if (request.isRejoin) membership.rejoined = { group: membership.name, complete: false };
+    }
     this.#epoch = stored.get(EPOCH_KEY);
+    this.#heardAt = stored.get(HEARD_AT_KEY) ?? 0;
+    this.#runEarlyJoins();
+  }
+
+  /** Joins for the inbox. */
+  join(name: string, { rewind, metadata }: JoinOptions): Promise<Response> {
+    const request = this.#requests.submit({ type: "joinGroup", group: name, rewind, metadata: metadata && { ...metadata } });
+    const membership = this.#membership(name);
+    membership.joins.set(request, this.#inboxOf(membership));
+    return request.result.promise;
+  }
+
+  /** Leaves for the inbox. The session stays in the group while it has handles. */
+  async leave(name: string): Promise<void> {
+    const membership = this.#memberships.get(name);
+    if (membership?.handles.size) return this.#removeInbox(membership);
+    await this.#requests.submit({ type: "leaveGroup", group: name }).result.promise;
+  }
+
+  /** Joins for a handle. Throws if the request is invalid. */
+  hold(name: string, { rewind, metadata }: JoinOptions, sink: Sink): Hold {
+    const frame: Upstream = { type: "joinGroup", group: name, rewind, metadata: metadata && { ...metadata } };
+    this.#requests.check(frame);
+    if (this.#isClosed) {
+      sink.onEnd();
+      return { setMetadata: () => Promise.reject(new ClosedError("the client has stopped")), release: ignore };
+    }
+    const membership = this.#membership(name);
+    const reader = newReader(sink, rewind);
+    membership.handles.add(reader);
+    const join = () => membership.handles.has(reader) && this.#submitFirstJoin(membership, reader, frame);
+    if (this.#earlyJoins) this.#earlyJoins.push(join);
+    else join();
+    return {
+      setMetadata: async (metadata) => {
+        if (this.#earlyJoins) await new Promise<void>((resolve) => this.#earlyJoins!.push(resolve));
+        if (!membership.handles.has(reader)) throw new ClosedError("the handle is closed");
+        await this.#requests.submit({ type: "joinGroup", group: name, metadata: { ...metadata } }, { scope: "process" }).result.promise;
+      },
+      release: () => this.#release(membership, reader),
+    };
   }
 
   positionOf({ revision }: MessageFrame): string | undefined {
     return revision === undefined || this.#epoch === undefined ? undefined : `${this.#epoch}.${revision}`;
   }
 
-  /** Records a message. Returns it without the parts that the application has had, or nothing if it has had all of it. */
-  accept(received: MessageFrame): MessageFrame | undefined {
-    const { group, revision, sequenceId } = received;
-    if (group === undefined || revision === undefined) return received;
-    this.#addReceived(group, revision);
-    const replay = this.#replays.get(group);
-    if (replay) {
-      const [next, isRepeat] = withMessage(replay, revision, sequenceId);
-      if (next !== replay) this.#setReplay(group, next);
-      if (isRepeat) return undefined;
+  /** Whether a message must wait for the ack of a join, which tells whose it is. After a resume, a rewind can precede its ack. */
+  awaitsAck({ group, revision, delivery }: MessageFrame): boolean {
+    const joins = revision === undefined || delivery ? undefined : this.#memberships.get(group!)?.joins;
+    return joins !== undefined && [...joins.keys()].some(({ isRejoin, copies }) => isRejoin || copies > 0);
+  }
+
+  /** Gives a message to the handles, and returns what is left for the inbox. */
+  route(frame: MessageFrame, bytes: number): InboxNews {
+    const { group, revision, sequenceId } = frame;
+    if (group === undefined || (revision === undefined && !this.#memberships.has(group))) return { frame };
+    const membership = this.#membership(group);
+    if (!membership.isHeld && !membership.inbox) {
+      this.#inboxOf(membership);
+      this.#store(membership);
     }
-    const known = this.#knownRevisions.get(group);
-    if (known && known.start <= revision && revision < known.end) return undefined;
-    const lostTail = this.#lostTails.get(group);
-    const frame = lostTail ? trim(lostTail, revision, received) : received;
-    if (lostTail?.sequenceId === sequenceId) this.#setLostTail(group, lostTail);
-    if (!frame) return undefined;
-    const checksum = checksumOf(frame);
-    const repeats = frame.stream ? undefined : this.#repeats.get(group);
-    const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
-    if (repeat) {
-      repeat.sequenceId = sequenceId;
-      this.#setRepeats(group, repeats);
-      return undefined;
+    const { handles, inbox } = membership;
+    if (revision === undefined) {
+      for (const { sink } of handles) sink?.onMessage(frame, bytes);
+      return inbox ? { frame } : {};
     }
-    const last = this.#progress.get(group);
-    const tail = last && last.revision <= revision ? last.tail : tailAt(revision);
-    extendTail(tail, revision, frame);
-    if (last?.revision === revision) last.checksums.push(checksum);
-    else this.#progress.set(group, { revision, checksums: [checksum], isExact: last !== undefined && last.revision < revision, tail });
-    return frame;
+
+    for (const reader of handles) {
+      const news = this.#accept(membership, reader, frame, revision);
+      if (news) reader.sink?.onMessage(news, bytes);
+    }
+    const news = inbox && this.#accept(membership, inbox, frame, revision);
+    const overlap = inbox?.cursor.overlap;
+    if (overlap && (overlap.lastId === sequenceId || overlap.repeats.includes(sequenceId))) this.#store(membership);
+    this.#latest = { sequenceId, revision };
+    if (membership.isInToken) this.#onTokenMessage(revision);
+    const place = inbox?.cursor.place;
+    return { frame: news, onPassed: place && (() => membership.inbox === inbox && this.#journal.set(PLACE_KEY_PREFIX + group, place)) };
   }
 
   /** Learns the epoch from a position in any response. */
   onPosition(position: string | undefined): void {
-    const epoch = position?.split(".")[0];
-    if (epoch !== undefined && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, (this.#epoch = epoch));
+    if (position && epochOf(position) !== this.#epoch) this.#journal.set(EPOCH_KEY, (this.#epoch = epochOf(position)));
   }
 
-  /** Prepares to drop what a new session's own rewind repeats. Only revisions before `position` are dropped, so a live message never is. */
-  onNewSession(position: string | undefined): void {
-    this.onPosition(position);
-    // A revision that the log has not reached means that an older copy was put back, which will use it for other messages.
-    const openedRevision = Number(position?.split(".")[1]);
-    for (const [group, { epoch, revision }] of this.#progress) {
-      const isSameEpoch = epoch !== undefined && epoch === this.#epoch;
-      if (isSameEpoch ? revision >= openedRevision : !this.#joined.has(group)) this.#progress.delete(group);
-      if (!this.#progress.has(group) || (position !== undefined && !isSameEpoch)) this.#setLostTail(group, undefined);
-    }
-    for (const [group, { start, end }] of this.#received) {
-      const last = this.#progress.get(group);
-      if (position === undefined || this.#epoch !== this.#lostEpoch || end > openedRevision) {
-        this.#received.delete(group);
-      } else if (last?.revision === end - 1 && last.isExact && last.checksums.length > 0) {
-        // The last revision may be incomplete.
-        this.#setKnownRevisions(group, { start, end: last.revision });
-        this.#setRepeats(group, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
-      } else {
-        this.#setKnownRevisions(group, { start, end });
-      }
-    }
-  }
-
-  onOutcome(request: Request, response: Response): void {
+  /** `receivedId` is the sequence id of the last message that has preceded the response. */
+  onOutcome(request: Request, response: Response, receivedId: number): void {
     const { frame } = request;
-    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
-    const { group } = frame;
-    if (response.error) {
-      if (request.isRejoin) this.#onRejoinRefused(request, group, frame.rewind, response);
-      return;
-    }
-    if (frame.type === "leaveGroup") return this.#forget(group);
-    const { position, rewound, rewoundAfter, complete } = response;
-    this.#set(this.#metadata, METADATA_KEY_PREFIX, group, frame.metadata);
-    if (rewound && !request.isRejoin) {
-      // The application has asked for these messages.
-      this.#setKnownRevisions(group, undefined);
-      this.#setRepeats(group, undefined);
-      this.#setLostTail(group, undefined);
-      this.#setReplay(group, undefined);
-    }
-    const isNew = request.isRejoin || !this.#joined.has(group);
-    // The join is no place to continue from if earlier messages follow, or if an earlier process may have had later ones.
-    if (position && !rewound && !this.#restoredRequests.has(request) && isNew && !this.#progress.has(group)) {
-      const revision = Number(position.split(".")[1]);
-      this.#progress.set(group, { revision, checksums: [], isExact: true, tail: tailAt(revision) });
-    }
-    this.#joined.set(group, position !== undefined);
-    this.#journal.set(KEY_PREFIX + group, position !== undefined);
-    if (!request.isRejoin) return;
-    const isExact = this.#rejoins.get(group) === true;
-    this.#rejoins.delete(group);
-    const asked = this.#replays.get(group);
-    const replay = asked && rewoundAfter !== undefined ? withAck(asked, rewoundAfter) : undefined;
-    this.#setReplay(group, replay);
-    this.#onRejoined({ group, complete: isExact && complete === true && replay !== undefined && !replay.early });
+    const membership = frame.type === "joinGroup" || frame.type === "leaveGroup" ? this.#memberships.get(frame.group) : undefined;
+    if (!membership) return;
+    if (frame.type === "leaveGroup") return this.#onLeft(membership, request, response);
+    if (frame.type !== "joinGroup") return;
+    const reader = membership.joins.get(request);
+    membership.joins.delete(request);
+    if (!response.error) membership.metadata = frame.metadata ?? membership.metadata;
+    if (reader && response.error) this.#onRefused(membership, reader, request, frame.rewind, response);
+    else if (reader) this.#onJoined(membership, reader, request, frame.rewind, response, receivedId);
+    this.#store(membership);
+    this.#reportRejoin(membership);
+    this.#sweepSoon();
   }
 
-  /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
+  /** With `hasGap`, the inbox has dropped messages, so its cursors no longer say what the application has. */
   onSessionLost(hasGap: boolean): void {
-    for (const group of this.#lostTails.keys()) this.#setLostTail(group, undefined);
-    for (const group of this.#replays.keys()) this.#setReplay(group, undefined);
-    for (const [group, progress] of this.#progress) {
-      progress.epoch ??= this.#epoch;
-      if (hasGap) this.#progress.delete(group);
-      else this.#setLostTail(group, structuredClone(progress.tail));
+    for (const membership of this.#memberships.values()) {
+      const isRejoining = membership.rejoined !== undefined || (membership.isInToken && this.#opening !== undefined);
+      // Messages arrive in the order of the log, so a later one shows that nothing before it is missing.
+      const isCaughtUp = !isRejoining && membership.joins.size === 0 && membership.replays.every(({ after }) => after < this.#latest.sequenceId);
+      for (const reader of readersOf(membership)) {
+        const { cursor } = reader;
+        if (hasGap && !reader.sink) cursor.reset();
+        if (isCaughtUp && !this.#opening && cursor.place && (reader.isJoined || membership.isInToken)) cursor.advanceTo(this.#latest.revision - 1);
+        cursor.epoch ??= this.#epoch;
+        cursor.onSessionLost();
+        if (reader.start.sequenceId !== NOT_STARTED) reader.start = { sequenceId: 0, revision: 0 };
+        reader.awaited = 0;
+      }
+      for (const request of membership.joins.keys()) if (request.isRejoin) membership.joins.delete(request);
+      membership.replays = [];
+      this.#store(membership);
+      this.#storePlace(membership);
     }
-    for (const group of this.#repeats.keys()) this.#setRepeats(group, undefined);
-    for (const group of this.#knownRevisions.keys()) this.#setKnownRevisions(group, undefined);
-    for (const [group, received] of this.#received) this.#setReceived(group, hasGap ? undefined : { ...received, isOpen: false });
-    this.#lostEpoch = this.#epoch;
+    this.#latest = { sequenceId: 0, revision: 0 };
+    this.#opening = undefined;
     this.#journal.set(EPOCH_KEY, (this.#epoch = undefined));
   }
 
-  /** Joins the lost session's groups again. */
-  rejoin(): void {
-    for (const [group, hasHistory] of this.#joined) {
-      const last = this.#progress.get(group);
-      // During a rejoin that got no answer, the progress may have passed a gap.
-      this.#rejoins.set(group, last?.epoch !== undefined && last.isExact && !this.#rejoins.has(group));
-      if (last?.epoch === undefined) {
-        this.#progress.delete(group);
-        // Without a rewind, the group's `rewind_on_join` could repeat messages.
-        this.#join(group, hasHistory ? "0" : undefined);
-        continue;
+  /**
+   * The `oncewire_rewind` that continues the token's groups in a new session. A browser can't see why a handshake has failed, so
+   * the attempts take turns in asking for the gap, for all that is kept, and for nothing.
+   */
+  rewindOfToken(groups: string[], attempt: number): string | undefined {
+    this.#dialedAt = Date.now();
+    const cursors = [];
+    for (const name of groups) {
+      const membership = this.#memberships.get(name);
+      if (membership?.isInToken) cursors.push(...readersOf(membership).flatMap(({ isJoined, cursor }) => (!isJoined && cursor.place ? cursor : [])));
+    }
+    if (cursors.length === 0 || attempt % 3 === 2) return undefined;
+    const epoch = cursors[0]!.epoch;
+    const base = Math.min(...cursors.map(({ place }) => place!.base));
+    // A session learns the epoch only from a rewind or a request.
+    if (epoch === undefined || base === 0) return `${Math.ceil(Math.max(Date.now() - this.#heardAt, 0) / 1_000) + 1}s`;
+    return attempt % 3 === 0 ? rewindAfter(epoch, base) : REWIND_ALL;
+  }
+
+  /** Continues the groups of a lost session. `groups` are the token's, and `rewind` is the result of `rewindOfToken`. */
+  onNewSession({ position, rewound = 0, complete }: ConnectedFrame, groups: string[], rewind: string | undefined): void {
+    this.onPosition(position);
+    const inToken = new Set(groups);
+    for (const name of inToken) this.#membership(name);
+    for (const membership of this.#memberships.values()) {
+      const wasInToken = membership.isInToken;
+      membership.isInToken = inToken.has(membership.name) && ![...membership.handles].some(({ sink }) => sink?.isInternal);
+      if (membership.isInToken) this.#inboxOf(membership);
+      for (const reader of readersOf(membership)) {
+        // A handle that asks for no rewind gets that of the token's group.
+        if (membership.isInToken && reader.rewind === undefined && reader.start.sequenceId === NOT_STARTED) reader.start.sequenceId = 0;
+        if (reader.isJoined) this.#rejoin(membership, reader);
+        else if (reader.start.sequenceId === NOT_STARTED) continue;
+        else if (wasInToken && !membership.isInToken && reader.sink) this.#rejoin(membership, reader);
+        else this.#continueUnjoined(membership, reader, { position, complete: rewind !== REWIND_ALL && complete }, rewind, wasInToken);
       }
-      // The rest of the last revision may be missing, so it is requested again.
-      if (last.isExact) this.#setRepeats(group, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
-      this.#join(group, `${last.epoch}.${last.tail.base}`);
+      membership.isHeld = membership.handles.size > 0;
+      this.#store(membership);
+      this.#storePlace(membership);
     }
+    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position) };
+    if (!this.#opening || rewound === 0) this.#onOpened();
   }
 
+  /** Reports what a new session has decided without a request. With `hasGap`, the previous client has ended with unprocessed messages. */
+  onAttached(hasGap: boolean): void {
+    for (const membership of [...this.#memberships.values()]) {
+      if (hasGap && (membership.isInToken || membership.inbox?.isJoined)) membership.rejoined = { group: membership.name, complete: false };
+      this.#reportRejoin(membership);
+    }
+    this.#sweepSoon();
+  }
+
+  /** Forgets the groups of the previous client. Joins that are under way stay. */
   clear(): void {
-    for (const group of this.names) this.#forget(group);
-  }
-
-  /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
-  #onRejoinRefused({ result }: Request, group: string, rewind: string | undefined, { error, position }: Response): void {
-    this.#progress.delete(group);
-    this.#setRepeats(group, undefined);
-    this.#setLostTail(group, undefined);
-    if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === group).length > 0) return;
-    if (rewind === undefined || !["Compacted", "BadRequest"].includes(error!.name)) {
-      this.#forget(group);
-      return void result.promise.catch((error) => this.#onRejoined({ group, complete: false, error }));
-    }
-    // A log with another epoch may be a restored backup, whose messages the application has had.
-    const canContinue = error!.name === "Compacted" && position?.split(".")[0] === rewind.split(".")[0] && this.#rejoins.get(group);
-    this.#rejoins.set(group, false);
-    this.#join(group, canContinue ? position : rewind === "0" ? undefined : "0");
-  }
-
-  #join(group: string, rewind: string | undefined): void {
-    const base = rewind?.split(".")[1];
-    // An earlier try in this session has noted the messages that have arrived.
-    this.#setReplay(group, base === undefined ? undefined : (this.#replays.get(group) ?? { base: Number(base) }));
-    this.#requests.submit({ type: "joinGroup", group, rewind, metadata: this.#metadata.get(group) }, { isRejoin: true, isUrgent: true });
-  }
-
-  #forget(group: string): void {
-    this.#joined.delete(group);
-    this.#progress.delete(group);
-    this.#rejoins.delete(group);
-    this.#setRepeats(group, undefined);
-    this.#setKnownRevisions(group, undefined);
-    this.#setReceived(group, undefined);
-    this.#setLostTail(group, undefined);
-    this.#setReplay(group, undefined);
-    this.#set(this.#metadata, METADATA_KEY_PREFIX, group, undefined);
-    this.#journal.set(KEY_PREFIX + group, undefined);
-  }
-
-  #addReceived(group: string, revision: number): void {
-    const received = this.#received.get(group);
-    if (!received || revision < received.start || (!received.isOpen && revision >= received.end)) {
-      this.#setReceived(group, { start: revision, end: revision + 1, isOpen: true });
-    } else if (received.isOpen) {
-      received.end = Math.max(received.end, revision + 1);
-    } else {
-      this.#setReceived(group, { ...received, isOpen: true });
+    for (const membership of this.#memberships.values()) {
+      this.#removeIdleInbox(membership);
+      Object.assign(membership, { isInToken: false, isHeld: membership.handles.size > 0, metadata: undefined, rejoined: undefined });
+      this.#store(membership);
     }
   }
 
-  /** Stores the start of an open range, so that a process that resumes the session can continue it. */
-  #setReceived(group: string, received: Received | undefined): void {
-    if (received) this.#received.set(group, received);
-    else if (!this.#received.delete(group)) return;
-    this.#journal.set(RECEIVED_START_KEY_PREFIX + group, received?.isOpen ? received.start : undefined);
+  /** Ends all handles. With `keep`, the groups stay in the store for the next client. */
+  close(keep: boolean): void {
+    this.#isClosed = true;
+    clearTimeout(this.#sweepTimer);
+    for (const membership of this.#memberships.values()) {
+      for (const { sink } of membership.handles) sink?.onEnd();
+      membership.handles.clear();
+      membership.joins.clear();
+    }
+    this.#runEarlyJoins();
+    if (keep) return;
+    this.clear();
+    for (const key of [EPOCH_KEY, HEARD_AT_KEY]) this.#journal.set(key, undefined);
   }
 
-  #setKnownRevisions(group: string, range: RevisionRange | undefined): void {
-    this.#set(this.#knownRevisions, KNOWN_KEY_PREFIX, group, range);
+  #runEarlyJoins(): void {
+    for (const join of this.#earlyJoins ?? []) join();
+    this.#earlyJoins = undefined;
   }
 
-  #setRepeats(group: string, repeats: Repeat[] | undefined): void {
-    this.#set(this.#repeats, REPEATS_KEY_PREFIX, group, repeats);
+  #accept({ replays }: Membership, reader: Reader, frame: MessageFrame, revision: number): MessageFrame | undefined {
+    if (frame.sequenceId <= reader.start.sequenceId || revision <= reader.start.revision) return undefined;
+    const latest = replays.filter(({ after }) => after < frame.sequenceId).pop();
+    const replay = latest && revision <= latest.revision ? latest : undefined;
+    if (replay && replay.reader !== reader) return undefined;
+    const news = reader.cursor.accept(frame, revision);
+    if (replay && --reader.awaited === 0) reader.cursor.advanceTo(replay.revision);
+    return news;
   }
 
-  #setLostTail(group: string, tail: Tail | undefined): void {
-    this.#set(this.#lostTails, TAIL_KEY_PREFIX, group, tail);
+  #onJoined(membership: Membership, reader: Reader, request: Request, rewind: string | undefined, response: Response, receivedId: number): void {
+    const { position, rewound = 0, rewoundAfter, complete } = response;
+    const { cursor, sink } = reader;
+    const isFirst = !reader.isJoined && !request.isRejoin;
+    const isStarted = reader.start.sequenceId !== NOT_STARTED;
+    reader.isJoined = true;
+    membership.isHeld ||= sink !== undefined;
+    membership.hasHistory = position !== undefined;
+    if (request.isRejoin && complete !== true) this.#noteGap(membership, reader);
+    if (isFirst) reader.rewind = rewind;
+    if (!isStarted) reader.start = { sequenceId: 0, revision: 0 };
+    if (position !== undefined) {
+      const revision = revisionOf(position);
+      // An ack precedes its rewind, unless it is the answer to a repeated request.
+      const after = rewoundAfter ?? (response.duplicate ? 0 : receivedId);
+      if (request.isRejoin && !cursor.isContinuedAt(position)) cursor.reset();
+      cursor.epoch = epochOf(position);
+      // The messages that precede the rewind are in it too, or were not asked for.
+      if (request.isRejoin ? rewind !== "0" : !isStarted) reader.start = { sequenceId: after, revision: sink && rewound === 0 ? revision : 0 };
+      if (rewound > 0) {
+        if (!request.isRejoin) cursor.overlap = undefined;
+        reader.awaited += rewound;
+        this.#addReplay(membership, { after, revision, reader });
+      } else if (request.isRejoin || (isFirst && !cursor.place && !this.#restoredJoins.has(request))) {
+        cursor.advanceTo(revision);
+        if (!sink) this.#storePlace(membership);
+      }
+    }
+    if (isFirst) sink?.onJoined(response);
   }
 
-  #setReplay(group: string, replay: Replay | undefined): void {
-    this.#set(this.#replays, REPLAY_KEY_PREFIX, group, replay);
+  #addReplay(membership: Membership, replay: Replay): void {
+    const replays = [...membership.replays, replay].sort((one, other) => one.revision - other.revision);
+    while (replays[1] && replays[1].after <= this.#owner.storedId()) replays.shift();
+    membership.replays = replays;
   }
 
-  /** Sets or removes a group's entry in a map, and in the store. */
-  #set<T>(map: Map<string, T>, keyPrefix: string, group: string, value: T | undefined): void {
-    if (value) map.set(group, value);
-    else if (!map.delete(group)) return;
-    this.#journal.set(keyPrefix + group, value);
+  /** A rejoin asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
+  #onRefused(membership: Membership, reader: Reader, request: Request, rewind: string | undefined, response: Response): void {
+    const { position } = response;
+    const error = new RefusedError(response.error!.name, response.error!.message ?? "", position);
+    const { cursor, sink } = reader;
+    if (!request.isRejoin) {
+      if (!sink && !membership.isInToken && !reader.isJoined && !cursor.place) this.#removeIdleInbox(membership);
+      if (!sink) return;
+      const { frame } = request;
+      const asksNothing = rewind === undefined && "metadata" in frame && frame.metadata === undefined;
+      if (error.code === "Forbidden" && membership.isInToken && asksNothing) return this.#followInbox(membership, reader);
+      this.#release(membership, reader);
+      return sink.onEnd(error);
+    }
+    const isLeaving = this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === membership.name).length > 0;
+    if (sink ? !membership.handles.has(reader) : isLeaving || membership.inbox !== reader) return;
+    this.#noteGap(membership, reader);
+    if (rewind !== undefined && ["Compacted", "BadRequest"].includes(error.code)) {
+      // A log with another epoch, or with fewer records, may be a restored copy, whose messages the application has had.
+      const canContinue = position && cursor.place && epochOf(position) === cursor.epoch && revisionOf(position) > cursor.place.base;
+      if (canContinue) return this.#submitRejoin(membership, reader, rewindAfter(epochOf(position), revisionOf(position)));
+      if (error.code === "Compacted") cursor.reset();
+      return this.#submitRejoin(membership, reader, rewind === "0" ? undefined : "0");
+    }
+    membership.rejoined!.error = error;
+    if (!sink) return this.#removeInbox(membership);
+    if (sink.isInternal) this.#reportRejoin(membership);
+    this.#release(membership, reader);
+    sink.onEnd(error);
+  }
+
+  /** Starts a handle of a token's group that the session has no right to join. */
+  #followInbox(membership: Membership, reader: Reader): void {
+    if (reader.start.sequenceId === NOT_STARTED) {
+      reader.start.sequenceId = 0;
+      Object.assign(reader.cursor, { epoch: membership.inbox?.cursor.epoch, place: membership.inbox?.cursor.place });
+    }
+    reader.sink?.onJoined({});
+  }
+
+  #onLeft(membership: Membership, request: Request, { error }: Response): void {
+    // A leave with a scope is that of a handle, and no concern of the inbox.
+    if (!error && !request.scope) this.#removeIdleInbox(membership);
+    if (!error) membership.metadata = undefined;
+    if (membership.handles.size + membership.joins.size === 0 && (!error || request.scope)) membership.isHeld = false;
+    this.#store(membership);
+  }
+
+  #rejoin(membership: Membership, reader: Reader): void {
+    const { epoch, place } = reader.cursor;
+    membership.rejoined ??= { group: membership.name, complete: true };
+    if (epoch !== undefined && place) {
+      if (!place.isExact) this.#noteGap(membership, reader);
+      return this.#submitRejoin(membership, reader, rewindAfter(epoch, place.base));
+    }
+    // None of the reader's own rewind has arrived.
+    if (epoch !== undefined && reader.rewind !== undefined && reader.sink) return this.#submitRejoin(membership, reader, reader.rewind);
+    this.#noteGap(membership, reader);
+    // Without a rewind, the group's `rewind_on_join` could repeat messages.
+    this.#submitRejoin(membership, reader, membership.hasHistory ? "0" : undefined);
+  }
+
+  #submitRejoin(membership: Membership, reader: Reader, rewind: string | undefined): void {
+    const frame: Upstream = { type: "joinGroup", group: membership.name, rewind, metadata: membership.metadata };
+    membership.joins.set(this.#requests.submit(frame, { isRejoin: true, isUrgent: true, scope: reader.sink && "process" }), reader);
+  }
+
+  /** Continues a reader that is in its group by the token or the server. */
+  #continueUnjoined(membership: Membership, reader: Reader, { position, complete }: Response, rewind: string | undefined, wasInToken: boolean): void {
+    const { cursor } = reader;
+    const isContinued = position !== undefined && (cursor.epoch ?? rewind) !== undefined && cursor.isContinuedAt(position);
+    if (wasInToken && membership.isInToken) {
+      membership.rejoined ??= { group: membership.name, complete: true };
+      if (!isContinued || rewind === undefined || !complete || !cursor.place?.isExact) this.#noteGap(membership, reader);
+    }
+    if (!isContinued) cursor.reset();
+    cursor.epoch = this.#epoch;
+    // The rewind that this client has asked for may be that of a restored copy.
+    if (!isContinued && wasInToken && rewind === REWIND_ALL && position) reader.start = { sequenceId: 0, revision: revisionOf(position) };
+    if (membership.isInToken && !cursor.place) cursor.advanceTo(0);
+    if (!membership.isInToken && !cursor.place && !reader.sink) this.#removeIdleInbox(membership);
+  }
+
+  #onTokenMessage(revision: number): void {
+    if (!this.#opening) this.#heardAt = Math.max(this.#heardAt, Date.now() - TRANSIT_MS_MAX);
+    else if (--this.#opening.awaited <= 0 || revision > this.#opening.revision) this.#onOpened();
+  }
+
+  /** The token's groups have caught up with the start of the session. */
+  #onOpened(): void {
+    const opening = this.#opening;
+    this.#opening = undefined;
+    for (const membership of this.#memberships.values()) {
+      if (!membership.isInToken) continue;
+      this.#journal.set(HEARD_AT_KEY, (this.#heardAt = this.#dialedAt));
+      if (!opening) continue;
+      for (const { isJoined, cursor } of readersOf(membership)) if (!isJoined && cursor.place) cursor.advanceTo(opening.revision);
+      if (opening.awaited === 0 && this.#latest.sequenceId === 0) this.#storePlace(membership);
+    }
+  }
+
+  #noteGap(membership: Membership, { sink }: Reader): void {
+    if (membership.rejoined) membership.rejoined.complete = false;
+    sink?.onGap();
+  }
+
+  #reportRejoin(membership: Membership): void {
+    const { rejoined, joins, handles } = membership;
+    if (!rejoined || [...joins.keys()].some(({ isRejoin }) => isRejoin)) return;
+    membership.rejoined = undefined;
+    this.#owner.onRejoined(rejoined, [...handles].some(({ sink }) => sink?.isInternal));
+  }
+
+  /** Only a new member gets the list of a presence, or `rewind_on_join`. So a handle that wants either may have to leave first. */
+  #submitFirstJoin(membership: Membership, reader: Reader, frame: Upstream): void {
+    const { name, isHeld, hasHistory, handles } = membership;
+    const wantsNewness = reader.sink?.isInternal || (isHeld && reader.rewind === undefined && hasHistory !== false);
+    membership.isHeld = true;
+    if (reader.sink?.isInternal) this.#removeInbox(membership);
+    const isFirst = handles.values().next().value === reader && !this.#isKeptByInbox(membership);
+    if (wantsNewness && isFirst) this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
+    this.#store(membership);
+    membership.joins.set(this.#requests.submit(frame, { scope: "process" }), reader);
+  }
+
+  #release(membership: Membership, reader: Reader): void {
+    if (!membership.handles.delete(reader)) return;
+    for (const [request, owner] of membership.joins) {
+      if (owner !== reader || request.copies > 0 || request.isRejoin) continue;
+      membership.joins.delete(request);
+      this.#requests.fail(request, new ClosedError("the handle is closed"));
+    }
+    this.#sweepSoon();
+  }
+
+  /** Leaves the groups whose handles are all closed. It waits a moment, so that a handle can be replaced by another. */
+  #sweepSoon(): void {
+    if (this.#isClosed) return;
+    this.#sweepTimer ??= setTimeout(() => {
+      this.#sweepTimer = undefined;
+      for (const membership of this.#memberships.values()) this.#sweep(membership);
+    });
+  }
+
+  #sweep(membership: Membership): void {
+    const { name, isHeld, handles } = membership;
+    if (!isHeld || handles.size > 0 || this.#isKeptByInbox(membership)) return;
+    if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === name).length > 0) return;
+    this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
+  }
+
+  #isKeptByInbox({ inbox, isInToken, joins }: Membership): boolean {
+    return inbox !== undefined && (isInToken || inbox.isJoined || [...joins.values()].includes(inbox));
+  }
+
+  /** Removes the inbox from a group, unless it is about to join. */
+  #removeIdleInbox(membership: Membership): void {
+    const { inbox, joins } = membership;
+    if (!inbox || ![...joins.values()].includes(inbox)) return this.#removeInbox(membership);
+    Object.assign(inbox, newReader());
+    membership.isInToken = false;
+    this.#storePlace(membership);
+  }
+
+  #removeInbox(membership: Membership): void {
+    membership.inbox = undefined;
+    membership.isInToken = false;
+    this.#storePlace(membership);
+    this.#store(membership);
+  }
+
+  #membership(name: string): Membership {
+    let membership = this.#memberships.get(name);
+    if (!membership) {
+      membership = { name, handles: new Set(), isInToken: false, isHeld: false, replays: [], joins: new Map() };
+      this.#memberships.set(name, membership);
+    }
+    return membership;
+  }
+
+  #inboxOf(membership: Membership): Reader {
+    return (membership.inbox ??= newReader());
+  }
+
+  /** Stores a membership, or forgets it if nobody has a use for it. */
+  #store(membership: Membership): void {
+    const { name, inbox, isInToken, isHeld, hasHistory, metadata } = membership;
+    if (!inbox && !isHeld && membership.joins.size + membership.handles.size === 0) {
+      this.#memberships.delete(name);
+      return this.#journal.set(KEY_PREFIX + name, undefined);
+    }
+    const replays = membership.replays.map(({ after, revision, reader }) => ({ after, revision, isForInbox: reader === inbox }));
+    const reader = inbox && { isJoined: inbox.isJoined, start: inbox.start, epoch: inbox.cursor.epoch, overlap: inbox.cursor.overlap };
+    this.#journal.set(KEY_PREFIX + name, { inbox: reader, isInToken, isHeld, hasHistory, metadata, replays } satisfies StoredMembership);
+  }
+
+  #storePlace({ name, inbox }: Membership): void {
+    this.#journal.set(PLACE_KEY_PREFIX + name, inbox?.cursor.place);
   }
 }
 
-/** The checksum of a message's data. It is the same in both encodings. */
-function checksumOf(frame: MessageFrame): number {
-  const { text, json, binary, protobuf } = toPayload(frame);
-  return checksum(binary ?? protobuf ?? new TextEncoder().encode(text ?? JSON.stringify(json)));
+function newReader(sink?: Sink, rewind?: string): Reader {
+  return { sink, rewind, cursor: new Cursor(), isJoined: false, start: { sequenceId: sink ? NOT_STARTED : 0, revision: 0 }, awaited: 0 };
+}
+
+function readersOf({ inbox, handles }: Membership): Reader[] {
+  return inbox ? [inbox, ...handles] : [...handles];
 }

@@ -2,16 +2,13 @@
  * The messages that have arrived and are not yet processed. Sequence acks are cumulative, so the inbox stores, and only then
  * acknowledges, the highest sequence id up to which everything is processed.
  */
-import { type Deferred, deferred, ignore, Queue } from "./async.js";
+import { type Deferred, deferred, ignore } from "./async.js";
 import { ClosedError, MessagesDroppedError } from "./errors.js";
+import { Feed, OUTBOX_BYTES_MAX, OUTBOX_MESSAGES_MAX } from "./feed.js";
 import type { Metadata, MessageFrame, StreamPosition } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { copyJson, type Payload } from "./payload.js";
 import { STATE_KEY } from "./requests.js";
-
-/** The gateway's default limits for a session's unacknowledged messages. Beyond them, it ends the session. */
-const OUTBOX_MESSAGES_MAX = 30_000;
-const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 
 /** The share of an outbox that may wait behind an unread message, for an application that is about to start reading. */
 const UNREAD_SHARE_MAX = 1 / 32;
@@ -37,15 +34,21 @@ export interface Envelope {
   readonly fromUserId?: string;
 }
 
-export interface Message extends Envelope {
-  /** Increases within a session. Gaps are normal. */
-  readonly sequenceId: number;
+export interface GroupMessage extends Envelope {
   /** In a group with history, the message's place in the hub's log. The messages of one transaction share it. */
   readonly revision?: number;
-  /** In a group with history that this client has joined, the `rewind` that brings the messages of later revisions. */
+  /**
+   * In a group with history that this client has joined, the `rewind` that brings the messages of later revisions, and the
+   * `before` of a REST listing of earlier ones.
+   */
   readonly position?: string;
   /** Set if the message is a part of a stream, or its end. */
   readonly stream?: StreamPosition;
+}
+
+export interface Message extends GroupMessage {
+  /** Increases within a session. Gaps are normal. */
+  readonly sequenceId: number;
   /** An opaque text that stands for this message and all before it. See the option `watermark`. */
   readonly watermark: string;
   /**
@@ -69,6 +72,8 @@ export interface Entry {
   /** True while a transaction that will acknowledge this message is open. */
   isInTransaction?: boolean;
   state?: unknown;
+  /** Called when the message leaves the window. */
+  onPassed?(): void;
   /** Resolves when all earlier messages are processed. */
   turn?: Deferred<void>;
 }
@@ -87,8 +92,12 @@ export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;
   readonly #entries = new WeakMap<Message, Entry>();
-  /** The messages that the application has not taken yet, including those of lost sessions. */
-  readonly #unread = new Queue<Message>();
+  /** The messages that no reader has taken yet, including those of lost sessions. */
+  readonly #unread: Message[] = [];
+  /** For each running iteration, the messages that another has taken first. */
+  readonly #readers = new Set<Feed<Message>>();
+  /** Wakes the readers. */
+  #change: Deferred<void> | undefined;
   /** The current session's messages from the oldest unprocessed one on. */
   #window: Entry[] = [];
   #connectionId = "";
@@ -99,7 +108,6 @@ export class Inbox {
   /** The number of unprocessed messages that have left the window. */
   #orphans = 0;
   #allowsUnread = false;
-  #hasReader = false;
   /** True if the next read must report that messages are gone. */
   #hasDropped = false;
   #hasWarned = false;
@@ -121,14 +129,15 @@ export class Inbox {
     return this.#ids.received;
   }
 
-  /** Continues a stored session, after the later of the store's and the application's watermark. */
-  restore(connectionId: string, stored: Stored, watermark: string | null | undefined): void {
+  /** Continues a stored session, after the later of the store's and the application's watermark. Returns true if that is the latter. */
+  restore(connectionId: string, stored: Stored, watermark: string | null | undefined): boolean {
     const prefix = `${connectionId}:`;
     const sequenceIdOf = (text?: string | null) => (text?.startsWith(prefix) && Number(text.slice(prefix.length))) || 0;
     const id = Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)), sequenceIdOf(watermark));
     this.#connectionId = connectionId;
     this.#ids = { received: id, processed: id, stored: id };
     this.#hasDropped = stored.get(PASSED_KEY) === true;
+    return id > sequenceIdOf(stored.get(WATERMARK_KEY));
   }
 
   /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
@@ -157,9 +166,9 @@ export class Inbox {
     this.#allowsUnread = true;
   }
 
-  /** Acknowledges the messages of an application that has never read one, before they fill the outbox. They stay in memory. */
+  /** Acknowledges the messages of an application that is not reading, before they fill the outbox. They stay in memory. */
   passUnread(): void {
-    if (!this.#allowsUnread || this.#hasReader || this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
+    if (!this.#allowsUnread || this.#readers.size > 0 || this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
     this.#orphanWindow();
     if (this.#dropIfFull() > 0) this.#hasDropped = true;
     this.#journal.set(PASSED_KEY, true);
@@ -171,8 +180,8 @@ export class Inbox {
   }
 
   /** Queues a message for the application. */
-  push(frame: MessageFrame, bytes: number, fields: Omit<Message, "sequenceId" | "watermark" | "processed">): void {
-    const entry = this.#track(frame, bytes);
+  push(frame: MessageFrame, bytes: number, fields: GroupMessage, onPassed?: () => void): void {
+    const entry = this.#track(frame, bytes, onPassed);
     const processed = ({ state }: { state?: unknown } = {}) => {
       if (entry.isInTransaction) throw new TypeError("a transaction is acknowledging this message");
       return this.#markProcessed(entry, copyJson(state));
@@ -180,27 +189,34 @@ export class Inbox {
     const message = { ...fields, sequenceId: entry.sequenceId, watermark: `${entry.connectionId}:${entry.sequenceId}`, processed };
     this.#entries.set(message, entry);
     this.#unread.push(message);
+    this.#wake();
   }
 
   /** Accounts for a message that the client has handled itself. */
-  skip(frame: MessageFrame, bytes: number): void {
-    void this.#markProcessed(this.#track(frame, bytes), undefined);
+  skip(frame: MessageFrame, bytes: number, onPassed?: () => void): void {
+    void this.#markProcessed(this.#track(frame, bytes, onPassed), undefined);
   }
 
-  /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. Throws once if messages were dropped. */
-  async take(signal: AbortSignal): Promise<Message | undefined> {
-    this.#hasReader = true;
+  /** Gives out the messages until the client stops or `signal` is aborted. Each of several readers gets all of them. */
+  async *read(signal: AbortSignal): AsyncGenerator<Message, void> {
     if (this.#hasDropped) {
       this.#hasDropped = false;
       this.#journal.set(PASSED_KEY, undefined);
       throw new MessagesDroppedError();
     }
-    for (;;) {
-      const message = await this.#unread.take(signal);
-      if (message) await this.#hold;
-      if (!message || this.#isClosed) return undefined;
-      if (signal.aborted) return void this.#unread.putBack(message);
-      if (!this.#entries.get(message)?.isProcessed) return message;
+    const feed = new Feed<Message>();
+    this.#readers.add(feed);
+    signal.addEventListener("abort", () => this.#wake());
+    try {
+      for (;;) {
+        await this.#hold;
+        if (this.#isClosed || signal.aborted) return;
+        if (!feed.isIdle) yield (await feed.take())!;
+        else if (this.#unread.length === 0) await (this.#change ??= deferred()).promise;
+        else if (this.#shareNext()) yield (await feed.take())!;
+      }
+    } finally {
+      this.#readers.delete(feed);
     }
   }
 
@@ -240,13 +256,27 @@ export class Inbox {
     this.#isClosed = true;
     clearTimeout(this.#ackTimer);
     for (const entry of this.#window) entry.turn?.resolve();
-    this.#unread.clear();
-    this.#unread.end();
+    this.#unread.length = 0;
+    this.#wake();
+  }
+
+  /** Moves the oldest unread message to all readers. Returns false if a transaction has acknowledged it meanwhile. */
+  #shareNext(): boolean {
+    const message = this.#unread.shift()!;
+    const { isProcessed, bytes } = this.#entries.get(message)!;
+    if (!isProcessed) for (const feed of this.#readers) feed.push(message, bytes);
+    return !isProcessed;
+  }
+
+  #wake(): void {
+    this.#change?.resolve();
+    this.#change = undefined;
   }
 
   #orphanWindow(): void {
     for (const entry of this.#window.splice(0)) {
       entry.turn?.resolve();
+      entry.onPassed?.();
       entry.isOrphan = true;
       if (entry.isProcessed) this.#count(entry, -1);
       else this.#orphans++;
@@ -256,13 +286,13 @@ export class Inbox {
 
   #dropIfFull(): number {
     if (!this.#isAbove(1)) return 0;
-    const dropped = this.#unread.clear();
+    const dropped = this.#unread.splice(0);
     for (const message of dropped) void this.#markProcessed(this.#entries.get(message)!, undefined);
     return dropped.length;
   }
 
-  #track({ sequenceId }: MessageFrame, bytes: number): Entry {
-    const entry = { connectionId: this.#connectionId, sequenceId, bytes, isProcessed: false };
+  #track({ sequenceId }: MessageFrame, bytes: number, onPassed: Entry["onPassed"]): Entry {
+    const entry = { connectionId: this.#connectionId, sequenceId, bytes, isProcessed: false, onPassed };
     this.#ids.received = sequenceId;
     this.#window.push(entry);
     this.#count(entry, 1);
@@ -292,6 +322,7 @@ export class Inbox {
     while (this.#window[0]?.isProcessed) {
       const entry = this.#window.shift()!;
       sequenceId = Math.max(sequenceId, entry.sequenceId);
+      entry.onPassed?.();
       this.#release(entry);
     }
     this.#window[0]?.turn?.resolve();

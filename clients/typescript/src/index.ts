@@ -2,12 +2,14 @@
 export { OncewireClient } from "./client.js";
 export * from "./errors.js";
 export type { Metadata, StreamPosition } from "./frames.js";
-export type { Rejoined } from "./groups.js";
-export type { Backlog, Envelope, Message } from "./inbox.js";
+export type { Group } from "./group.js";
+export type { JoinOptions, Rejoined } from "./groups.js";
+export type { Backlog, Envelope, GroupMessage, Message } from "./inbox.js";
 export type * from "./options.js";
 export type { Payload } from "./payload.js";
 export type { Member, Presence } from "./presence.js";
 export { sessionStore } from "./session_store.js";
 export { type Changes, memoryStore, type Store } from "./store.js";
+export { StreamReader, type StreamText } from "./stream_reader.js";
 export type { StreamWriter } from "./streams.js";
 export type { AbandonOptions, DeadLetterOptions, Job, SubscribeOptions, Subscription } from "./subscriptions.js";

@@ -1,7 +1,10 @@
 /** Collects the client's changes, and writes them to the store in order. Changes that are made together are stored together. */
-import { backoff, optional, sleep } from "./async.js";
+import { backoff, ignore, optional, sleep } from "./async.js";
 import { StoreError } from "./errors.js";
 import type { Store } from "./store.js";
+
+/** For each store, when the clients that have been told to stop will have closed it. */
+const handovers = new WeakMap<Store, Promise<unknown>>();
 
 export class Journal {
   readonly #store: Store;
@@ -19,10 +22,11 @@ export class Journal {
     this.#onError = onError;
   }
 
-  /** Opens the store, and returns its decoded values. */
+  /** Opens the store, and returns its decoded values. It waits for a client of this store that is stopping. */
   async open(): Promise<Stored> {
+    await handovers.get(this.#store);
     try {
-      const entries = await this.#store.open();
+      const entries = await this.#store.open(this.#onError);
       this.#isOpen = true;
       globalThis.addEventListener?.("pagehide", this.#flushSoon);
       return new Stored(new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])));
@@ -51,7 +55,14 @@ export class Journal {
     return this.#tail;
   }
 
-  async close(): Promise<void> {
+  /** Closes the store once `ready` has resolved. A client that starts from now on waits for that. */
+  closeAfter(ready: Promise<unknown>): Promise<void> {
+    const closed = ready.then(() => this.#close());
+    handovers.set(this.#store, Promise.allSettled([handovers.get(this.#store), closed]).then(ignore));
+    return closed;
+  }
+
+  async #close(): Promise<void> {
     if (!this.#isOpen) return;
     this.#isOpen = false;
     globalThis.removeEventListener?.("pagehide", this.#flushSoon);
@@ -81,8 +92,12 @@ export class Journal {
 export class Stored {
   readonly #values: Map<string, unknown>;
 
-  constructor(values: Map<string, unknown>) {
+  constructor(values = new Map<string, unknown>()) {
     this.#values = values;
+  }
+
+  get keys(): string[] {
+    return [...this.#values.keys()];
   }
 
   get<T>(key: string): T | undefined {

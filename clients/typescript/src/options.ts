@@ -8,9 +8,9 @@ import type { StreamWriter } from "./streams.js";
 import type { AbandonOptions, DeadLetterOptions, Job } from "./subscriptions.js";
 
 export interface ClientOptions {
-  /** Returns a client URL with a valid access token. It is called for a new session, and when resuming keeps failing. */
+  /** Returns a client URL with a valid access token. It is called by `start`, for a new session, and when resuming keeps failing. */
   getUrl(): string | Promise<string>;
-  /** Where the session is kept. Default: `memoryStore()`. */
+  /** Where the session is kept. Its content is dropped if `getUrl` names another hub or user. Default: `memoryStore()`. */
   store?: Store;
   /**
    * When a message is acknowledged: when `messages()` gives it out (`received`, the default), or when the application calls
@@ -143,7 +143,7 @@ export interface SessionLost {
   reason: string;
   /** The requests that were sent and have no outcome, in order. They are not resent. Requests that were never sent are. */
   unknown: RequestInfo[];
-  /** The groups that the session had joined. Unless `start` found the session lost, the client joins them again. */
+  /** The groups that the session had joined, and those of its token. Unless `start` found the session lost, the client continues them. */
   groups: string[];
   /** The number of unread messages that were dropped, because there were as many as an outbox holds. */
   dropped: number;
@@ -152,14 +152,19 @@ export interface SessionLost {
 /** A frame on the wire, in the shape of the JSON subprotocol. `repeat` is true if it was sent or received before. */
 export type FrameEvent = { direction: "sent"; frame: Upstream; repeat: boolean } | { direction: "received"; frame: Downstream; repeat: boolean };
 
+/** `connecting` lasts until the first session has a socket. A client is `closed` after `close`, `suspend` or a failed `start`. */
+export type Status = "idle" | "connecting" | "connected" | "reconnecting" | "closed";
+
 export interface ClientEvents {
+  /** The client's `status` has changed. */
+  status: Status;
   /** The session has a socket. For a new one whose URL asked for a rewind, the properties of `JoinResult` are set. */
   connected: JoinResult & { connectionId: string; userId?: string; resumed: boolean };
   /** A socket, or an attempt to open one, has ended. The client dials again. Without a listener, the first failure of `start` goes to the console. */
   disconnected: { code: number; reason: string };
   /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */
   sessionLost: SessionLost;
-  /** The new session has joined one of the lost session's groups. After a restart, it is repeated if messages of that session were unprocessed. */
+  /** The new session continues one of the lost session's groups. After a restart, it is repeated if messages of that session were unprocessed. */
   rejoined: Rejoined;
   /** The unprocessed messages have reached half of the gateway's default limit: 15,000 messages or 16 MiB. */
   backlog: Backlog;

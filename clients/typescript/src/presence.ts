@@ -1,9 +1,8 @@
 /** The member lists of watched groups, built from the messages of their companion groups. */
-import type { MessageFrame, Metadata } from "./frames.js";
-import type { Journal, Stored } from "./journal.js";
-import type { Requests } from "./requests.js";
-
-const KEY_PREFIX = "watch/";
+import { deferred } from "./async.js";
+import { ClosedError } from "./errors.js";
+import type { Metadata } from "./frames.js";
+import type { Groups, Hold } from "./groups.js";
 
 /** A session in a group. A user with two tabs is two members. */
 export interface Member {
@@ -16,7 +15,7 @@ export interface Member {
 }
 
 export interface Presence {
-  /** Empty until the first list has arrived, and while presence is suspended. */
+  /** Empty until the first list has arrived, and while presence is suspended. Each change makes a new array. */
   readonly members: Member[];
   /** True while the group is too large for presence. */
   readonly suspended: boolean;
@@ -86,80 +85,78 @@ export class MemberList {
   }
 }
 
-interface Watcher {
+/** A watched group. Its watchers share one membership in the companion group, and one list. */
+interface Room {
   list: MemberList;
-  notify(): void;
+  members: Member[];
+  hasList: boolean;
+  readonly listeners: Set<() => void>;
+  readonly joined: Promise<void>;
+  readonly hold: Hold;
 }
 
 export class Watchers {
-  readonly #journal: Journal;
-  readonly #requests: Requests;
-  /** By companion group. After a restart, a group has no watcher until the application asks again. */
-  readonly #watchers = new Map<string, Watcher | undefined>();
+  readonly #groups: Groups;
+  /** By companion group. */
+  readonly #rooms = new Map<string, Room>();
 
-  constructor(journal: Journal, requests: Requests) {
-    this.#journal = journal;
-    this.#requests = requests;
-  }
-
-  restore(stored: Stored): void {
-    for (const [group] of stored.list(KEY_PREFIX)) this.#watchers.set(group, undefined);
-  }
-
-  has(group: string): boolean {
-    return this.#watchers.has(group);
+  constructor(groups: Groups) {
+    this.#groups = groups;
   }
 
   async watch(group: string, onChange: (presence: Presence) => void): Promise<Presence> {
-    if (this.#watchers.get(group)) throw new TypeError(`${group} is already being watched`);
-    const request = (type: "joinGroup" | "leaveGroup") => this.#requests.submit({ type, group }).result.promise;
-    const watcher: Watcher = { list: new MemberList(), notify: () => onChange(presence) };
-    const forget = () => {
-      if (this.#watchers.get(group)) return;
-      this.#watchers.delete(group);
-      this.#journal.set(KEY_PREFIX + group, undefined);
-    };
+    const room = this.#rooms.get(group) ?? this.#open(group);
+    const listener = () => onChange(presence);
     const presence: Presence = {
       get members() {
-        return watcher.list.members;
+        return room.members;
       },
       get suspended() {
-        return watcher.list.suspended;
+        return room.list.suspended;
       },
       close: async () => {
-        if (this.#watchers.get(group) !== watcher) return;
-        this.#watchers.set(group, undefined);
-        await request("leaveGroup");
-        forget();
+        if (!room.listeners.delete(listener) || room.listeners.size > 0) return;
+        room.hold.release();
+        if (this.#rooms.get(group) === room) this.#rooms.delete(group);
       },
     };
-    this.#watchers.set(group, watcher);
-    this.#journal.set(KEY_PREFIX + group, true);
-    try {
-      // Only a new watcher gets the list, and the session may be one from before a restart or through its token.
-      await Promise.all([request("leaveGroup"), request("joinGroup")]);
-    } catch (error) {
-      this.#watchers.set(group, undefined);
-      forget();
-      throw error;
-    }
+    const isLate = room.hasList;
+    room.listeners.add(listener);
+    await room.joined;
+    if (isLate) listener();
     return presence;
-  }
-
-  /** Returns false if the message is not from the companion group of a watched group. */
-  onMessage({ group, data, dataType }: MessageFrame): boolean {
-    if (group === undefined || !this.has(group)) return false;
-    const watcher = this.#watchers.get(group);
-    if (dataType === "json" && watcher?.list.apply(data as PresenceMessage)) watcher.notify();
-    return true;
   }
 
   /** The next session gets new lists, whose offsets may be those of another log. */
   onSessionLost(): void {
-    for (const watcher of this.#watchers.values()) {
-      if (!watcher) continue;
-      watcher.list = new MemberList();
-      watcher.notify();
+    for (const room of this.#rooms.values()) {
+      room.list = new MemberList();
+      notify(room);
     }
   }
+
+  #open(group: string): Room {
+    const joined = deferred();
+    const hold = this.#groups.hold(group, {}, {
+      isInternal: true,
+      onJoined: () => joined.resolve(),
+      onMessage({ dataType, data }) {
+        if (dataType === "json" && room.list.apply(data as PresenceMessage)) notify(room);
+      },
+      onGap() {},
+      onEnd: (error) => {
+        this.#rooms.delete(group);
+        joined.reject(error ?? new ClosedError("the client has stopped"));
+      },
+    });
+    const room: Room = { list: new MemberList(), members: [], hasList: false, listeners: new Set(), joined: joined.promise, hold };
+    this.#rooms.set(group, room);
+    return room;
+  }
+}
+
+function notify(room: Room): void {
+  room.members = room.list.members;
+  room.hasList = true;
+  for (const listener of [...room.listeners]) listener();
 }

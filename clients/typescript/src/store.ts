@@ -9,8 +9,13 @@ export type Changes = ReadonlyMap<string, string | undefined>;
  * token, which is a secret. The client waits for each call before it makes the next.
  */
 export interface Store {
-  /** Takes exclusive ownership and returns all entries. Rejects with a `StoreLockedError` if there is another owner. */
-  open(): Promise<ReadonlyMap<string, string>>;
+  /** True if the entries end with the page. The client then ends its session when the page is left. */
+  readonly isVolatile?: boolean;
+  /**
+   * Takes exclusive ownership and returns all entries. Rejects with a `StoreLockedError` if there is another owner. `warn` makes
+   * the client emit an `error`, and carry on.
+   */
+  open(warn?: (error: Error) => void): Promise<ReadonlyMap<string, string>>;
   /**
    * Makes all of the changes or none, and resolves when they are durable. After a failure the client calls it again, with
    * changes to at least the same keys.
@@ -32,6 +37,7 @@ export function memoryStore(): Store {
   const entries = new Map<string, string>();
   let isOpen = false;
   return {
+    isVolatile: true,
     async open() {
       if (isOpen) throw new StoreLockedError("another client is using this store");
       isOpen = true;

@@ -131,12 +131,25 @@ export class Lease {
     }
   }
 
+  /** Tells the application to stop working on the job. */
+  cancel(reason: unknown): void {
+    this.#abort.abort(reason);
+  }
+
+  /** Stops renewing. The lease is remembered while it may last, so that the client can abandon it when it closes. */
+  letRunOut(): void {
+    if (this.#hasEnded) return;
+    this.#hasEnded = true;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.end(), Math.min(this.#delivery.waitSeconds * 1_000, 2 ** 31 - 1));
+  }
+
   /** Stops renewing. With a reason, it also cancels the job. */
   end(reason?: unknown): void {
     this.#hasEnded = true;
     clearTimeout(this.#timer);
     this.#onEnd();
-    if (reason) this.#abort.abort(reason);
+    if (reason) this.cancel(reason);
   }
 
   #schedule(): void {
@@ -182,6 +195,7 @@ interface Worker {
   /** True once this socket's `subscribe` is acknowledged. Deliveries before that are from an earlier socket. */
   isSubscribed: boolean;
   subscribe(): void;
+  unsubscribe(): Promise<void>;
   end(error?: unknown): void;
   /** Ends the worker, and makes its iteration throw. */
   fail(error: RefusedError): void;
@@ -197,6 +211,7 @@ export class Subscriptions {
   /** The deliveries that a resumed session brought before the application subscribed again. */
   #unclaimed: Lease[] = [];
   #isAttached = false;
+  #closingBy: Error | undefined;
   #isClosed = false;
 
   constructor(journal: Journal, requests: Requests) {
@@ -244,6 +259,7 @@ export class Subscriptions {
           worker.fail(error);
         });
       },
+      unsubscribe: () => close(),
       fail(error) {
         failure = error;
         worker.end(error);
@@ -270,7 +286,7 @@ export class Subscriptions {
         }
         if (failure) throw failure;
       } finally {
-        lease?.end();
+        lease?.letRunOut();
         await close();
         await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
       }
@@ -293,7 +309,8 @@ export class Subscriptions {
     });
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job, lease);
-    this.#route(lease);
+    if (this.#closingBy) lease.cancel(this.#closingBy);
+    else this.#route(lease);
   }
 
   /** Takes the gateway's notice that the session is no longer a worker of the subscription. */
@@ -320,6 +337,19 @@ export class Subscriptions {
   detach(): void {
     this.#isAttached = false;
     for (const worker of this.#workers.values()) worker.isSubscribed = false;
+  }
+
+  get isWorking(): boolean {
+    return this.#workers.size + this.#leases.size > 0;
+  }
+
+  /** Cancels all jobs, and gives them back. The workers go first, or the gateway would lease the jobs to them again. */
+  async abandonAll(error: Error): Promise<void> {
+    this.#closingBy = error;
+    const unsubscribed = [...this.#workers.values()].map((worker) => worker.unsubscribe());
+    for (const lease of this.#leases) lease.cancel(error);
+    await Promise.all(unsubscribed);
+    while (this.#leases.size > 0 && !this.#isClosed) await Promise.allSettled([...this.#leases].map(({ job }) => job.abandon({ delaySeconds: 0 })));
   }
 
   close(error: Error): void {

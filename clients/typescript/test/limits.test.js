@@ -31,7 +31,7 @@ async function setUp(t, options) {
   t.after(() => server.close());
   await client.start();
   const publish = (text = "") => client.publish("g", { text }).catch(() => {});
-  return { client, peer, publish };
+  return { client, peer, publish, getUrl };
 }
 
 /** A store whose writes fail while `isFull` is set. */
@@ -189,22 +189,6 @@ test("an iteration that is ended while it waits takes no message and no job", as
   assert.deepEqual(await Promise.all([...waiting, ...ended]), Array(4).fill({ value: undefined, done: true }));
 });
 
-test("a rejoin is not complete if a live message comes before its ack", async (t) => {
-  const { client, peer } = await setUp(t);
-  const deliver = (revision) => peer.say({ type: "message", sequenceId: 1, group: "g", dataType: "text", data: "", revision });
-  const acceptJoin = async (count, revision, before) => {
-    await until("the join", () => peer.ackIds().length === count);
-    before?.();
-    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, position: `e.${revision}`, rewound: 0, rewoundAfter: 1, complete: true });
-  };
-  await Promise.all([client.join("g"), acceptJoin(1, 1)]);
-  deliver(2);
-  peer.socket.close(1008);
-  await acceptJoin(2, 9, () => deliver(8));
-  await until("the event", () => client.events.rejoined.length === 1);
-  assert.deepEqual(client.events.rejoined, [{ group: "g", complete: false }]);
-});
-
 /** Acknowledges the next join, and returns it. */
 async function acceptJoin(peer, fields) {
   const unanswered = () => peer.frames.find(({ type, isAnswered }) => type === "joinGroup" && !isAnswered);
@@ -224,8 +208,8 @@ test("a rejoin keeps the metadata, and a joined message loses the parts that hav
   deliver(2, 7, 2, "é");
   for (const [revision, text] of [[9, "écd"], [9, "écd"], [10, "écde"]]) {
     peer.socket.close(1008);
-    const { rewind, metadata } = await acceptJoin(peer, { rewound: 1 });
-    assert.deepEqual([rewind, metadata], ["e.6", { name: "Ann" }]);
+    const { rewind, metadata } = await acceptJoin(peer, { position: "e.11", rewound: 2 });
+    assert.deepEqual([rewind, metadata], ["e.6.4294967295", { name: "Ann" }]);
     deliver(1, revision, 2, text);
   }
   // Another attempt under the same id.
@@ -249,8 +233,8 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
       peer.say({ type: "message", sequenceId: index + 1, group: "g", dataType: "text", data: "", revision });
     }
     await until("the last message", () => messages.at(-1)?.revision === 10);
-    assert.deepEqual(messages.map(({ revision }) => revision), ackIndex === 0 ? [7, 8, 9, 10] : [8, 9, 10]);
-    assert.deepEqual(client.events.rejoined, [{ group: "g", complete: ackIndex === 0 }]);
+    assert.deepEqual(messages.map(({ revision }) => revision), [7, 8, 9, 10]);
+    assert.deepEqual(client.events.rejoined, [{ group: "g", complete: true }]);
     await client.close();
   }
 });
@@ -276,7 +260,7 @@ test("presence follows a member's metadata, and whether it is away", async (t) =
 
 test("a restart between a rejoin and its rewind drops exactly the repeats", async (t) => {
   const store = memoryStore();
-  const { client, peer } = await setUp(t, { store });
+  const { client, peer, getUrl } = await setUp(t, { store });
   const deliver = (to, sequenceId, data) => to.say({ type: "message", sequenceId, group: "g", dataType: "text", data, revision: 2 });
   const acceptJoin = async (count, fields) => {
     await until("the join", () => peer.ackIds().length === count);
@@ -288,14 +272,29 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   deliver(peer, 2, "a");
   await until("the messages", () => before.length === 2);
   peer.socket.close(1008);
-  await acceptJoin(2, { position: "e.9", rewound: 3 });
+  await acceptJoin(2, { position: "e.9", rewound: 3, rewoundAfter: 0 });
   await until("the event", () => client.events.rejoined.length === 1);
   await client.suspend();
 
-  const restarted = clientOf(t, undefined, { store, getUrl: () => assert.fail("the session is resumed") });
+  const restarted = clientOf(t, undefined, { store, getUrl });
   await restarted.start();
   const messages = collect(restarted);
   ["a", "a", "b"].forEach((text, index) => deliver(peer, index + 1, text));
   await until("the last message", () => messages.at(-1)?.data.text === "b");
   assert.deepEqual(messages.map(({ sequenceId }) => sequenceId), [2, 3]);
+});
+
+test("an unread handle holds 30,000 messages, and never holds up the session", async (t) => {
+  const { client, peer } = await setUp(t);
+  const handle = client.group("g");
+  await acceptJoin(peer);
+  const deliver = async (ids) => {
+    for (const id of ids) peer.deliver(id);
+    await until("the sequence ack", () => peer.frames.at(-1).sequenceId === ids.at(-1));
+  };
+  await deliver(numbers(30_000));
+  assert.ok(handle.complete);
+  await deliver([30_001]);
+  assert.ok(!handle.complete);
+  await assert.rejects(next(handle[Symbol.asyncIterator]()), { name: "MessagesDroppedError" });
 });

@@ -168,9 +168,9 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     assert.deepEqual(messages.map(({ data }) => data.json), [2, 1, 3]);
   });
 
-  for (const complete of [false, true]) {
-    await t.test(`after a restart within a transaction, a rejoin repeats nothing, and complete is ${complete}`, async (t) => {
-      const [route, group, options] = [await deployment.route(), `kept.restart-${complete}`, { store: memoryStore(), acknowledge: "processed" }];
+  for (const hasLater of [false, true]) {
+    await t.test(`after a restart within a transaction, a rejoin repeats nothing, ${hasLater ? "with" : "without"} a later message`, async (t) => {
+      const [route, group, options] = [await deployment.route(), `kept.restart-${hasLater}`, { store: memoryStore(), acknowledge: "processed" }];
       const [first, producer] = [await connect(t, route, options), await connect(t, deployment.gateways[0])];
       await first.join(group);
       const before = collect(first);
@@ -180,12 +180,11 @@ onEachDeployment("lost sessions", async (t, deployment) => {
       await first.suspend();
       const client = await connect(t, route, options);
       const messages = collect(client);
-      // Only a later revision proves that the client has all of the transaction.
-      if (complete) await publishAll(producer, group, [4]);
-      await until("the rest", () => messages.length === (complete ? 3 : 2));
-      await endSession(route, client, () => publishAll(producer, group, complete ? [5] : [4, 5]));
+      if (hasLater) await publishAll(producer, group, [4]);
+      await until("the rest", () => messages.length === (hasLater ? 3 : 2));
+      await endSession(route, client, () => publishAll(producer, group, hasLater ? [5] : [4, 5]));
       await until("the last message", () => messages.at(-1).data.json === 5);
-      assert.deepEqual([messages.map(({ data }) => data.json), client.events.rejoined], [[2, 3, 4, 5], [{ group, complete }]]);
+      assert.deepEqual([messages.map(({ data }) => data.json), client.events.rejoined], [[2, 3, 4, 5], [{ group, complete: true }]]);
     });
   }
 

@@ -103,7 +103,7 @@ test("a publish waits while the storage is full", async (t) => {
   assert.deepEqual(outcome, ["StoreError", false, false]);
 });
 
-test("a store has one owner, and without Web Locks no session is resumed", async (t) => {
+test("a store has one owner, and without Web Locks a session that may be in use is not resumed", async (t) => {
   const { page } = await scene(t);
   const outcome = await page.evaluate(async () => {
     const first = await openClient("tester");

@@ -1,0 +1,86 @@
+/** A handle for a group, as the application sees it. */
+import { cancellable, deferred } from "./async.js";
+import { ClosedError } from "./errors.js";
+import { Feed } from "./feed.js";
+import type { MessageFrame, Metadata } from "./frames.js";
+import type { Groups, JoinOptions } from "./groups.js";
+import type { GroupMessage } from "./inbox.js";
+import type { JoinResult } from "./options.js";
+import { StreamReader, type StreamText } from "./stream_reader.js";
+
+/**
+ * The messages of a group, each once and in order: those of the handle's own rewind, and then the live ones, also across lost
+ * sessions. A handle has one iteration, and leaving it closes the handle.
+ *
+ * The iteration ends when the handle or the client is closed. It throws a `RefusedError` if the gateway refuses the join, at first
+ * or in a new session, and a `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread.
+ */
+export interface Group extends AsyncIterable<GroupMessage> {
+  readonly name: string;
+  /** Resolves when the gateway has accepted the join. Waiting is optional. Rejects with a `RefusedError` or a `ClosedError`. */
+  readonly ready: Promise<Omit<JoinResult, "rewoundAfter">>;
+  /** Becomes false if history can't supply all of the rewind, or of the gap after a lost session. */
+  readonly complete: boolean;
+  /** Iterates like the handle, but gives a stream's text so far for each of its parts and its end. Other messages are skipped. */
+  streams(): AsyncGenerator<StreamText, void>;
+  /** Replaces the member's state, which all handles of the group share. */
+  setMetadata(metadata: Metadata): Promise<void>;
+  /** Ends the iteration. The last handle to close leaves the group, unless `join` or the token has put the session into it. */
+  close(): void;
+}
+
+export function openGroup(groups: Groups, name: string, options: JoinOptions, toMessage: (frame: MessageFrame) => GroupMessage): Group {
+  const ready = deferred<JoinResult>();
+  const feed = new Feed<GroupMessage>();
+  let isComplete = true;
+  let isIterated = false;
+  const end = (error?: Error) => {
+    ready.reject(error ?? new ClosedError("the handle is closed"));
+    feed.end(error);
+  };
+  const hold = groups.hold(name, options, {
+    onJoined({ position, rewound, complete }) {
+      isComplete &&= complete !== false;
+      ready.resolve({ position, rewound, complete });
+    },
+    onMessage(frame, bytes) {
+      if (!feed.push(toMessage(frame), bytes)) isComplete = false;
+    },
+    onGap: () => void (isComplete = false),
+    onEnd: end,
+  });
+  const close = () => {
+    hold.release();
+    end();
+  };
+
+  function iterate<T>(convert: (message: GroupMessage) => T | undefined): AsyncGenerator<T, void> {
+    if (isIterated) throw new TypeError("a handle has one iteration; call group() again for another");
+    isIterated = true;
+    return cancellable(async function* () {
+      try {
+        for (let message; (message = await feed.take()); ) {
+          const item = convert(message);
+          if (item) yield item;
+        }
+      } finally {
+        close();
+      }
+    }, close);
+  }
+
+  return {
+    name,
+    ready: ready.promise,
+    get complete() {
+      return isComplete;
+    },
+    [Symbol.asyncIterator]: () => iterate((message) => message),
+    streams() {
+      const reader = new StreamReader();
+      return iterate((message) => reader.read(message));
+    },
+    setMetadata: hold.setMetadata,
+    close,
+  };
+}
