@@ -1,0 +1,21 @@
+/** The application's server has refused a question or a Stop. */
+export class ChatRequestError extends Error {
+  override readonly name = "ChatRequestError";
+
+  constructor(readonly status: number) {
+    super(`the chat's server answered with the status ${status}`);
+  }
+}
+
+/** An attempt to answer has failed. The job may be tried again, and `resumeStream()` then replaces the half answer. */
+export class AnswerError extends Error {
+  override readonly name = "AnswerError";
+
+  constructor(
+    /** The name of the stream's error, such as `Stale`, `UserError` or `IdleTimeout`. */
+    readonly code: string,
+    message = "the answer was interrupted",
+  ) {
+    super(`${code}: ${message}`);
+  }
+}

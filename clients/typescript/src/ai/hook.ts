@@ -1,0 +1,112 @@
+/** `useChat` runs this user's requests. The messages come from the group, so that all pages agree and text can be replaced. */
+import { useChat, type UseChatHelpers } from "@ai-sdk/react";
+import { type ChatInit, type ChatTransport, generateId } from "ai";
+import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
+
+import { type MessagesOptions, type MessagesResult, useMessages } from "../react/hooks.js";
+import { useConnection, useLatest } from "../react/provider.js";
+import { DEFAULT_REWIND } from "../react/timeline.js";
+import { type RequestOptions, Room } from "./room.js";
+import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./turns.js";
+
+const NO_TURNS: Turn[] = [];
+
+export interface ChatOptions extends RequestOptions, MessagesOptions, Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
+  /** The name of the chat's group, which needs history. */
+  id: string;
+}
+
+/** `status` is that of this user's last question. `regenerate` asks that question again, unless it is given a `messageId`. */
+export interface ChatResult
+  extends Pick<UseChatHelpers<ChatMessage>, "id" | "status" | "error" | "clearError" | "sendMessage" | "regenerate">,
+    Omit<MessagesResult, "messages" | "error"> {
+  /** Everybody's questions, each followed by its answer. An answer has no parts until its text begins. */
+  readonly messages: ChatMessage[];
+  /** Cancels this user's jobs, also while they wait for a worker. It never rejects: a failure sets `error`. */
+  stop(): Promise<void>;
+}
+
+/** `useChat` for a group. It resumes after a reload, and a worker's retry replaces the half answer. */
+export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onFinish, onError, ...request }: ChatOptions): ChatResult {
+  const { client, userId } = useConnection();
+  const { messages: _, error: groupError, ...group } = useMessages(id, { rewind, fetchHistory });
+  const options = useLatest({ ...request, userId, replacesAttempts: true });
+  const { room, transport, key } = useMemo(() => {
+    const room = new Room(client, id, rewind, () => options.current);
+    // Another id makes `useChat` start empty, which another user needs too.
+    return { room, transport: transportOf(room), key: `${id} ${client ? generateId() : ""}` };
+  }, [client, id, rewind, options]);
+
+  const turns = useSyncExternalStore(room.subscribe, room.turns, () => NO_TURNS);
+  const previous = useRef<ChatMessage[]>([]);
+  const messages = useMemo(() => toMessages(turns, previous.current), [turns]);
+  useEffect(() => {
+    previous.current = messages;
+  }, [messages]);
+
+  const chat = useChat<ChatMessage>({
+    id: key,
+    transport,
+    onError,
+    onFinish(event) {
+      const turn = room.turn(event.message.id);
+      onFinish?.({ ...event, message: turn ? toAnswer(turn) : event.message, messages: toMessages(room.turns(), messages) });
+    },
+  });
+
+  // The question may be from before a reload or from another tab, or a new attempt may have followed a failed one.
+  const last = room.own(userId).at(-1);
+  const awaited = last && isAwaited(last) ? last.answerId : undefined;
+  const isIdle = chat.status === "ready" || chat.status === "error";
+  const needsResume = awaited !== undefined && isIdle && !room.failure();
+  const { resumeStream } = chat;
+  useEffect(() => {
+    if (needsResume) void resumeStream();
+  }, [needsResume, awaited, resumeStream]);
+  useEffect(() => {
+    if (!group.isLoading) room.enforceStops();
+  }, [room, group.isLoading]);
+
+  const [stopFailure, setStopFailure] = useState<{ room: Room; error: Error }>();
+  const latest = useLatest(chat);
+  const actions = useMemo((): Pick<ChatResult, "sendMessage" | "regenerate" | "clearError"> => {
+    const current = () => toMessages(room.turns(), previous.current);
+    return {
+      sendMessage(message, requestOptions) {
+        setStopFailure(undefined);
+        // A request carries the messages that `useChat` has.
+        latest.current.setMessages(current());
+        return latest.current.sendMessage(message, requestOptions);
+      },
+      regenerate({ messageId, ...requestOptions } = {}) {
+        const known = current();
+        const newest = latest.current.messages.at(-1);
+        const unsent = newest?.role === "user" && !known.some(({ id }) => id === newest.id) ? [newest] : [];
+        latest.current.setMessages([...known, ...unsent]);
+        return latest.current.regenerate({ ...requestOptions, messageId: messageId ?? unsent[0]?.id ?? room.own().at(-1)?.answerId });
+      },
+      clearError() {
+        setStopFailure(undefined);
+        latest.current.clearError();
+      },
+    };
+  }, [room, latest]);
+  const stop = useCallback(async () => {
+    setStopFailure(undefined);
+    await room.stop().catch((error) => setStopFailure({ room, error }));
+  }, [room]);
+
+  const error = chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
+  // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
+  const status = last && awaited ? (last.status === "waiting" ? "submitted" : "streaming") : chat.status;
+  return { ...group, ...actions, id, messages, status, error, stop };
+}
+
+function transportOf(room: Room): ChatTransport<ChatMessage> {
+  // `useChat` is also idle once the first of two overlapping responses has ended.
+  const wants = (turn: Turn) => isAwaited(turn) && !room.isFollowed(turn.answerId);
+  return {
+    sendMessages: ({ messages, abortSignal, headers, body }) => room.ask(messages, abortSignal, { headers, body }),
+    reconnectToStream: ({ abortSignal }: { chatId: string; abortSignal?: AbortSignal }) => room.resume(abortSignal, wants),
+  };
+}

@@ -1,0 +1,247 @@
+/** One chat: questions and Stops go to the application's server, and everything comes back through the chat's group. */
+import { type ChatRequestOptions, generateId, type UIMessage, type UIMessageChunk } from "ai";
+
+import { ClosedError, type OncewireClient } from "../index.js";
+import { type Entry, isFinal } from "../react/entries.js";
+import { Source } from "../react/timeline.js";
+import { abortError, Chunks } from "./chunks.js";
+import { ChatRequestError } from "./errors.js";
+import { type ChatMessage, type Question, toTurns, type Turn } from "./turns.js";
+
+/** The questions and the Stops of this page that a room remembers. It needs them only until the group has them. */
+const SENT_MAX = 100;
+
+export interface RequestOptions {
+  /** Gets `POST {chatId, answerId, message, messages}`, and at `/stop` below it `POST {chatId, answerId}`. Default: `/api/chat`. */
+  api?: string;
+  headers?: Record<string, string> | Headers;
+  /** More properties for the body of both requests. */
+  body?: object;
+  fetch?: typeof fetch;
+}
+
+export interface RoomOptions extends RequestOptions {
+  /** Only this user's questions are resumed and stopped, and those without a `userId`. Default: everybody's. */
+  userId?: string;
+  /** True if the caller shows the room's text instead of the chunks, so that these may go on with another attempt. */
+  replacesAttempts?: boolean;
+}
+
+export class Room {
+  readonly #client: OncewireClient | undefined;
+  readonly #id: string;
+  readonly #source: Source;
+  readonly #options: () => RoomOptions;
+  readonly #listeners = new Set<() => void>();
+  #asked: Question[] = [];
+  #stopped: string[] = [];
+  /** The answers that `#enforceStop` is watching. */
+  readonly #enforced = new Set<string>();
+  readonly #followed = new Set<string>();
+  #cache?: { entries: readonly Entry[]; turns: Turn[] };
+
+  constructor(client: OncewireClient | undefined, id: string, rewind: number, options: () => RoomOptions) {
+    if (rewind === 0) throw new TypeError("a chat needs a rewind, and a group with history");
+    this.#client = client;
+    this.#id = id;
+    this.#source = new Source(client, id, rewind);
+    this.#options = options;
+  }
+
+  readonly subscribe = (listener: () => void): (() => void) => {
+    const unsubscribe = this.#source.subscribe(listener);
+    this.#listeners.add(listener);
+    return () => {
+      this.#listeners.delete(listener);
+      unsubscribe();
+    };
+  };
+
+  /** The same array until something changes. */
+  readonly turns = (): Turn[] => {
+    const entries = this.#source.snapshot().messages;
+    if (this.#cache?.entries !== entries) {
+      const published = new Set(entries.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
+      this.#asked = this.#asked.filter(({ answerId }) => !published.has(answerId));
+      this.#cache = { entries, turns: toTurns(entries, this.#asked, this.#stopped) };
+    }
+    return this.#cache.turns;
+  };
+
+  /** Why the group gives no more messages. */
+  failure(): Error | undefined {
+    return this.#source.snapshot().failure;
+  }
+
+  turn(answerId: string): Turn | undefined {
+    return this.turns().find((turn) => turn.answerId === answerId);
+  }
+
+  /** The user's turns, oldest first. */
+  own(userId = this.#options().userId): Turn[] {
+    const isOwn = (question: Question) => !userId || !question.userId || question.userId === userId;
+    return this.turns().filter(({ question }) => question && isOwn(question));
+  }
+
+  /** True while a response of `ask` or `resume` is waiting for this answer. */
+  isFollowed(answerId: string): boolean {
+    return this.#followed.has(answerId);
+  }
+
+  /** `signal` ends only the reading: `useChat` also aborts it when its component unmounts. */
+  async ask(messages: UIMessage[], signal: AbortSignal | undefined, request: ChatRequestOptions): Promise<ReadableStream<UIMessageChunk>> {
+    if (!this.#client) throw new ClosedError("nobody is signed in");
+    const message = messages.at(-1) as ChatMessage | undefined;
+    if (message?.role !== "user") throw new TypeError("the last message must be a user's question");
+    const { userId } = this.#options();
+    // The prefix lets a server without a database check whose answer it is asked to write or to stop.
+    const answerId = userId ? `${userId}:${generateId()}` : generateId();
+    const question: Question = { type: "question", answerId, userId, message };
+    this.#asked = [...this.#asked, question].slice(-SENT_MAX);
+    this.#followed.add(answerId);
+    this.#changed();
+    const unsubscribe = this.subscribe(() => {});
+    try {
+      await this.#post("", { answerId, message, messages: messages.filter(({ parts }) => parts.length > 0) }, request);
+      return this.#follow(answerId, signal);
+    } catch (error) {
+      this.#asked = this.#asked.filter((one) => one !== question);
+      this.#followed.delete(answerId);
+      this.#changed();
+      throw error;
+    } finally {
+      unsubscribe();
+    }
+  }
+
+  /** Returns the whole answer to the user's last question, or `null` if there is none or `wants` declines it. */
+  async resume(signal: AbortSignal | undefined, wants: (turn: Turn) => boolean): Promise<ReadableStream<UIMessageChunk> | null> {
+    let unsubscribe = () => {};
+    try {
+      await new Promise<void>((resolve) => {
+        const check = () => this.#source.snapshot().isLoading || resolve();
+        unsubscribe = this.subscribe(check);
+        check();
+      });
+      this.#throwIfFailed();
+      this.enforceStops();
+      if (signal?.aborted) return null;
+      const turn = this.own().at(-1);
+      return turn && wants(turn) ? this.#follow(turn.answerId, signal) : null;
+    } finally {
+      unsubscribe();
+    }
+  }
+
+  /** Stops the user's answers that have not ended for good. If that fails, they go on. */
+  async stop(): Promise<void> {
+    const open = this.own().filter(({ status }) => status !== "complete" && status !== "stopped");
+    await Promise.all(open.map(({ answerId }) => this.#stop(answerId)));
+  }
+
+  /** Takes over the Stops of an earlier page. */
+  enforceStops(): void {
+    for (const { answerId, status } of this.own()) {
+      if (status === "stopped") this.#enforceStop(answerId);
+    }
+  }
+
+  async #stop(answerId: string): Promise<void> {
+    // Without a listener, the group would be left as soon as the answer counts as stopped.
+    const unsubscribe = this.subscribe(() => {});
+    this.#stopped = [...this.#stopped, answerId].slice(-SENT_MAX);
+    this.#changed();
+    try {
+      await this.#post("/stop", { answerId });
+      this.#enforceStop(answerId);
+    } catch (error) {
+      this.#stopped = this.#stopped.filter((id) => id !== answerId);
+      this.#changed();
+      throw error;
+    } finally {
+      unsubscribe();
+    }
+  }
+
+  /** The gateway can cancel only an open stream, not a job that waits. So the Stop is repeated for each attempt that opens. */
+  #enforceStop(answerId: string): void {
+    if (this.#enforced.has(answerId)) return;
+    this.#enforced.add(answerId);
+    let stoppedAttempt = 0;
+    const check = () => {
+      const turn = this.turn(answerId);
+      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) {
+        this.#enforced.delete(answerId);
+        return unsubscribe();
+      }
+      if (turn.stream?.status !== "open" || turn.stream.attempt === stoppedAttempt) return;
+      stoppedAttempt = turn.stream.attempt;
+      // After a failure, the next part causes another try.
+      this.#post("/stop", { answerId }).catch(() => (stoppedAttempt = 0));
+    };
+    const unsubscribe = this.subscribe(check);
+    check();
+  }
+
+  #follow(answerId: string, signal: AbortSignal | undefined): ReadableStream<UIMessageChunk> {
+    this.#followed.add(answerId);
+    let isReleased = false;
+    let wake = () => {};
+    const unsubscribe = this.subscribe(() => wake());
+    const release = () => {
+      if (isReleased) return;
+      isReleased = true;
+      this.#followed.delete(answerId);
+      signal?.removeEventListener("abort", release);
+      unsubscribe();
+      wake();
+    };
+    signal?.addEventListener("abort", release);
+    if (signal?.aborted) release();
+    const chunks = new Chunks(answerId, this.#options().replacesAttempts ?? false);
+    // Chunks are made on demand, so an error can't discard any that are unread.
+    const pull = async (controller: ReadableStreamDefaultController<UIMessageChunk>) => {
+      for (;;) {
+        if (isReleased) throw abortError();
+        this.#throwIfFailed();
+        const chunk = chunks.next(this.turn(answerId));
+        if (!chunk) {
+          await new Promise<void>((resolve) => (wake = resolve));
+          continue;
+        }
+        controller.enqueue(chunk);
+        if (chunk.type !== "finish") return;
+        release();
+        return controller.close();
+      }
+    };
+    const releaseAndThrow = (error: unknown) => {
+      release();
+      throw error;
+    };
+    return new ReadableStream({ pull: (controller) => pull(controller).catch(releaseAndThrow), cancel: release }, { highWaterMark: 0 });
+  }
+
+  #throwIfFailed(): void {
+    const failure = this.failure();
+    if (failure) throw failure instanceof ClosedError ? abortError() : failure;
+  }
+
+  async #post(path: string, properties: object, request: ChatRequestOptions = {}): Promise<void> {
+    const { api = "/api/chat", fetch: send = fetch, ...options } = this.#options();
+    const headers = new Headers(options.headers);
+    new Headers(request.headers).forEach((value, name) => headers.set(name, value));
+    headers.set("content-type", "application/json");
+    const body = JSON.stringify({ ...options.body, ...request.body, chatId: this.#id, ...properties });
+    // The path goes before a query.
+    const url = path ? api.replace(/\/?(?=\?|$)/, path) : api;
+    // A Stop must also arrive if the page is closed right after it.
+    const response = await send(url, { method: "POST", headers, body, keepalive: path !== "" });
+    if (!response.ok) throw new ChatRequestError(response.status);
+  }
+
+  #changed(): void {
+    this.#cache = undefined;
+    for (const listener of [...this.#listeners]) listener();
+  }
+}

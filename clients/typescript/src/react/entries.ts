@@ -1,0 +1,96 @@
+/** A group's messages as a list to render, in which a stream is one entry. It does no I/O. */
+import { type GroupMessage, type Payload, StreamReader, type StreamText } from "../index.js";
+
+/** Beyond this, each new entry pushes the oldest out, and scrolling back ends. */
+export const ENTRIES_MAX = 10_000;
+
+/** A message, which has `data`, or a whole stream. An entry that has not changed stays the same object. */
+export type Entry = Pick<GroupMessage, "metadata" | "fromUserId" | "revision" | "position"> & {
+  /** For React's `key`. It stays the same while a stream grows, and when another attempt replaces it. */
+  readonly key: number;
+} & ({ readonly data: Payload; readonly stream?: undefined } | { readonly data?: undefined; readonly stream: StreamText });
+
+let lastKey = 0;
+
+/** True if no other attempt can follow. */
+export function isFinal({ status, error }: StreamText): boolean {
+  return status === "complete" || error?.name === "Cancelled";
+}
+
+export class Entries {
+  readonly #reader = new StreamReader();
+  /** By key, oldest first. */
+  #entries = new Map<number, Entry>();
+  /** The keys of the streams that can still change, by id. */
+  readonly #unfinished = new Map<string, number>();
+
+  get size(): number {
+    return this.#entries.size;
+  }
+
+  list(): Entry[] {
+    return [...this.#entries.values()];
+  }
+
+  /** Returns true if the oldest entry had to go. */
+  add(message: GroupMessage): boolean {
+    const { data, metadata, fromUserId, revision, position } = message;
+    if (!message.stream) return this.#set({ key: ++lastKey, data, metadata, fromUserId, revision, position });
+    const stream = this.#reader.read(message);
+    if (!stream) return false;
+
+    const earlier = this.#entries.get(this.#unfinished.get(stream.id) ?? 0);
+    const { key, ...place } = earlier ?? { key: ++lastKey, revision, position };
+    if (isFinal(stream)) this.#unfinished.delete(stream.id);
+    else this.#unfinished.set(stream.id, key);
+    return this.#set({ key, stream, metadata: stream.metadata, fromUserId: stream.fromUserId, revision: place.revision, position: place.position });
+  }
+
+  /**
+   * The `before` of a listing that ends with the oldest entry's revision, if another revision follows it. The listing includes that
+   * revision because the list may begin inside a transaction.
+   */
+  before(): string | undefined {
+    const [oldest] = this.#entries.values();
+    for (const { revision, position } of this.#entries.values()) {
+      if (revision !== oldest?.revision) return position;
+    }
+    return undefined;
+  }
+
+  /** Puts the messages of a listing in front, except for those that the list has. Returns the number of new entries. */
+  prepend(messages: GroupMessage[]): number {
+    const page = new Entries();
+    for (const message of messages) page.add(message);
+    const known = this.list();
+    const edge = known[0]?.revision ?? Infinity;
+    const knownStreams = new Set(known.map(({ stream }) => stream?.id));
+    const isAtEdge = ({ revision, stream }: Entry) => revision === edge && !stream;
+    let missingAtEdge = page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
+
+    const older: Entry[] = [];
+    for (const entry of page.list()) {
+      const { revision = 0, stream } = entry;
+      if (!stream) {
+        if (revision < edge || (revision === edge && missingAtEdge-- > 0)) older.push(entry);
+        continue;
+      }
+      // Under a known id, only a stream that had ended earlier is neither the known one nor one of its failed attempts.
+      if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge)) continue;
+      if (!isFinal(stream)) this.#unfinished.set(stream.id, entry.key);
+      older.push(entry);
+    }
+    const all = [...older, ...known].slice(-ENTRIES_MAX);
+    this.#entries = new Map(all.map((entry) => [entry.key, entry]));
+    return all.length - known.length;
+  }
+
+  #set(entry: Entry): boolean {
+    this.#entries.set(entry.key, entry);
+    if (this.#entries.size <= ENTRIES_MAX) return false;
+    const { key, stream } = this.#entries.values().next().value!;
+    this.#entries.delete(key);
+    if (stream && this.#unfinished.get(stream.id) === key) this.#unfinished.delete(stream.id);
+    return true;
+  }
+}

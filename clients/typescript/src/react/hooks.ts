@@ -1,0 +1,151 @@
+/** The hooks for a group's messages, a stream and presence. */
+import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
+
+import type { Group, Member, Metadata, StreamText } from "../index.js";
+import type { Entry } from "./entries.js";
+import type { FetchHistory } from "./history.js";
+import { useConnection, useLatest } from "./provider.js";
+import { DEFAULT_REWIND, LOADING, type Snapshot, Source } from "./timeline.js";
+
+export interface MessagesOptions {
+  /** How many earlier messages come first, up to 1,000. A stream is one. Give 0 for a group without history. Default: 50. */
+  rewind?: number;
+  /** Enables `loadOlder`. If the rewind brings fewer messages than asked for, it is called at once. */
+  fetchHistory?: FetchHistory;
+}
+
+export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError"> {
+  /** A `RefusedError` if the gateway has refused the join, or why the last `loadOlder` has failed. */
+  readonly error?: Error;
+  /** Puts a page of older messages in front. It rejects only without `fetchHistory`; other failures set `error`. */
+  loadOlder(): Promise<void>;
+}
+
+/** Joins a group, and returns its last messages, up to 10,000, each once and in order. */
+export function useMessages(group: string, { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {}): MessagesResult {
+  const source = useSource(group, rewind);
+  const { failure, historyError, ...snapshot } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
+  const latest = useLatest(fetchHistory);
+  const loadOlder = useCallback(async () => {
+    if (!latest.current) throw new TypeError("loadOlder needs the option fetchHistory");
+    await source.loadOlder(latest.current);
+  }, [source, latest]);
+
+  const hasOlder = snapshot.hasOlder && fetchHistory !== undefined;
+  // After a short rewind, only the log can have more. Asking now spares the user a button that loads nothing.
+  const isShort = hasOlder && snapshot.messages.length < rewind;
+  useEffect(() => {
+    if (isShort) void loadOlder();
+  }, [isShort, loadOlder]);
+
+  return { ...snapshot, hasOlder, loadOlder, error: failure ?? historyError };
+}
+
+/**
+ * Joins a group, and returns the latest attempt of one of its streams. `stream` is absent until its first part arrives, or if it is
+ * older than the rewind. Other messages cause no render.
+ */
+export function useStream(
+  group: string,
+  streamId: string,
+  { rewind = DEFAULT_REWIND }: Pick<MessagesOptions, "rewind"> = {},
+): { stream?: StreamText; isLoading: boolean; error?: Error } {
+  const source = useSource(group, rewind);
+  const stream = useSelection(source, ({ messages }) => findStream(messages, streamId));
+  const isLoading = useSelection(source, ({ isLoading }) => isLoading);
+  const error = useSelection(source, ({ failure }) => failure);
+  return { stream, isLoading, error };
+}
+
+interface PresenceResult {
+  /** One for each session, so a user with two tabs is there twice. */
+  readonly members: readonly Member[];
+  /** True while the group is too large for presence. */
+  readonly suspended: boolean;
+  /** A `RefusedError` if the group has no presence rule, a right is missing, or the metadata is invalid. */
+  readonly error?: Error;
+}
+
+const NOBODY: PresenceResult = { members: [], suspended: false };
+
+/** Watches who is in a group. With `metadata`, it also joins the group with that state, and sends each change of it. */
+export function usePresence(group: string, { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {}): PresenceResult {
+  const { client } = useConnection();
+  // Results are tagged with this, so that those of an earlier client or group are never returned.
+  const room = useMemo(() => ({ client, group, suffix }), [client, group, suffix]);
+  const [list, setList] = useState<{ room: object; result: PresenceResult }>();
+  useEffect(() => {
+    if (!room.client) return;
+    let isCurrent = true;
+    const show = (result: PresenceResult) => isCurrent && setList({ room, result });
+    const watching = room.client.watch(room.group, ({ members, suspended }) => show({ members, suspended }), { suffix: room.suffix });
+    watching.catch((error) => show({ ...NOBODY, error }));
+    return () => {
+      isCurrent = false;
+      watching.then((presence) => presence.close()).catch(() => {});
+    };
+  }, [room]);
+
+  const error = useMembership(group, metadata);
+  const result = list?.room === room ? list.result : NOBODY;
+  return { ...result, error: result.error ?? error };
+}
+
+/** Keeps the session in the group while there is metadata. Returns the error of the latest join or change. */
+function useMembership(group: string, metadata: Metadata | undefined): Error | undefined {
+  const { client } = useConnection();
+  const handle = useRef<Group | undefined>(undefined);
+  const [error, setError] = useState<Error>();
+  // Compared as text, because callers pass a new object in each render.
+  const text = JSON.stringify(metadata);
+  const isMember = metadata !== undefined;
+
+  useEffect(() => {
+    return () => {
+      handle.current?.close();
+      handle.current = undefined;
+    };
+  }, [client, group, isMember]);
+
+  useEffect(() => {
+    if (!client || !isMember) return;
+    let isCurrent = true;
+    const send = async () => {
+      if (handle.current) return handle.current.setMetadata(JSON.parse(text));
+      const joining = client.group(group, { metadata: JSON.parse(text) });
+      handle.current = joining;
+      await joining.ready.catch((error) => {
+        // A refused handle has ended, so the next change needs a new one.
+        if (handle.current === joining) handle.current = undefined;
+        throw error;
+      });
+    };
+    send().catch((error) => isCurrent && setError(error));
+    return () => {
+      isCurrent = false;
+      setError(undefined);
+    };
+  }, [client, group, isMember, text]);
+  return error;
+}
+
+function useSource(group: string, rewind: number): Source {
+  const { client } = useConnection();
+  return useMemo(() => new Source(client, group, rewind), [client, group, rewind]);
+}
+
+function useSelection<T>(source: Source, select: (snapshot: Snapshot) => T): T {
+  return useSyncExternalStore(
+    source.subscribe,
+    () => select(source.snapshot()),
+    () => select(LOADING),
+  );
+}
+
+function findStream(entries: readonly Entry[], id: string): StreamText | undefined {
+  for (let index = entries.length - 1; index >= 0; index--) {
+    const { stream } = entries[index]!;
+    if (stream?.id === id) return stream;
+  }
+  return undefined;
+}

@@ -1,0 +1,5 @@
+/** The entry point `oncewire-client/react`. */
+export type { Entry } from "./entries.js";
+export { type FetchHistory, HistoryError, type HistoryPage } from "./history.js";
+export { type MessagesOptions, type MessagesResult, useMessages, usePresence, useStream } from "./hooks.js";
+export { type Connection, OncewireProvider, type ProviderProps, useConnection } from "./provider.js";

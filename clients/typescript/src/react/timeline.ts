@@ -1,0 +1,168 @@
+/** A group's entries as an external store. All readers of a group that ask for the same rewind share one. */
+import { ClosedError, type Group, type OncewireClient } from "../index.js";
+import { Entries, ENTRIES_MAX, type Entry } from "./entries.js";
+import { type FetchHistory, readPage } from "./history.js";
+
+export const DEFAULT_REWIND = 50;
+
+/** Messages that arrive within this time share a render. A timer also fires in a hidden tab, unlike an animation frame. */
+const BATCH_MS = 30;
+
+export interface Snapshot {
+  /** Oldest first. */
+  readonly messages: readonly Entry[];
+  /** True until the rewind has arrived, or has failed. */
+  readonly isLoading: boolean;
+  /** False if history could not supply all of the rewind, or of the gap after a lost session. */
+  readonly complete: boolean;
+  readonly hasOlder: boolean;
+  readonly isLoadingOlder: boolean;
+  /** Why no more messages will come. */
+  readonly failure?: Error;
+  /** Why the last `loadOlder` has failed. */
+  readonly historyError?: Error;
+}
+
+export const LOADING: Snapshot = { messages: [], isLoading: true, complete: true, hasOlder: false, isLoadingOlder: false };
+
+const timelines = new WeakMap<OncewireClient, Map<string, Timeline>>();
+
+/** Names a timeline, which exists only while it has listeners. Making a source has no effect, so a render may do it. */
+export class Source {
+  readonly #client: OncewireClient | undefined;
+  readonly #group: string;
+  readonly #rewind: number;
+  readonly #key: string;
+
+  constructor(client: OncewireClient | undefined, group: string, rewind: number) {
+    if (!Number.isInteger(rewind) || rewind < 0) throw new TypeError("rewind must be a number of messages");
+    this.#client = client;
+    this.#group = group;
+    this.#rewind = rewind;
+    this.#key = `${rewind} ${group}`;
+  }
+
+  readonly subscribe = (listener: () => void): (() => void) => {
+    if (!this.#client) return () => {};
+    const open = timelines.get(this.#client) ?? new Map<string, Timeline>();
+    timelines.set(this.#client, open);
+    const timeline = open.get(this.#key) ?? new Timeline(this.#client, this.#group, this.#rewind);
+    open.set(this.#key, timeline);
+    timeline.listeners.add(listener);
+    return () => {
+      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0) return;
+      open.delete(this.#key);
+      timeline.close();
+    };
+  };
+
+  readonly snapshot = (): Snapshot => this.#timeline()?.snapshot ?? LOADING;
+
+  async loadOlder(fetchHistory: FetchHistory): Promise<void> {
+    await this.#timeline()?.loadOlder(fetchHistory);
+  }
+
+  #timeline(): Timeline | undefined {
+    return this.#client && timelines.get(this.#client)?.get(this.#key);
+  }
+}
+
+class Timeline {
+  readonly listeners = new Set<() => void>();
+  snapshot = LOADING;
+  readonly #entries = new Entries();
+  readonly #group: Group;
+  readonly #stopListening: () => void;
+  #timer?: ReturnType<typeof setTimeout>;
+  #isLoading = true;
+  #failure?: Error;
+  /** Absent if the group has no history. */
+  #joinPosition?: string;
+  /** The `before` of the last page. */
+  #nextPage?: string;
+  #isAtBeginning = false;
+  #loadingOlder?: Promise<void>;
+  #historyError?: Error;
+
+  constructor(client: OncewireClient, group: string, rewind: number) {
+    // A group without history refuses every rewind.
+    this.#group = client.group(group, rewind > 0 ? { rewind: String(rewind) } : {});
+    this.#stopListening = client.on("rejoined", () => this.#publishSoon());
+    void this.#read();
+  }
+
+  close(): void {
+    this.#stopListening();
+    this.#group.close();
+  }
+
+  async loadOlder(fetchHistory: FetchHistory): Promise<void> {
+    if (!this.#loadingOlder && this.#hasOlder()) {
+      this.#historyError = undefined;
+      this.#loadingOlder = this.#readOlder(fetchHistory)
+        .catch((error) => void (this.#historyError = error))
+        .finally(() => {
+          this.#loadingOlder = undefined;
+          this.#publish();
+        });
+      this.#publish();
+    }
+    await this.#loadingOlder;
+  }
+
+  async #read(): Promise<void> {
+    try {
+      const { position, rewound = 0 } = await this.#group.ready;
+      this.#joinPosition = position;
+      this.#isLoading = rewound > 0;
+      this.#publishSoon();
+      let count = 0;
+      for await (const message of this.#group) {
+        if (this.#entries.add(message)) this.#nextPage = undefined;
+        this.#isLoading = ++count < rewound;
+        this.#publishSoon();
+      }
+      this.#failure = new ClosedError("the client has stopped");
+    } catch (error) {
+      this.#failure = error as Error;
+    }
+    this.#isLoading = false;
+    this.#publish();
+  }
+
+  /** A page can consist of what the list has already, so this reads until there is something new. */
+  async #readOlder(fetchHistory: FetchHistory): Promise<void> {
+    while (this.#hasOlder() && !this.#failure) {
+      const before = this.#nextPage ?? this.#entries.before() ?? this.#joinPosition!;
+      const page = await readPage(fetchHistory, this.#group.name, before);
+      this.#nextPage = page.before;
+      this.#isAtBeginning = page.before === undefined;
+      if (this.#entries.prepend(page.messages) > 0) return;
+    }
+  }
+
+  #hasOlder(): boolean {
+    return !this.#isLoading && this.#joinPosition !== undefined && !this.#isAtBeginning && this.#entries.size < ENTRIES_MAX;
+  }
+
+  #publishSoon(): void {
+    this.#timer ??= setTimeout(() => this.#publish(), BATCH_MS);
+  }
+
+  #publish(): void {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    // Half of a rewind would show an answer that has ended as still open.
+    if (this.#isLoading) return;
+    this.snapshot = {
+      messages: this.#entries.list(),
+      isLoading: false,
+      complete: this.#group.complete,
+      hasOlder: this.#hasOlder(),
+      isLoadingOlder: this.#loadingOlder !== undefined,
+      failure: this.#failure,
+      historyError: this.#historyError,
+    };
+    for (const listener of [...this.listeners]) listener();
+  }
+}

@@ -1,0 +1,57 @@
+/** Renders the hooks that a test names, in StrictMode, and puts their latest results into `results`. */
+import { useChat } from "@ai-sdk/react";
+import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
+import { OncewireProvider, useConnection, useMessages, usePresence, useStream } from "oncewire-client/react";
+import { StrictMode, useEffect, useMemo } from "react";
+import { createRoot } from "react-dom/client";
+
+const fetchHistory = (before) => fetch(`/api/history?before=${before}`);
+const textOf = ({ parts }) => parts.map(({ text }) => text).join("");
+
+Object.assign(globalThis, { results: {}, commits: [], finished: [], textOf });
+
+const HOOKS = {
+  connection: useConnection,
+  messages: (group, options) => useMessages(group, { fetchHistory, ...options }),
+  stream: useStream,
+  presence: usePresence,
+  chat(id) {
+    const { userId } = useConnection();
+    return useOncewireChat({ id, body: { userId }, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) });
+  },
+  plainChat(id) {
+    const { client } = useConnection();
+    const transport = useMemo(() => new OncewireChatTransport({ client }), [client]);
+    return { ...useChat({ id, transport, resume: true }), transport };
+  },
+};
+
+function Probe({ name, user, call: [hook, ...args] }) {
+  const result = HOOKS[hook](...args);
+  useEffect(() => {
+    results[name] = result;
+    commits.push({ name, user, result });
+    return () => void delete results[name];
+  });
+  return null;
+}
+
+function Probes({ user, calls }) {
+  const { client } = useConnection();
+  const possible = Object.entries(calls).filter(([, [hook]]) => client || hook !== "plainChat");
+  return possible.map(([name, call]) => <Probe key={name} name={name} user={user} call={call} />);
+}
+
+const root = createRoot(document.getElementById("root"));
+
+/** `calls` has a hook's name and its arguments for each name in `results`. */
+globalThis.show = (user, calls) => {
+  const getUrl = async () => (await fetch(`/api/url?user=${user}`)).text();
+  root.render(
+    <StrictMode>
+      <OncewireProvider user={user} getUrl={getUrl}>
+        <Probes user={user} calls={calls} />
+      </OncewireProvider>
+    </StrictMode>,
+  );
+};

@@ -1,0 +1,93 @@
+/** The hooks of `oncewire-client/react`, in StrictMode. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { ROOM, Scene } from "../support/react.js";
+
+/** Runs in the page. */
+const shown = () => results.room.messages.map(({ data, stream }) => data?.json ?? stream.text);
+
+test("3,000 tokens are one exact entry after a reload and a killed gateway, in few renders", async (t) => {
+  const scene = await Scene.start(t);
+  const page = await scene.open("ada", { room: ["messages", ROOM], answer: ["stream", ROOM, "a"], other: ["stream", ROOM, "b"] });
+  const tokens = Array.from({ length: 3_000 }, (_, index) => `t${index} `);
+  const write = scene.writer("a");
+  await write(tokens.slice(0, 1_000));
+  await scene.publish(1);
+  await page.again();
+  await scene.gateway.kill();
+  await scene.gateway.launch();
+  await scene.publish(2);
+  await page.expect(shown, [tokens.slice(0, 1_000).join(""), 1, 2]);
+
+  await page.evaluate(() => (commits.length = 0));
+  await write(tokens.slice(1_000), { end: true });
+  await page.expect(() => results.answer.stream.status, "complete");
+  assert.deepEqual(await page.evaluate(shown), [tokens.join(""), 1, 2]);
+  const commits = await page.evaluate(() => globalThis.commits.map(({ name }) => name));
+  assert.ok(commits.length < 1_000, `${commits.length} renders of two components for 2,000 parts`);
+  assert.ok(!commits.includes("other"));
+});
+
+test("scrolling back gives each message once, also from inside a transaction and past a retried job", async (t) => {
+  const scene = await Scene.start(t);
+  for (const number of [1, 2, 3, 4, 5]) await scene.publish(number);
+  await scene.rest("POST", "groups/questions/:send", { answerId: "a" });
+  const first = await scene.job();
+  await first.write(["half"]);
+  await first.lose();
+  for (const number of [6, 7, 8, 9]) await scene.publish(number);
+  await (await scene.job()).write(["who", "le"], { end: true });
+  await scene.writer("b")(["once"], { end: true });
+  await scene.publish(10, 11, 12, 13);
+  await scene.publish(14);
+
+  const page = await scene.open("ada", { room: ["messages", ROOM, { rewind: 3 }] });
+  await page.expect(shown, [12, 13, 14]);
+  scene.broken.add("/api/history");
+  await page.evaluate(() => results.room.loadOlder());
+  await page.expect(() => results.room.error?.name, "HistoryError");
+  scene.broken.clear();
+  while (await page.evaluate(() => results.room.hasOlder)) await page.evaluate(() => Promise.all([results.room.loadOlder(), results.room.loadOlder()]));
+  await page.expect(shown, [1, 2, 3, 4, 5, 6, 7, 8, 9, "whole", "once", 10, 11, 12, 13, 14]);
+  assert.equal(await page.evaluate(() => results.room.error), undefined);
+
+  await page.show("ada", { room: ["messages", ROOM] });
+  await page.expect(shown, [1, 2, 3, 4, 5, "whole", 6, 7, 8, 9, "once", 10, 11, 12, 13, 14]);
+  await page.expect(() => results.room.hasOlder, false);
+});
+
+test("presence has each member's state, and another user starts with nothing of the previous one", async (t) => {
+  const scene = await Scene.start(t);
+  const calls = (name) => ({ who: ["presence", ROOM, { metadata: { name } }], room: ["messages", ROOM], connection: ["connection"] });
+  const members = () => results.who.members.map(({ userId, metadata }) => `${userId} ${metadata.name}`).sort();
+  const watcher = await scene.open("eve", { who: ["presence", ROOM] });
+  const page = await scene.open("ada", calls("Ada"));
+  await watcher.expect(members, ["ada Ada"]);
+  await page.show("ada", calls("Ada L."));
+  await watcher.expect(members, ["ada Ada L."]);
+  await scene.publish(1);
+  await page.expect(shown, [1]);
+
+  await scene.rest("DELETE", `groups/${ROOM}/messages`);
+  await page.show("bob", calls("Bob"));
+  await watcher.expect(members, ["bob Bob"]);
+  await page.expect(() => [results.connection.status, results.connection.userId], ["connected", "bob"]);
+  assert.deepEqual(await page.evaluate(() => commits.filter(({ user, result }) => user === "bob" && (result.messages?.length || result.userId === "ada"))), []);
+
+  await page.show(null, calls("Nobody"));
+  await watcher.expect(members, []);
+  await page.expect(() => results.connection.status, "idle");
+});
+
+test("a refusal is the hook's error", async (t) => {
+  const scene = await Scene.start(t);
+  const page = await scene.open("ada", {
+    secret: ["messages", "secret"],
+    noHistory: ["messages", "plain"],
+    noRewind: ["messages", "plain", { rewind: 0 }],
+    who: ["presence", "secret"],
+  });
+  const codes = () => ["secret", "noHistory", "noRewind", "who"].map((name) => results[name].error?.code ?? "none");
+  await page.expect(codes, ["Forbidden", "BadRequest", "none", "Forbidden"]);
+});

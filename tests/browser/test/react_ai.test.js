@@ -1,0 +1,132 @@
+/** `oncewire-client/ai` with the real `useChat`. Version 7 aborts its request when it unmounts, and version 6 does not. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { until } from "../../sdk/js/support/waiting.js";
+import { ROOM, Scene } from "../support/react.js";
+
+/** These run in the page. */
+const chat = () => [results.chat.status, ...results.chat.messages.map(textOf)];
+const answerStatus = () => results.chat.messages.at(-1).metadata.status;
+const ask = (text) => void results.chat.sendMessage({ text });
+
+for (const aiVersion of [6, 7]) {
+  test(`ai ${aiVersion}: a retry replaces the half answer on every page, and neither a reload nor an unmount cancels`, async (t) => {
+    const scene = await Scene.start(t, { aiVersion });
+    const calls = { chat: ["chat", ROOM] };
+    const [ada, bob] = [await scene.open("ada", calls), await scene.open("bob", calls)];
+    await ada.evaluate(ask, "Why?");
+    const first = await scene.job();
+    await first.write(["Bec", "au"]);
+    await ada.expect(chat, ["streaming", "Why?", "Becau"]);
+    await ada.show("ada", {});
+    await ada.expect(() => "chat" in results, false);
+    await ada.again();
+    await ada.expect(chat, ["streaming", "Why?", "Becau"]);
+    await bob.expect(chat, ["ready", "Why?", "Becau"]);
+
+    await first.lose();
+    await ada.expect(chat, ["submitted", "Why?", ""]);
+    const second = await scene.job();
+    await second.write(["Oh"], { error: { message: "overloaded" } });
+    await ada.expect(() => [results.chat.status, results.chat.error?.code], ["error", "UserError"]);
+    const third = await scene.job();
+    await third.write(["It "]);
+    await ada.expect(chat, ["streaming", "Why?", "It "]);
+    await third.write(["is."], { end: true });
+    for (const page of [ada, bob]) await page.expect(chat, ["ready", "Why?", "It is."]);
+    await ada.expect(() => [finished.at(-1), results.chat.error ?? null], ["It is.", null]);
+    assert.deepEqual(scene.stops, []);
+
+    await bob.evaluate(ask, "And?");
+    const next = await scene.job();
+    assert.deepEqual(next.data.messages.map(({ parts }) => parts[0].text), ["Why?", "It is.", "And?"]);
+    await next.write(["So."], { end: true });
+    await bob.expect(chat, ["ready", "Why?", "It is.", "And?", "So."]);
+    await ada.evaluate(() => void results.chat.regenerate());
+    await (await scene.job()).write(["Just so."], { end: true });
+    for (const page of [ada, bob]) await page.expect(chat, ["ready", "Why?", "Just so.", "And?", "So."]);
+
+    await bob.evaluate(ask, "One?");
+    const one = await scene.job();
+    await bob.evaluate(ask, "Two?");
+    const two = await scene.job();
+    await one.write(["1"], { end: true });
+    await bob.expect(() => [results.chat.status, finished], ["submitted", ["So.", "1"]]);
+    await two.write(["2"], { end: true });
+    await bob.expect(() => [results.chat.status, finished], ["ready", ["So.", "1", "2"]]);
+  });
+
+  test(`ai ${aiVersion}: Stop cancels a job that runs, waits, or is between attempts`, async (t) => {
+    const scene = await Scene.start(t, { aiVersion });
+    const page = await scene.open("ada", { chat: ["chat", ROOM] });
+    const stop = async () => {
+      await page.evaluate(() => results.chat.stop());
+      await page.expect(answerStatus, "stopped");
+      await page.expect(() => results.chat.status, "ready");
+    };
+
+    await page.evaluate(ask, "running");
+    await (await scene.job()).write(["a"]);
+    await page.expect(chat, ["streaming", "running", "a"]);
+    scene.broken.add("/api/chat/stop");
+    await page.evaluate(() => results.chat.stop());
+    await page.expect(() => [results.chat.status, results.chat.error?.status], ["streaming", 503]);
+    scene.broken.clear();
+    await stop();
+    await scene.completed(1);
+
+    await page.evaluate(ask, "waiting");
+    await until("the job", async () => (await scene.rest("GET", "subscriptions/answers")).waiting === 1);
+    await stop();
+    await page.again();
+    await (await scene.job()).write(["b"]);
+    await scene.completed(2);
+
+    await page.evaluate(ask, "between");
+    const first = await scene.job();
+    await first.write(["c"]);
+    await page.expect(answerStatus, "streaming");
+    await first.lose();
+    await page.expect(answerStatus, "waiting");
+    await stop();
+    await (await scene.job()).write(["d"]);
+    await scene.completed(3);
+    await page.expect(chat, ["ready", "running", "a", "waiting", "b", "between", "d"]);
+
+    scene.broken.add("/api/chat");
+    await page.evaluate(ask, "refused");
+    await page.expect(() => [results.chat.status, results.chat.error?.status], ["error", 503]);
+    scene.broken.clear();
+    await page.evaluate(() => void results.chat.regenerate());
+    assert.equal((await scene.job()).data.message.parts[0].text, "refused");
+  });
+
+  test(`ai ${aiVersion}: the transport resumes after a reload, reports a retry, and stops`, async (t) => {
+    const scene = await Scene.start(t, { aiVersion });
+    const page = await scene.open("ada", { chat: ["plainChat", ROOM] });
+    await page.evaluate(ask, "Why?");
+    const first = await scene.job();
+    await first.write(["Bec"]);
+    await page.expect(chat, ["streaming", "Why?", "Bec"]);
+    await page.show("ada", {});
+    await page.expect(() => "chat" in results, false);
+    await page.again();
+    await first.write(["au"]);
+    await page.expect(chat, ["streaming", "Becau"]);
+
+    await first.lose();
+    await page.expect(() => [results.chat.status, results.chat.error?.code], ["error", "Stale"]);
+    await page.evaluate(() => void results.chat.resumeStream());
+    await (await scene.job()).write(["It ", "is."], { end: true });
+    await page.expect(chat, ["ready", "It is."]);
+    assert.deepEqual(scene.stops, []);
+
+    await page.evaluate(ask, "And?");
+    await (await scene.job()).write(["So"]);
+    await page.expect(chat, ["streaming", "It is.", "And?", "So"]);
+    await page.evaluate((id) => results.chat.transport.stop(id), ROOM);
+    await page.expect(chat, ["ready", "It is.", "And?", "So"]);
+    await scene.completed(2);
+  });
+}

@@ -1,0 +1,99 @@
+/** The samples of "Build a chat room" and of the React client's page. */
+import assert from "node:assert/strict";
+import { mkdir, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+
+import { page as docsPage } from "../../sdk/js/support/pages.js";
+import { freePort } from "../../sdk/js/support/ports.js";
+import { BUILD_PATIENCE_MS, Reader } from "../../sdk/js/support/reader.js";
+import { Browser } from "../support/browser.js";
+import { applicationFolder, installClient, PACKAGES, Scene } from "../support/react.js";
+
+/** Stands in for npm: the client is there already, and other packages must be among those of the tests. */
+const NPM = `case "$*" in
+"init -y" | "ci --prefix ../oncewire/clients/typescript" | "install ./client.tgz") ;;
+"pack --silent ../oncewire/clients/typescript") echo client.tgz ;;
+install*) shift; for package; do [ -d "${PACKAGES}/$package" ]; ln -s "${PACKAGES}/$package" node_modules/; done ;;
+*) exit 1 ;;
+esac`;
+
+test("the chat room has messages, presence and older messages, and outlasts a killed gateway", async (t) => {
+  const tutorial = docsPage("docs/tutorials/chat-room.md");
+  const browser = await Browser.launch({ welcome: (leave) => t.after(leave) }, { breaksConnections: true, refusals: [404] });
+  const reader = await Reader.start(t);
+  const port = await freePort();
+  await reader.command("npm", NPM);
+  await reader.command("npx", `command=$1; shift; exec "${PACKAGES}/.bin/$command" "$@"`);
+  await installClient(reader.folder);
+  const kill = await reader.run(tutorial.block("sh", "oncewire dev")).printed(/^kill -9 \d+$/);
+  await reader.run(tutorial.block("sh", "npm install")).done();
+  await reader.paste("server.mjs", tutorial.block("js", "express").replace(/7080|3000/g, (number) => (number === "7080" ? reader.port : port)));
+  await reader.paste("page.jsx", tutorial.block("jsx", "createRoot"));
+  await reader.run(tutorial.block("sh", "esbuild page.jsx")).printed(/^listening$/);
+
+  const [ada, bob] = [await browser.page(), await browser.page()];
+  await ada.goto(`http://127.0.0.1:${port}/?user=ada`);
+  await bob.goto(`http://127.0.0.1:${port}/?user=bob`);
+  await ada.getByLabel("Message").fill("h");
+  await bob.getByText("Here: ada (typing), bob").waitFor();
+  const lines = [];
+  for (let number = 1; number <= 25; number++) {
+    if (number === 10) await reader.run(kill).done();
+    await ada.getByLabel("Message").fill(`m${number}`);
+    await ada.keyboard.press("Enter");
+    lines.push(`ada: m${number}`);
+  }
+  for (const page of [ada, bob]) {
+    await page.getByText("ada: m25").waitFor();
+    assert.deepEqual(await page.locator("li").allTextContents(), lines);
+  }
+  await bob.reload();
+  await bob.getByText("Here: ada, bob", { exact: true }).waitFor();
+  await bob.getByText("Older messages").click();
+  await bob.getByText("ada: m1", { exact: true }).waitFor();
+  assert.deepEqual(await bob.locator("li").allTextContents(), lines);
+  assert.deepEqual(tutorial.leftOut(), []);
+});
+
+test("Next.js renders the guide's provider and chat on the server, and they work in the browser", async (t) => {
+  const guide = docsPage("docs/clients/oncewire-react.md");
+  assert.ok(docsPage("docs/tutorials/chat-room.md").blocks.some(({ text }) => text.includes(guide.block("sh", "npm pack"))));
+  const scene = await Scene.start(t);
+  const reader = await Reader.start(t);
+  const folder = await applicationFolder(t);
+  const rewrites = [
+    { source: "/api/url", destination: `${scene.origin}/api/url?user=ada` },
+    { source: "/api/:rest*", destination: `${scene.origin}/api/:rest*` },
+  ];
+  const files = {
+    "next.config.mjs": `export default { turbopack: { root: "${path.dirname(folder)}" }, rewrites: async () => ${JSON.stringify(rewrites)} };`,
+    "app/realtime.jsx": guide.block("jsx", "OncewireProvider"),
+    "app/chat.jsx": guide.block("jsx", "useOncewireChat"),
+    "app/layout.jsx": `import { Realtime } from "./realtime";
+      export const metadata = { icons: "data:," };
+      export default ({ children }) => <html><body><Realtime user="ada">{children}</Realtime></body></html>;`,
+    "app/page.jsx": `export { Chat as default } from "./chat";`,
+  };
+  await mkdir(path.join(folder, "app"));
+  for (const [name, text] of Object.entries(files)) await writeFile(path.join(folder, name), text);
+  const port = await freePort();
+  const next = (command) => reader.runPrinted(`cd "${folder}"; exec "${PACKAGES}/.bin/next" ${command}`, { env: { NEXT_TELEMETRY_DISABLED: "1" } });
+  await next("build").done(BUILD_PATIENCE_MS);
+  await next(`start --hostname 127.0.0.1 --port ${port}`).printed(/Ready/);
+
+  await scene.publish({ type: "question", answerId: "a", userId: "bob", message: { id: "q", parts: [{ type: "text", text: "Earlier" }] } });
+  const page = await scene.browser.page();
+  const response = await page.goto(`http://127.0.0.1:${port}`);
+  assert.match(await response.text(), /<input name="text"/);
+  await page.getByText("Earlier").waitFor();
+  await page.locator("input").fill("Why?");
+  await page.keyboard.press("Enter");
+  await (await scene.job()).write(["Because"]);
+  await page.getByText("Because").waitFor();
+  await page.reload();
+  await page.getByText("Because").waitFor();
+  await page.getByText("Stop").click();
+  await scene.completed(1);
+  assert.deepEqual(guide.leftOut(), []);
+});
