@@ -3,19 +3,20 @@
 Usage: agent.py NAME
 """
 
+import logging
 import secrets
 import sqlite3
 import sys
 import time
 
 from failpoints import failpoint
-from hub import Hub, Stale
+from oncewire_client import Hub, LeaseLost, Message
 
 name = sys.argv[1]
-hub = Hub("fleet")
 
 # Stands for any store that outlives the agent and has unique keys. Each statement commits by itself.
-database = sqlite3.connect("results.db", timeout=60, isolation_level=None)
+# Each task runs in a thread of its own, one after the other.
+database = sqlite3.connect("results.db", timeout=60, isolation_level=None, check_same_thread=False)
 database.execute("CREATE TABLE IF NOT EXISTS results (task TEXT PRIMARY KEY, text TEXT NOT NULL)")
 
 
@@ -32,23 +33,22 @@ def stored_result(task):
     return row and row[0]
 
 
-def handle(message):
-    task, attempt = message["data"], message["delivery"]["attempt"]
+def handle(job):
+    task = job.data
 
     def report(text):
-        print(f"  {name}: {task['id']}, attempt {attempt}: {text}\n", end="")
+        print(f"  {name}: {task['id']}, attempt {job.attempt}: {text}\n", end="")
 
     try:
         if stored_result(task):
             report("already done, so the work is not repeated")
         else:
             try:
-                with hub.renewing(message):
-                    text = work(task)
+                text = work(task)
             except Exception as error:
                 # The task comes back after the backoff. After the last attempt, it becomes a dead letter.
                 report(f"failed: {error}")
-                hub.settle(message, "abandon", reason=str(error))
+                job.abandon(str(error))
                 return
             report(f"wrote {text}")
             failpoint("before-store", task["id"])
@@ -57,12 +57,11 @@ def handle(message):
 
         # Store first, acknowledge last. In the other order, a crash in between would lose the result.
         failpoint("before-ack", task["id"])
-        result = {"task": task["id"], "text": stored_result(task)}
-        hub.complete(message, outputs=[{"group": "agents.results", "data": result}])
-    except Stale:
+        job.complete(Message("agents.results", {"task": task["id"], "text": stored_result(task)}))
+    except LeaseLost:
         report("the lease has ended, so nothing was published")
 
 
-while True:
-    if message := hub.pull(name):
-        handle(message)
+# The agent reports a lost lease in its own words.
+logging.basicConfig(level=logging.ERROR)
+Hub("fleet").work(name, handle)

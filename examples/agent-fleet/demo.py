@@ -6,8 +6,8 @@ import signal
 import sqlite3
 import subprocess
 
-from hub import Hub
-from sandbox import Sandbox, backlog, expect, wait_for_failpoint, wait_until_idle
+from oncewire_client import Hub
+from sandbox import Sandbox, expect, wait_for_failpoint, wait_until_idle
 
 AGENTS = ["backend", "design", "devops", "frontend", "marketing", "research", "security"]
 # These agents start with a fault that strikes at one task.
@@ -22,16 +22,16 @@ BACKOFF_SECONDS = [1, 1, 2]
 
 
 def create_subscriptions():
-    hub.put_subscription("results", {"groups": ["agents.results"]})
+    hub.put_subscription("results", ["agents.results"])
     for agent in AGENTS:
-        settings = {
-            "groups": [f"agents.{agent}.tasks.**"],
-            "outstandingMax": 1,
-            "ackWaitSeconds": ACK_WAIT_SECONDS,
-            "backoffSeconds": BACKOFF_SECONDS,
-            "deliveriesMax": len(BACKOFF_SECONDS) + 1,
-        }
-        hub.put_subscription(agent, settings)
+        hub.put_subscription(
+            agent,
+            [f"agents.{agent}.tasks.**"],
+            outstanding_max=1,
+            ack_wait_seconds=ACK_WAIT_SECONDS,
+            backoff_seconds=BACKOFF_SECONDS,
+            deliveries_max=len(BACKOFF_SECONDS) + 1,
+        )
 
 
 def dispatch(*tasks, failpoint=""):
@@ -88,25 +88,16 @@ def run_failures():
     wait_until_idle(hub, "security")
 
 
-def take_all(subscription):
-    messages = []
-    while backlog(hub, subscription) > 0:
-        if message := hub.pull(subscription):
-            hub.settle(message, "complete")
-            messages.append(message)
-    return messages
-
-
 def reconcile():
     """Compares three independent accounts: the dispatcher's list, the agents' database and the hub."""
-    results = [(message["data"]["task"], message["data"]["text"]) for message in take_all("results")]
+    results = [(message["data"]["task"], message["data"]["text"]) for message in hub.subscription_messages("results", "waiting")]
     dead = {}
     for agent in AGENTS:
-        for message in hub.get(f"subscriptions/{agent}/messages?state=dead")["value"]:
+        for message in hub.subscription_messages(agent, "dead"):
             dead[message["data"]["id"]] = message.get("reason")
     with contextlib.closing(sqlite3.connect(sandbox.directory / "results.db")) as database:
         stored = database.execute("SELECT task, text FROM results").fetchall()
-    statuses = [hub.get(f"subscriptions/{agent}") for agent in AGENTS]
+    statuses = [hub.get_subscription(agent) for agent in AGENTS]
     completed, redelivered = (sum(status[count] for status in statuses) for count in ("completed", "redelivered"))
 
     print(f"\nassigned {len(assigned)}, completed {completed}, dead letters {len(dead)}, redeliveries {redelivered}")
@@ -115,7 +106,7 @@ def reconcile():
     expect("the results in the hub", sorted(results), sorted(stored))
     expect("the completed tasks", completed, len(results))
     expect("the dead letters and their reasons", dead, {"prove-it-safe": "the model refused"})
-    expect("the hub's delivery audit balances", hub.get("audit")["balanced"], True)
+    expect("the hub's delivery audit balances", hub.request("GET", "audit")["balanced"], True)
     print("Each task ended once, and no result was published twice.")
 
 

@@ -7,7 +7,7 @@ import json
 import sys
 
 from failpoints import failpoint
-from hub import Hub
+from oncewire_client import Hub
 
 hub = Hub("fleet")
 assigned = repeated = 0

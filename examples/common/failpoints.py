@@ -9,4 +9,5 @@ def failpoint(point, subject):
     name, _, where = os.environ.get("FAILPOINT", "").partition(":")
     if where == f"{point}:{subject}":
         del os.environ["FAILPOINT"]
-        os.kill(os.getpid(), signal.Signals[name])
+        # Sent to the process, the signal could let this thread run on for a moment.
+        signal.raise_signal(signal.Signals[name])

@@ -47,7 +47,7 @@ def wait_until(what, condition):
 
 def backlog(hub, subscription):
     """Returns the number of messages that are neither completed nor dead yet."""
-    status = hub.get(f"subscriptions/{subscription}")
+    status = hub.get_subscription(subscription)
     return status["waiting"] + status["outstanding"]
 
 
@@ -64,11 +64,19 @@ def wait_for_failpoint(process):
     print("  *** frozen ***" if process.returncode is None else "  *** kill -9 ***")
 
 
+def _interrupt(number, _):
+    if number in signal.pthread_sigmask(signal.SIG_BLOCK, []):
+        # The client's background thread has taken a signal that this thread has blocked. Let it wait here.
+        signal.raise_signal(number)
+    else:
+        sys.exit(128 + number)
+
+
 class Sandbox:
     """Use it in a `with` statement. The gateway then runs, and `connection_string` says where."""
 
-    def __init__(self):
-        self._gateway_command = [find_gateway(), "serve", "--listen", "127.0.0.1:0"]
+    def __init__(self, *gateway_arguments, port=0):
+        self._gateway_command = [find_gateway(), "serve", "--listen", f"127.0.0.1:{port}", *gateway_arguments]
         self._key = secrets.token_hex(32)
         self._processes = []
         # Settings for a real gateway, such as ONCEWIRE_STORE, must not reach the demo's.
@@ -76,7 +84,7 @@ class Sandbox:
 
     def __enter__(self):
         for name in INTERRUPTIONS:
-            signal.signal(name, lambda number, _: sys.exit(128 + number))
+            signal.signal(name, _interrupt)
         self.directory = Path(tempfile.mkdtemp(prefix="oncewire-example-"))
         try:
             self.start_gateway()
@@ -93,9 +101,9 @@ class Sandbox:
         shutil.rmtree(self.directory)
 
     def start_gateway(self):
-        """Starts the gateway on a free port. It keeps its log in `data`, and prints only its errors."""
+        """Starts the gateway, by default on a free port. It keeps its log in `data`, and prints only its errors."""
         environment = {"ONCEWIRE_ACCESS_KEY": self._key, "ONCEWIRE_LOG": "error"}
-        self.gateway = self._spawn(self._gateway_command, environment, stdout=subprocess.PIPE, text=True)
+        self.gateway = self.spawn(self._gateway_command, environment, stdout=subprocess.PIPE, text=True)
         line = self.gateway.stdout.readline()
         if not line.startswith("ready: "):
             sys.exit("The gateway did not start.")
@@ -105,9 +113,11 @@ class Sandbox:
         """Starts a Python program that is in the demo's directory."""
         path = Path(sys.argv[0]).resolve().with_name(program)
         environment = {"ONCEWIRE_CONNECT": self.connection_string, "FAILPOINT": failpoint}
-        return self._spawn([sys.executable, path, *arguments], environment, **options)
+        return self.spawn([sys.executable, path, *arguments], environment, **options)
 
-    def _spawn(self, command, environment, **options):
+    def spawn(self, command, environment, **options):
+        """Starts any command, with these additional environment variables."""
+
         def shield_from_ctrl_c():
             signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGINT])
 

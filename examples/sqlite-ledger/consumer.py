@@ -4,17 +4,18 @@ Adding an amount is not idempotent, and a message can be delivered again. So the
 idempotency key of the last entry that it has applied, in the same transaction as the balance.
 """
 
+import logging
 import sqlite3
 import sys
 
 from failpoints import failpoint
-from hub import Hub, Stale
+from oncewire_client import Hub, LeaseLost
 
 # It must have `outstandingMax` 1. Only then do the entries come in order, so that one watermark covers all earlier ones.
 SUBSCRIPTION = "balances"
 
-hub = Hub("bank")
-database = sqlite3.connect("ledger.db", timeout=60, isolation_level=None)
+# Each entry is handled in a thread of its own, one after the other.
+database = sqlite3.connect("ledger.db", timeout=60, isolation_level=None, check_same_thread=False)
 # A commit must be on the disk before its message is completed, or a power failure would lose the entry.
 database.executescript("""
     PRAGMA synchronous = EXTRA;
@@ -23,11 +24,10 @@ database.executescript("""
 """)
 
 
-def apply(message):
+def apply(job):
     """Applies the entry unless it is at or below the watermark. Returns True if it did."""
-    entry = message["data"]
-    # The last field names the lease, and differs for each attempt. The others name the message.
-    epoch, serial, part, _lease = message["delivery"]["id"].split(".")
+    entry = job.data
+    epoch, serial, part = job.key.split(".")
     place = (int(serial), int(part))
 
     with database:  # Commits at the end of the block, or rolls back after an exception.
@@ -49,17 +49,19 @@ def apply(message):
     return True
 
 
-while True:
-    message = hub.pull(SUBSCRIPTION)
-    if message is None:
-        continue
-    name, attempt = message["data"]["id"], message["delivery"]["attempt"]
+def handle(job):
+    name = job.data["id"]
     failpoint("before-write", name)
-    print(f"  {name}, attempt {attempt}: {'applied' if apply(message) else 'skipped, not above the watermark'}")
+    print(f"  {name}, attempt {job.attempt}: {'applied' if apply(job) else 'skipped, not above the watermark'}")
     failpoint("before-ack", name)
     try:
         # Complete a skipped message too, or it would come again.
-        hub.settle(message, "complete")
-    except Stale:
-        print(f"  {name}, attempt {attempt}: the lease has ended, which does no harm")
+        job.complete()
+    except LeaseLost:
+        print(f"  {name}, attempt {job.attempt}: the lease has ended, which does no harm")
     failpoint("after-ack", name)
+
+
+# The consumer reports a lost lease in its own words.
+logging.basicConfig(level=logging.ERROR)
+Hub("bank").work(SUBSCRIPTION, handle)

@@ -6,16 +6,15 @@ import shutil
 import signal
 import sqlite3
 
-from hub import Hub
+from oncewire_client import Hub, Message
 from sandbox import STEP_SECONDS_MAX, Sandbox, expect, wait_for_failpoint, wait_until_idle
 
 SETTINGS = {
-    "groups": ["ledger"],
-    "outstandingMax": 1,
-    "ackWaitSeconds": 2,
-    "backoffSeconds": [1],
+    "outstanding_max": 1,
+    "ack_wait_seconds": 2,
+    "backoff_seconds": [1],
     # A ledger must not go on without an entry, so it tries for as long as it can.
-    "deliveriesMax": 100,
+    "deliveries_max": 100,
 }
 KILLS = {
     "before-write": "before it writes anything",
@@ -28,7 +27,7 @@ KILLS = {
 
 def connect():
     hub = Hub("bank", sandbox.connection_string)
-    hub.put_subscription("balances", SETTINGS)
+    hub.put_subscription("balances", ["ledger"], **SETTINGS)
     return hub
 
 
@@ -40,7 +39,7 @@ def transfer(number):
         {"id": f"debit-{number}", "account": "ada", "amount": -amount},
         {"id": f"credit-{number}", "account": "bob", "amount": amount},
     ]
-    hub.transaction([{"group": "ledger", "data": entry} for entry in entries])
+    hub.transaction([Message("ledger", entry) for entry in entries])
     return {entry["account"]: entry["amount"] for entry in entries}
 
 
@@ -104,7 +103,7 @@ with Sandbox() as sandbox:
     hub = connect()
     transfer(9)
     expect("the consumer's exit status", sandbox.start("consumer.py").wait(STEP_SECONDS_MAX), 1)
-    expect("the entries that were completed", hub.get("subscriptions/balances")["completed"], 0)
+    expect("the entries that were completed", hub.get_subscription("balances")["completed"], 0)
     check_balances()
 
     print("Each entry was applied exactly once.")

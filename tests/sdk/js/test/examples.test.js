@@ -66,7 +66,7 @@ describe("examples", { concurrency: 2 }, () => {
   });
 
   test("the links in the READMEs lead to files that exist", () => {
-    for (const folder of ["", ...Object.keys(EXAMPLES)].map((name) => repositoryFile(`examples/${name}`))) {
+    for (const folder of ["", "ai-chat", "postgres-outbox", ...Object.keys(EXAMPLES)].map((name) => repositoryFile(`examples/${name}`))) {
       for (const [, link] of readFileSync(path.join(folder, "README.md"), "utf8").matchAll(/\]\(([^)#]+)/g)) {
         assert.ok(existsSync(path.join(folder, link)), `${folder}: ${link}`);
       }
@@ -74,7 +74,8 @@ describe("examples", { concurrency: 2 }, () => {
   });
 
   test("each example is tested", () => {
-    const folders = readdirSync(repositoryFile("examples")).filter((name) => !["README.md", "common"].includes(name));
+    // tests/browser/ai_chat tests the chat, and the step `outbox` of tests/run runs the outbox.
+    const folders = readdirSync(repositoryFile("examples")).filter((name) => !["README.md", "common", "ai-chat", "postgres-outbox"].includes(name));
     assert.deepEqual(folders.toSorted(), Object.keys(EXAMPLES));
   });
 });

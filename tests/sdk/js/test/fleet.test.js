@@ -53,7 +53,7 @@ class Fleet {
   start(subscription, route) {
     const env = {
       ONCEWIRE_CONNECT: `Endpoint=${route.endpoint};AccessKey=${ACCESS_KEY};`,
-      PYTHONPATH: repositoryFile("examples/common"),
+      PYTHONPATH: repositoryFile("clients/python"),
     };
     const onLine = (stream, line) => {
       if (stream === "stderr") this.errors.push(line);

@@ -5,17 +5,18 @@ Arguments: the subscription, and a directory that all workers share. Each run of
 after the work (`crash`) or stop renewing until it reads a line (`hang`). It prints one JSON object for each event.
 """
 
+import asyncio
 import json
+import logging
 import os
 import signal
 import sys
 import uuid
 from pathlib import Path
 
-from hub import Hub, Stale
+from oncewire_client import AsyncHub, LeaseLost, Message
 
 subscription, directory = sys.argv[1:]
-hub = Hub("chat")
 
 
 def say(event, output):
@@ -30,22 +31,24 @@ def is_first_run(task):
     return True
 
 
-while True:
-    message = hub.pull(subscription)
-    if message is None:
-        continue
-    task = message["data"]
-    fault, output = task.get("fault"), {"number": task["number"], "run": uuid.uuid4().hex}
+async def handle(job):
+    fault, output = job.data.get("fault"), {"number": job.data["number"], "run": uuid.uuid4().hex}
     try:
         if fault in ("fail", "reject"):
-            hub.settle(message, "abandon" if fault == "fail" else "deadLetter")
-            continue
-        if fault and is_first_run(task):
+            await (job.abandon() if fault == "fail" else job.dead_letter())
+            return
+        if fault and is_first_run(job.data):
             say(fault, output)
             if fault == "crash":
                 os.kill(os.getpid(), signal.SIGKILL)
+            # This blocks the event loop, and so the renewals.
             sys.stdin.readline()
-        hub.complete(message, [{"group": group, "data": output} for group in ("ended", "copies")])
+        await job.complete(Message("ended", output), Message("copies", output))
         say("completed", output)
-    except Stale:
+    except LeaseLost:
         say("stale", output)
+
+
+# The test takes any line on standard error for a failure, and causes the warnings itself.
+logging.basicConfig(level=logging.ERROR)
+asyncio.run(AsyncHub("chat").work(subscription, handle))

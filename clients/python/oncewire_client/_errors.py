@@ -1,0 +1,88 @@
+"""The errors. Each one tells whether the request may have taken effect."""
+
+from typing import Any
+
+import httpx
+
+STALE_CODE = "Error.Delivery.Stale"
+
+
+class OncewireError(Exception):
+    """The base of all errors that come from the gateway or the network."""
+
+
+class Unavailable(OncewireError):
+    """The gateway could not be reached, or asked to wait, for `retry_seconds`. Nothing was changed, so you can call again."""
+
+
+class OutcomeUnknown(OncewireError):
+    """The request was sent, but no retry got a response. It may have taken effect, or may still. Repeat it only with a message id."""
+
+
+class Refused(OncewireError):
+    """The request had no effect, and a retry would not help."""
+
+    def __init__(self, status: int, body: dict[str, Any]) -> None:
+        super().__init__(status, body)
+        self.status = status
+        """The HTTP status."""
+        self.body = body
+        """The gateway's JSON."""
+        self.code: str | None = body.get("code")
+        """Such as `Error.BadRequest`. It is None if the response was not a gateway's, but perhaps a proxy's."""
+
+    def __str__(self) -> str:
+        if self.code is None:
+            return f"The response has the status {self.status}, and is not a gateway's. Check the endpoint."
+        return f"{self.body.get('message')} ({self.status} {self.code})"
+
+
+class Unauthorized(Refused):
+    """The gateway does not accept the access key, or not for this request."""
+
+
+class NotFound(Refused):
+    """There is no such subscription, or the group keeps no history."""
+
+
+class PayloadMismatch(Refused):
+    """Another message was published with this message id."""
+
+
+class LeaseLost(Refused):
+    """The job's lease has ended, so another worker may have the job."""
+
+
+class StreamEnded(Refused):
+    """The stream was idle for too long, or its id belongs to another stream."""
+
+
+class Compacted(Refused):
+    """Messages after the position may be gone."""
+
+    @property
+    def first(self) -> str | None:
+        """The position after which history is still kept."""
+        return self.body.get("first")
+
+
+def refusal(response: httpx.Response) -> Refused:
+    """Returns the error for a response that is no success."""
+    try:
+        body = response.json()
+    except ValueError:
+        body = None
+    if not isinstance(body, dict) or not isinstance(body.get("code"), str):
+        return Refused(response.status_code, {})
+    return _error_class(response.status_code, body["code"])(response.status_code, body)
+
+
+def _error_class(status: int, code: str) -> type[Refused]:
+    if code == STALE_CODE:
+        return LeaseLost
+    if code == "Error.Message.PayloadMismatch":
+        return PayloadMismatch
+    if status == 409 and code.startswith("Error.Stream."):
+        return StreamEnded
+    by_status: dict[int, type[Refused]] = {401: Unauthorized, 403: Unauthorized, 404: NotFound, 410: Compacted}
+    return by_status.get(status, Refused)

@@ -1,0 +1,103 @@
+"""Messages, and their JSON form."""
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+MESSAGE_ID_KEY = "oncewire-message-id"
+BINARY = (bytes, bytearray, memoryview)
+
+
+@dataclass(frozen=True)
+class Message:
+    """A message to a group, for a transaction or for the output of a job."""
+
+    group: str
+    data: Any
+    """A `str` is sent as text, `bytes` as binary, and anything else as JSON."""
+    _: KW_ONLY
+    message_id: str | None = None
+    """ASCII text. The hub publishes an id once within `message_id_window_seconds`, which is 300 by default."""
+    metadata: Mapping[str, str] | None = None
+    ttl_seconds: int | None = None
+    """Members that have not got the message after this time never get it. At most 300."""
+
+
+def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Returns the text of each stream among the messages of a history, by the stream's id.
+
+    Only a job's latest attempt counts. A stream that is open or was cancelled has its text so far. One that has failed, or
+    whose beginning is missing, is left out.
+    """
+    texts: dict[str, list[str]] = {}
+    for entry in entries:
+        stream = entry.get("stream")
+        if stream is None:
+            continue
+        stream_id = stream["streamId"]
+        if stream["streamSequenceId"] == 1:
+            texts[stream_id] = []
+        if "error" in stream and stream["error"]["name"] != "Cancelled":
+            texts.pop(stream_id, None)
+        elif stream_id in texts and entry["dataType"] == "text":
+            texts[stream_id].append(entry["data"])
+    return {stream_id: "".join(parts) for stream_id, parts in texts.items()}
+
+
+def encode_message(message: Message) -> dict[str, Any]:
+    if not isinstance(message, Message):
+        raise TypeError(f"expected a Message, not {type(message).__name__}")
+    fields = {"group": message.group, **encode_data(message.data)}
+    if metadata := _metadata(message):
+        fields["metadata"] = metadata
+    if message.ttl_seconds is not None:
+        fields["ttlSeconds"] = message.ttl_seconds
+    return fields
+
+
+def encode_send(message: Message) -> tuple[bytes, dict[str, str]]:
+    """Returns the body and the headers for `:send`, which tells whether the message is a duplicate. A transaction does not."""
+    headers = {}
+    for key, value in _metadata(message).items():
+        is_safe = re.fullmatch(r"[a-z0-9_.-]+", key) and re.fullmatch(r"[ -~]*", value) and value == value.strip()
+        # The gateway keeps only the text after a header's last comma, except in an id.
+        if not is_safe or ("," in value and key != MESSAGE_ID_KEY):
+            raise ValueError(f"metadata {key!r} needs a lowercase key, and an ASCII value without commas or outer spaces")
+        headers[f"x-webpubsub-metadata-{key}"] = value
+    if isinstance(message.data, str):
+        return message.data.encode(), {**headers, "content-type": "text/plain; charset=utf-8"}
+    if isinstance(message.data, BINARY):
+        return bytes(message.data), {**headers, "content-type": "application/octet-stream"}
+    return to_json(message.data), headers
+
+
+def encode_data(data: Any) -> dict[str, Any]:
+    if isinstance(data, str):
+        return {"dataType": "text", "data": data}
+    if isinstance(data, BINARY):
+        return {"dataType": "binary", "data": base64.b64encode(data).decode()}
+    return {"dataType": "json", "data": data}
+
+
+def decode_data(message: Mapping[str, Any]) -> Any:
+    if message["dataType"] in ("binary", "protobuf"):
+        return base64.b64decode(message["data"])
+    return message.get("data")
+
+
+def to_json(value: Any) -> bytes:
+    """Raises TypeError or ValueError for what JSON can't express."""
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+
+
+def _metadata(message: Message) -> dict[str, str]:
+    metadata = dict(message.metadata or {})
+    if message.message_id is not None:
+        # The gateway would take an empty id for none, and publish the message each time.
+        if not isinstance(message.message_id, str) or not message.message_id:
+            raise ValueError("message_id must be a string that is not empty")
+        metadata[MESSAGE_ID_KEY] = message.message_id
+    return metadata

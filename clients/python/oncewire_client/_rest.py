@@ -1,0 +1,190 @@
+"""Signs, sends and retries the requests to one hub."""
+
+import asyncio
+import email.utils
+import random
+import re
+import time
+import urllib.parse
+import uuid
+from collections.abc import AsyncIterator, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import httpx
+import jwt
+
+from ._errors import OutcomeUnknown, Refused, Unavailable, refusal
+from ._message import to_json
+
+# Longer than a pull, which waits for up to 20 seconds.
+RESPONSE_SECONDS_MAX = 30.0
+CONNECT_SECONDS_MAX = 5.0
+BACKOFF_SECONDS_MIN = 0.05
+BACKOFF_SECONDS_MAX = 1.0
+TOKEN_SECONDS = 60
+IDLE_CONNECTIONS_MAX = 20
+# These failures come before the request's first byte.
+NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+# The gateway gives these statuses without knowing what became of an earlier attempt.
+BLIND_STATUSES = (401, 403, 412, 421)
+
+
+class Rest:
+    def __init__(self, hub: str, connection_string: str, retry_seconds: float) -> None:
+        self.endpoint, self._key = _parse_connection_string(connection_string)
+        self.hub = segment(hub)
+        self._retry_seconds = retry_seconds
+        # A connection belongs to the event loop that opened it.
+        self._clients: dict[asyncio.AbstractEventLoop, httpx.AsyncClient] = {}
+
+    def sign(self, claims: Mapping[str, Any], seconds: float) -> str:
+        now = int(time.time())
+        return jwt.encode({**claims, "iat": now, "exp": now + int(seconds)}, self._key, "HS256")
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        query: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+        may_repeat: bool = False,
+        identity: dict[str, str] | None = None,
+        retry_seconds: float | None = None,
+        response_seconds: float = RESPONSE_SECONDS_MAX,
+    ) -> httpx.Response:
+        """Retries until the request succeeds or is refused, or `retry_seconds` have passed. A `Refused` is certain.
+
+        It takes effect at most once, unless `may_repeat` says that a second time does no harm. `path` is below the hub.
+        An `identity` from the caller may have been sent before, by another process. A `body` is JSON unless it is bytes.
+        """
+        url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
+        if query:
+            url = url.copy_merge_params(query)
+        content = body if body is None or isinstance(body, bytes) else to_json(body)
+        may_repeat = may_repeat or method in ("GET", "HEAD")
+        deadline = time.monotonic() + (self._retry_seconds if retry_seconds is None else retry_seconds)
+        backoff = BACKOFF_SECONDS_MIN
+        is_in_doubt = identity is not None
+        while True:
+            # A new identity lets a request wait for longer than the gateway remembers one.
+            if not may_repeat and not is_in_doubt:
+                identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
+            pause = backoff * random.uniform(0.5, 1)
+            try:
+                response = await self._attempt(method, url, content, {**(headers or {}), **(identity or {})}, response_seconds)
+            except httpx.RequestError as error:
+                problem = f"{type(error).__name__}: {error}"
+                may_have_run = not isinstance(error, NOT_SENT)
+            else:
+                if response.is_success:
+                    return response
+                refused = refusal(response)
+                if not _is_temporary(refused):
+                    if is_in_doubt and (refused.code is None or refused.status in BLIND_STATUSES):
+                        raise OutcomeUnknown(f"{method} {url}: {refused}")
+                    raise refused
+                problem = str(refused) if refused.code else f"status {refused.status}"
+                may_have_run = refused.status != 429
+                pause = max(pause, _retry_after(response))
+
+            if may_have_run and not may_repeat:
+                is_in_doubt = True
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                failure = OutcomeUnknown if is_in_doubt else Unavailable
+                raise failure(f"{method} {url}: {problem}")
+            await asyncio.sleep(min(pause, remaining))
+            backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
+
+    async def pages(self, path: str, query: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
+        """Yields the pages of a listing, without their `nextLink`."""
+        while True:
+            page = (await self.send("GET", path, query=query)).json()
+            link = page.pop("nextLink", None)
+            yield page
+            if link is None:
+                return
+            # The link has the gateway's public address, which this process may be unable to reach.
+            query = httpx.URL(link).params
+
+    async def close(self) -> None:
+        if client := self._clients.pop(asyncio.get_running_loop(), None):
+            await client.aclose()
+
+    async def _attempt(
+        self, method: str, url: httpx.URL, content: bytes | None, headers: dict[str, str], response_seconds: float
+    ) -> httpx.Response:
+        token = self.sign({"aud": str(url)}, TOKEN_SECONDS)
+        headers = {"authorization": f"Bearer {token}", "content-type": "application/json", **headers}
+        timeout = httpx.Timeout(response_seconds, connect=min(response_seconds, CONNECT_SECONDS_MAX))
+        return await self._client().request(method, url, content=content, headers=headers, timeout=timeout)
+
+    def _client(self) -> httpx.AsyncClient:
+        loop = asyncio.get_running_loop()
+        if loop not in self._clients:
+            for other in list(self._clients):
+                if other.is_closed():
+                    self._clients.pop(other, None)
+            # Each call uses one connection. With a limit, a renewal could have to wait behind pulls.
+            limits = httpx.Limits(max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX)
+            self._clients[loop] = httpx.AsyncClient(limits=limits)
+        return self._clients[loop]
+
+
+def segment(name: str) -> str:
+    """Encodes a name as one segment of a path."""
+    if not isinstance(name, str):
+        raise TypeError(f"a name must be a string, not {type(name).__name__}")
+    # A URL can't hold these: they would lead to another resource.
+    if name in ("", ".", ".."):
+        raise ValueError(f"{name!r} is not a valid name")
+    return urllib.parse.quote(name, safe="")
+
+
+def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
+    """The gateway refuses a request with these headers once it may have forgotten it. With a plain request id, it would run again."""
+    if not re.fullmatch(r"[!-~]{1,256}", request_id):
+        raise ValueError("request_id must have 1 to 256 visible ASCII characters")
+    if first_sent.utcoffset() is None:
+        raise ValueError("first_sent must have a time zone")
+    date = email.utils.format_datetime(first_sent.astimezone(UTC), usegmt=True)
+    return {"repeatability-request-id": request_id, "repeatability-first-sent": date}
+
+
+def parse_endpoint(endpoint: str) -> httpx.URL:
+    problem = "the endpoint must be an http or https URL without a user or a query"
+    try:
+        url = httpx.URL(endpoint)
+    except httpx.InvalidURL:
+        raise ValueError(problem) from None
+    if url.scheme not in ("http", "https") or not url.host or url.userinfo or url.query or url.fragment:
+        raise ValueError(problem)
+    return url
+
+
+def _parse_connection_string(text: str) -> tuple[str, str]:
+    """Returns the endpoint and the key. No error quotes the text, because it holds the key."""
+    fields = {}
+    for field in text.split(";"):
+        name, _, value = field.partition("=")
+        fields[name.strip().lower()] = value.strip()
+    if not fields.get("endpoint") or not fields.get("accesskey"):
+        raise ValueError("give a connection string of the form Endpoint=…;AccessKey=…; or set ONCEWIRE_CONNECT to one")
+    url = parse_endpoint(fields["endpoint"])
+    if "port" in fields:
+        if not fields["port"].isdecimal():
+            raise ValueError("the connection string's Port must be a number")
+        url = url.copy_with(port=int(fields["port"]))
+    return str(url).rstrip("/"), fields["accesskey"]
+
+
+def _is_temporary(refused: Refused) -> bool:
+    return refused.status in (408, 429) or (refused.status >= 500 and refused.status != 501)
+
+
+def _retry_after(response: httpx.Response) -> int:
+    seconds = response.headers.get("retry-after", "")
+    return int(seconds) if seconds.isdecimal() else 0

@@ -1,0 +1,125 @@
+"""The passages between blocking code and asyncio.
+
+The blocking classes have no logic of their own. They run the `async` ones on an event loop in a background thread, which also
+keeps leases and streams alive while the application's threads are blocked.
+"""
+
+import asyncio
+import concurrent.futures
+import contextvars
+import os
+import queue
+import threading
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+# Holds at most the one iteration of a stream, and then None for the end of the call.
+Errands = queue.SimpleQueue[Callable[[], None] | None]
+
+_caller: contextvars.ContextVar[Errands] = contextvars.ContextVar("caller")
+_lock = threading.Lock()
+_loop: asyncio.AbstractEventLoop | None = None
+_loop_thread: threading.Thread | None = None
+
+
+def block_on(start: Callable[[], Awaitable[T]]) -> T:
+    """Runs `start()` on the background loop, and waits for it. An interruption, such as Ctrl-C, cancels it and waits for that."""
+    if threading.current_thread() is _loop_thread:
+        raise RuntimeError("a blocking call inside an async iterator would never return: use AsyncHub there")
+    loop = _background_loop()
+    errands: Errands = queue.SimpleQueue()
+    ended = threading.Event()
+    task: asyncio.Future[T] | None = None
+
+    async def run() -> T:
+        _caller.set(errands)
+        return await start()
+
+    def begin() -> None:
+        nonlocal task
+        task = loop.create_task(run())
+        task.add_done_callback(end)
+
+    def end(_: object) -> None:
+        ended.set()
+        errands.put(None)
+
+    def cancel() -> None:
+        if task is None:
+            ended.set()
+        else:
+            task.cancel()
+
+    try:
+        loop.call_soon_threadsafe(begin)
+        while errand := errands.get():
+            errand()
+    except BaseException:
+        loop.call_soon_threadsafe(cancel)
+        ended.wait()
+        raise
+    assert task is not None
+    return task.result()
+
+
+def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Runs `function` in a daemon thread, which can't hold up the end of the process as that of an executor would."""
+    errand, future = _errand(function)
+    threading.Thread(target=contextvars.copy_context().run, args=[errand], name="oncewire", daemon=True).start()
+    return future
+
+
+def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Runs `function` in the thread that waits in `block_on`, as a database cursor requires. Without one, it starts a thread."""
+    errands = _caller.get(None)
+    if errands is None or threading.current_thread() is not _loop_thread:
+        return in_new_thread(function)
+    errand, future = _errand(function)
+    errands.put(errand)
+    return future
+
+
+def _errand(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio.Future[T]]:
+    future: concurrent.futures.Future[T] = concurrent.futures.Future()
+    future.set_running_or_notify_cancel()
+
+    def errand() -> None:
+        try:
+            future.set_result(function())
+        except StopIteration as error:
+            future.set_exception(_wrapped(error))
+        except Exception as error:
+            future.set_exception(error)
+        except BaseException as error:
+            future.set_exception(_wrapped(error))
+            raise
+
+    return errand, asyncio.wrap_future(future)
+
+
+def _wrapped(error: BaseException) -> RuntimeError:
+    """An asyncio future refuses StopIteration, and SystemExit would stop the event loop."""
+    wrapper = RuntimeError(f"the thread raised {type(error).__name__}")
+    wrapper.__cause__ = error
+    return wrapper
+
+
+def _background_loop() -> asyncio.AbstractEventLoop:
+    global _loop, _loop_thread
+    with _lock:
+        if _loop is None:
+            _loop = asyncio.new_event_loop()
+            _loop_thread = threading.Thread(target=_loop.run_forever, name="oncewire-loop", daemon=True)
+            _loop_thread.start()
+        return _loop
+
+
+def _forget_parents_loop() -> None:
+    global _lock, _loop
+    _lock = threading.Lock()
+    _loop = None
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_parents_loop)

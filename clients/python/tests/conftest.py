@@ -1,0 +1,96 @@
+"""Each test gets a real gateway. A test that takes `form` or `hub` runs once for `Hub` and once for `AsyncHub`."""
+
+import asyncio
+import inspect
+import os
+
+import pytest
+from oncewire import start_gateway
+from support import BINARY, Program, Proxy
+
+from oncewire_client import AsyncHub, Hub
+
+# `room.*` and `answers` keep their history.
+SETTINGS = {"hubs": {"chat": {"history": [{"groups": groups, "messages_max": 5000} for groups in ("room.*", "answers")]}}}
+
+
+class Awaited:
+    """Awaits each call of an AsyncHub, so that one test serves both forms."""
+
+    def __init__(self, hub, runner):
+        self._hub = hub
+        self._runner = runner
+
+    def __getattr__(self, name):
+        async def collect(items):
+            return [item async for item in items]
+
+        def call(*args, **kwargs):
+            result = getattr(self._hub, name)(*args, **kwargs)
+            if inspect.isasyncgen(result):
+                result = collect(result)
+            return self._runner.run(result) if inspect.iscoroutine(result) else result
+
+        return call
+
+
+@pytest.fixture
+def gateway():
+    with start_gateway(SETTINGS, binary=BINARY) as gateway:
+        yield gateway
+
+
+@pytest.fixture
+def proxy(gateway):
+    proxy = Proxy(gateway)
+    yield proxy
+    proxy.close()
+
+
+@pytest.fixture(params=["blocking", "async"])
+def form(request):
+    return request.param
+
+
+@pytest.fixture
+def connect(form):
+    """Makes a hub of the test's form."""
+    hubs = []
+
+    def connect(connection_string, **options):
+        if form == "blocking":
+            hubs.append(Hub("chat", connection_string, **options))
+        else:
+            hubs.append(Awaited(AsyncHub("chat", connection_string, **options), runner))
+        return hubs[-1]
+
+    with asyncio.Runner() as runner:
+        yield connect
+        for hub in hubs:
+            hub.close()
+
+
+@pytest.fixture
+def hub(connect, gateway):
+    return connect(gateway.connection_string)
+
+
+@pytest.fixture
+def admin(gateway):
+    """A direct connection, from which a test looks on."""
+    with Hub("chat", gateway.connection_string) as hub:
+        yield hub
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Starts a command in an empty folder, and kills it after the test."""
+    programs = []
+
+    def run(*command, **variables):
+        programs.append(Program(command, tmp_path, os.environ | variables))
+        return programs[-1]
+
+    yield run
+    for program in programs:
+        program.kill()

@@ -1,0 +1,102 @@
+"""The code blocks of the two Python pages, run in an empty folder."""
+
+import re
+import shlex
+import socket
+import sys
+import tomllib
+
+import pytest
+from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
+
+from oncewire_client import Hub
+
+
+class Reader:
+    """Follows a page. `oncewire` is the built program on a free port, and the package is already installed."""
+
+    def __init__(self, page, run, folder):
+        self.untested = re.findall(r"^```(\w+)\n(.*?)^```$", (REPOSITORY / page).read_text(), re.M | re.S)
+        self.run = run
+        self.folder = folder
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.connection_string = ""
+
+    def block(self, language, word):
+        [block] = [block for block in self.untested if block[0] == language and word in block[1]]
+        self.untested.remove(block)
+        return block[1].replace("127.0.0.1:7080", self.address)
+
+    def set_up(self):
+        install = self.block("sh", "pip install")
+        [path] = re.findall(r"pip install \.\./oncewire/(\S+)", install)
+        assert tomllib.loads((REPOSITORY / path / "pyproject.toml").read_text())["project"]["name"] == "oncewire-client"
+        assert REPOSITORY / path == PACKAGE
+        export = install if "export" in install else self.block("sh", "export")
+        [self.connection_string] = re.findall(r"export ONCEWIRE_CONNECT='(.*)'", export)
+
+    def paste(self, name, word):
+        (self.folder / name).write_text(self.block("python", word))
+
+    def start(self, command):
+        program, *arguments = shlex.split(command)
+        program = {"oncewire": BINARY, ".venv/bin/python": sys.executable}[program]
+        return self.run(program, *arguments, ONCEWIRE_LISTEN=self.address, ONCEWIRE_CONNECT=self.connection_string)
+
+    def output(self, command):
+        program = self.start(command)
+        assert program.wait() == 0
+        return program.lines
+
+
+@pytest.fixture
+def reader(request, run, tmp_path):
+    reader = Reader(request.param, run, tmp_path)
+    reader.set_up()
+    return reader
+
+
+@pytest.mark.parametrize("reader", ["docs/clients/oncewire-python.md"], indirect=True)
+def test_the_clients_page(reader):
+    reader.start("oncewire dev").printed("client URL")
+    reader.paste("publish.py", "client_url")
+    url, history = reader.output(".venv/bin/python publish.py")
+    assert url.startswith(f"ws://{reader.address}/client/hubs/chat?access_token=")
+    assert history == "[{'text': 'hello'}, 'one', 'two']"
+
+    reader.paste("worker.py", "job.stream")
+    reader.start(".venv/bin/python worker.py")
+    with Hub("chat", reader.connection_string) as hub:
+        until(hub.list_subscriptions)
+        hub.publish("questions", {"id": "a", "text": "why not"})
+        until(lambda: attempts_in(hub, "answers") == [("WHY NOT ", "complete")])
+    assert reader.untested == []
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/job-queue.md"], indirect=True)
+def test_the_job_queue_tutorial(reader):
+    reader.start(reader.block("sh", "oncewire dev")).printed("client URL")
+    reader.paste("submit.py", "put_subscription")
+    reader.paste("worker.py", "write_report")
+    assert reader.output(reader.block("sh", "january")) == reader.block("text", "queued").splitlines()
+    listener = reader.start(reader.block("sh", "oncewire listen"))
+    listener.printed("listening")
+    work = reader.block("sh", "worker.py")
+    worker = reader.start(work)
+    listener.printed("the report for january")
+    listener.printed("the report for february")
+
+    reader.start(reader.block("sh", "submit.py march"))
+    worker.printed("march, attempt 1")
+    worker.kill()
+    worker = reader.start(work)
+    reader.output(reader.block("sh", "smarch"))
+    worker.printed("march, attempt 2")
+    listener.printed("the report for march")
+    with Hub("chat", reader.connection_string) as hub:
+        assert sorted(data_in(hub, "reports.done")) == [f"the report for {month}" for month in ("february", "january", "march")]
+        until(lambda: hub.get_subscription("reports")["dead"] == 1)
+    assert "no such month" in reader.output(reader.block("sh", "--state dead"))[-1]
+    assert reader.output(reader.block("sh", "replay")) == ["replayed dead letters: 1"]
+    assert reader.untested == []

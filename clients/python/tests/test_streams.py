@@ -1,0 +1,136 @@
+"""Streams without a job. test_worker.py has those under a lease."""
+
+import asyncio
+import itertools
+import sqlite3
+import threading
+
+import pytest
+from support import PATIENCE_SECONDS, attempts_in, until
+
+from oncewire_client import AsyncHub, StreamEnded, stream_texts
+from oncewire_client._stream import BUFFER_BYTES_MAX
+
+
+@pytest.fixture(params=["iterator", "async iterator"])
+def source(request):
+    """Turns a generator into the test's kind of iterator."""
+
+    async def as_async(chunks):
+        try:
+            for chunk in chunks:
+                yield chunk
+        finally:
+            chunks.close()
+
+    return as_async if request.param == "async iterator" else lambda chunks: chunks
+
+
+def test_a_stream_is_batched_and_exact_although_responses_are_lost(connect, gateway, proxy, admin, source):
+    words = [f"wörd{number} " for number in range(3000)]
+
+    def chunks():
+        for word in words:
+            yield from (None, word, "")
+
+    proxy.lose_every_other_response(":append")
+    assert connect(proxy.connection_string).stream("answers", source(chunks()), stream_id="a", metadata={"by": "me"}) is True
+    assert attempts_in(admin, "answers") == [("".join(words), "complete")]
+    assert admin.history("answers")["value"][0]["metadata"] == {"by": "me"}
+    assert 2 <= proxy.lost and len(proxy.requests) < len(words) / 2
+
+
+def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(connect, proxy, admin, source):
+    chunk_bytes = 1000
+    yielded = []
+    closed = threading.Event()
+
+    def chunks():
+        try:
+            for number in itertools.count():
+                yielded.append(number)
+                yield "x" * chunk_bytes
+        finally:
+            closed.set()
+
+    def stall(_):
+        """No response arrives, until Stop is pressed."""
+        if proxy.lost < 4:
+            return True
+        admin.cancel_stream("answers", "a")
+        return False
+
+    proxy.loses = stall
+    generator = chunks()
+    assert connect(proxy.connection_string).stream("answers", source(generator), stream_id="a") is False
+    assert closed.wait(PATIENCE_SECONDS)
+    # One batch is under way, and the next one waits.
+    assert len(yielded) <= 2 * BUFFER_BYTES_MAX / chunk_bytes + 2
+    assert attempts_in(admin, "answers") == [("", "Cancelled")]
+    assert admin.cancel_stream("answers", "a") is False
+
+
+def test_an_iterators_exception_aborts_the_stream_without_showing_its_text(hub, source):
+    def chunks():
+        yield "half"
+        raise KeyError("a secret")
+
+    with pytest.raises(KeyError):
+        hub.stream("answers", source(chunks()))
+    with pytest.raises(TypeError):
+        hub.stream("answers", source(chunk for chunk in ["good", object()]))
+    assert attempts_in(hub, "answers") == [("half", "UserError"), ("good", "UserError")]
+    assert "secret" not in str(hub.history("answers"))
+
+
+def test_a_used_id_is_refused(hub):
+    hub.stream("answers", ["one"], stream_id="a")
+    with pytest.raises(StreamEnded):
+        hub.stream("answers", ["two"], stream_id="a")
+    assert attempts_in(hub, "answers") == [("one", "complete")]
+
+
+def test_a_blocking_iterator_runs_in_the_callers_thread(admin):
+    rows = sqlite3.connect(":memory:").execute("VALUES ('a'), ('b')")
+    admin.stream("answers", (row[0] for row in rows))
+    assert attempts_in(admin, "answers") == [("ab", "complete")]
+
+
+def test_cancelling_the_task_aborts_the_stream_and_closes_an_sdks_response(gateway, admin):
+    class Response:
+        is_closed = False
+
+        async def __aiter__(self):
+            yield "half"
+            await asyncio.Event().wait()
+
+        async def close(self):
+            self.is_closed = True
+
+    async def main():
+        async with AsyncHub("chat", gateway.connection_string) as hub:
+            response = Response()
+            writing = asyncio.create_task(hub.stream("answers", response))
+            await asyncio.to_thread(until, lambda: attempts_in(admin, "answers"))
+            writing.cancel()
+            await asyncio.wait([writing])
+            assert writing.cancelled() and response.is_closed
+
+    asyncio.run(main())
+    assert attempts_in(admin, "answers") == [("half", "UserError")]
+
+
+def test_stream_texts_leaves_out_failed_and_headless_streams(admin):
+    def interrupted(stream_id, interrupt):
+        yield "half"
+        until(lambda: stream_id in stream_texts(admin.history_after("answers")))
+        interrupt()
+        yield " more"
+
+    admin.stream("answers", interrupted("whole", lambda: admin.publish("answers", "between")), stream_id="whole")
+    admin.stream("answers", interrupted("stopped", lambda: admin.cancel_stream("answers", "stopped")), stream_id="stopped")
+    with pytest.raises(ZeroDivisionError):
+        admin.stream("answers", interrupted("failed", lambda: 1 / 0), stream_id="failed")
+    entries = admin.history("answers")["value"]
+    assert stream_texts(entries) == {"whole": "half more", "stopped": "half"}
+    assert stream_texts(entries[1:]) == {"stopped": "half"}

@@ -1,0 +1,30 @@
+"""Checked by mypy, and never run. Each `type: ignore` marks a mistake that mypy must find."""
+
+from collections.abc import Iterator
+from typing import Any, assert_type
+
+from oncewire_client import AsyncHub, AsyncJob, Hub, Job, Message
+
+
+def blocking(hub: Hub) -> None:
+    def handle(job: Job) -> None:
+        assert_type(job.stream("answers", ["a"], stream_id=job.key), bool)
+        job.complete(Message("results", 1))
+        job.complete("result")  # type: ignore[arg-type]
+
+    assert_type(hub.client_url(user="ada"), str)
+    assert_type(hub.publish("jobs", 1, message_id="a"), bool)
+    assert_type(hub.history_after("room"), Iterator[dict[str, Any]])
+    hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=5)
+    hub.put_subscription("jobs", ["jobs"], ack_wait_seconds="5")  # type: ignore[arg-type]
+    hub.purge("jobs", "gone")  # type: ignore[arg-type]
+    hub.work("jobs", handle)
+
+
+async def awaited(hub: AsyncHub) -> None:
+    async def handle(job: AsyncJob) -> None:
+        assert_type(await job.stream("answers", ["a"]), bool)
+
+    assert_type(await hub.publish("jobs", 1), bool)
+    await hub.work("jobs", handle)
+    await hub.work("jobs", lambda job: None)  # type: ignore[arg-type, return-value]
