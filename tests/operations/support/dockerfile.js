@@ -39,6 +39,11 @@ const SETTINGS = {
 /** The image's settings, as an OCI configuration has them. */
 export const IMAGE = Object.assign({}, ...STEPS.map(([instruction, text]) => SETTINGS[instruction]?.(text)));
 
+/** The text of the last stage, which makes the image from the stage `build`. */
+export const LAST_STAGE = STEPS.slice(STEPS.findLastIndex(([instruction]) => instruction === "FROM"))
+  .map((step) => step.join(" "))
+  .join("\n");
+
 /** The folders that RUN steps create. Every other path is the base image's, and this machine stands in for that. */
 const OWN_FOLDERS = /(?<=[ "])\/(manifests|image|empty)\b/g;
 

@@ -319,7 +319,7 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
   });
 
   await t.test("each metric is documented and follows the naming rules", async () => {
-    const docs = ["operations/monitoring.md", "cluster.md"].map((page) => readFileSync(repositoryFile(`docs/${page}`))).join();
+    const docs = readFileSync(repositoryFile("docs/reference/metrics.md"), "utf8");
     for (const { metric } of await query('group by (__name__) ({__name__=~"(oncewire|process)_.*"})')) {
       const name = metric.__name__.replace(/_(bucket|sum|count)$/, "");
       assert.ok(new RegExp(`\`${name}[\`{]`).test(docs), `${name} is not documented`);
