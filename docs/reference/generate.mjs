@@ -31,7 +31,7 @@ function configuration() {
     "# Configuration",
     "These are all keys of the TOML file that `--config` names. [Flags and environment variables](cli.md) win over the file.\n" +
       "Write sizes and times as plain numbers. A change needs a restart unless the key says otherwise.\n" +
-      "See also [Configuration and secrets](../operations/configuration.md). `oncewire config schema` prints a JSON Schema for editors.",
+      "See also [Configure the gateway](../operations/configuration.md). `oncewire config schema` prints a JSON Schema for editors.",
     ...schema["x-tasks"].flatMap(({ title, keys }) => section(title, keysOf(schema, keys))),
   ];
 }

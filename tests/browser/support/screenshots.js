@@ -1,7 +1,7 @@
 /**
  * Takes pictures of the demo page against a real gateway: `npm run screenshots`. It needs what the tests need.
  *
- * The documentation's pictures go to web-demo/screenshots and docs/start. Each state, in two sizes and two themes, goes to
+ * The documentation's pictures go to web-demo/screenshots and docs/tutorials. Each state, in two sizes and two themes, goes to
  * target/screenshots: look at them after you change the page.
  */
 import { mkdir, writeFile } from "node:fs/promises";
@@ -67,7 +67,7 @@ async function forGuide(browser, gateway) {
   await ada.reload();
   await words(ada, 35);
   await ada.mouse.move(0, 0);
-  await picture(ada, repositoryFile("docs/start/chat"));
+  await picture(ada, repositoryFile("docs/tutorials/chat"));
 }
 
 async function labStates(browser, gateway, size) {

@@ -20,7 +20,7 @@ function sign(claims) {
 }
 
 test("EventSource gets the exact text of an answer while the gateway is killed and its token is refused", async (t) => {
-  const gateway = await DevGateway.start(t, { args: ["--history"] });
+  const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway, { breaksConnections: true, refusals: [401] });
   const server = http.createServer((_, response) => response.setHeader("content-type", "text/html").end("<h1>reader</h1>"));
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));

@@ -134,11 +134,6 @@ ci) [ "$*" = "ci --prefix ../oncewire/clients/typescript" ] ;; # tests/run has b
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;
 install)
   shift
-  if [ "$*" = "@azure/web-pubsub @azure/web-pubsub-client@1.1.0" ]; then
-    mkdir -p node_modules/@azure
-    ln -s "${nodeModules}/@azure/web-pubsub" node_modules/@azure/web-pubsub
-    exec ln -s "${nodeModules}/web-pubsub-client-1.1" node_modules/@azure/web-pubsub-client
-  fi
   if [ "$*" = ../oncewire/clients/typescript ]; then
     mkdir node_modules
     exec ln -s "${repositoryFile("clients/typescript")}" node_modules/oncewire-client

@@ -93,5 +93,6 @@ test("each metric that a gateway serves is documented", async (t) => {
   const gateway = await Gateway.start(t, { toml: "metrics = true" });
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
   const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(([, name, type]) => name + ({ counter: "_total", info: "_info" }[type] ?? ""));
-  assertNamed(pages.map(({ prose }) => prose).join("\n"), names, "docs/operations/monitoring.md");
+  const { file, prose } = page("docs/reference/metrics.md");
+  assertNamed(prose, names, file);
 });

@@ -3,7 +3,9 @@
  */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { copyFile, mkdir, readFile, rm } from "node:fs/promises";
+import { once } from "node:events";
+import { copyFile, mkdir, readFile, rm, symlink } from "node:fs/promises";
+import http from "node:http";
 import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
@@ -16,8 +18,8 @@ import { Client, clientUrl } from "../support/client.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
-import { repositoryFile } from "../support/processes.js";
-import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
+import { python, repositoryFile } from "../support/processes.js";
+import { DOWN, ProxyProcess, UP } from "../support/proxy.js";
 import { freePort } from "../support/ports.js";
 import { dev, KEY_OF_DEV, Reader } from "../support/reader.js";
 import { serviceOf } from "../support/service.js";
@@ -45,6 +47,20 @@ async function withPrograms(t) {
   await reader.paste("client.py", PYTHON.block("python", "WebPubSubClient("));
   await reader.paste("server.py", PYTHON.block("python", "WebPubSubServiceClient"));
   return reader;
+}
+
+/** Sets up a reader of the guides, who runs `dev` and has installed our clients and version 1.1 of the official one. */
+async function withOurClients(t, toml) {
+  const reader = await Reader.start(t);
+  const modules = path.join(reader.folder, "node_modules");
+  await mkdir(path.join(modules, "@azure"), { recursive: true });
+  await symlink(repositoryFile("clients/typescript"), path.join(modules, "oncewire-client"));
+  await symlink(repositoryFile("tests/sdk/js/node_modules/web-pubsub-client-1.1"), path.join(modules, "@azure/web-pubsub-client"));
+  await reader.command("python", `PYTHONPATH="${repositoryFile("clients/python")}" exec "${python()}" -u "$@"`);
+  if (toml) await reader.paste("oncewire.toml", toml);
+  const gateway = await dev(reader, toml ? " --config oncewire.toml" : "");
+  const env = { ONCEWIRE_CONNECT: gateway.connectionString, CLIENT_URL: gateway.clientUrl };
+  return { reader, gateway, env };
 }
 
 /** A client whose first message is acknowledged, and whose gateway is gone. */
@@ -216,17 +232,17 @@ test("the sample frames get the documented responses", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);
   const client = reader.run(PROTOCOLS.block("sh", "--protocol"));
-  const lines = (...words) => words.flatMap((word) => PROTOCOLS.block("json", word).trim().split("\n"));
+  const lines = (word) => PROTOCOLS.block("json", word).trim().split("\n");
   const hasId = (line) => /ackId|invocationId/.test(line);
-  for (const frame of lines("joinGroup", "transaction")) {
+  for (const frame of lines("joinGroup")) {
     const acks = () => client.lines.filter(hasId).length;
     const before = acks();
     client.child.stdin.write(`${frame}\n`);
     if (hasId(frame)) await until(`the ack of ${frame}`, () => acks() > before);
   }
-  const shortened = (key, value) => (["connectionId", "reconnectionToken", "message"].includes(key) ? "…" : value);
-  const answers = client.lines.map((line) => JSON.stringify(JSON.parse(line), shortened));
-  assert.deepEqual(answers, lines("connected", "invokeResponse"));
+  const varying = ["connectionId", "reconnectionToken", "message", "position", "revision"];
+  const general = (line) => JSON.parse(line, (key, value) => (varying.includes(key) ? typeof value : value));
+  assert.deepEqual(client.lines.map(general), lines("connected").map(general));
 });
 
 test("with dev --retry-guard, a lost ack of the default client is published once", async (t) => {
@@ -239,147 +255,103 @@ test("with dev --retry-guard, a lost ack of the default client is published once
 });
 
 test("the samples for exactly-once publishing do what the page says", async (t) => {
-  const reader = await Reader.start(t);
-  const ports = { 7080: reader.port, 8080: await freePort() };
-  const paste = (name, ...block) => reader.paste(name, EXACTLY_ONCE.block(...block).replace(/[78]080/g, (port) => ports[port]));
-  const start = async (name, word) => {
-    await paste(name, "js", word);
-    return reader.run(`node ${name}`);
-  };
-  const run = async (name, word) => (await start(name, word)).done();
-  await paste("oncewire.toml", "toml");
-  await paste("hub.mjs", "js", "SignJWT");
-  const serving = reader.run(EXACTLY_ONCE.block("sh", "oncewire serve"));
-  await serving.printed(/^ready: /);
-  const [, key] = /access_key = "(.*)"/.exec(EXACTLY_ONCE.block("toml"));
-  const subscriber = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token: { key, groups: ["invoices", "mail"] } });
+  const handler = http.createServer((_, response) => {
+    response.writeHead(200, { "webhook-allowed-origin": "*", "content-type": "text/plain" }).end("receipt 1");
+  });
+  await once(handler.listen(0, "127.0.0.1"), "listening");
+  t.after(() => handler.close());
+  const toml = `[[hubs."chat".event_handlers]]
+    url_template = "http://127.0.0.1:${handler.address().port}/"
+    user_event_pattern = "checkout"`;
+  const { reader, env } = await withOurClients(t, toml);
+  const files = { "orders.py": "hub.publish", "invoice.py": "transaction", "fence.py": ":fence" };
+  for (const [name, word] of Object.entries(files)) await reader.paste(name, EXACTLY_ONCE.block("python", word));
+  await reader.paste("checkout.mjs", EXACTLY_ONCE.block("js"));
+  const run = (commands) => reader.run(commands, { env }).done();
+  const token = { key: KEY_OF_DEV, groups: ["invoices", "mail"] };
+  const member = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token });
 
-  await (await start("worker.mjs", "transaction")).printed(/^waiting for orders$/);
-  for (const outcome of ["published", "duplicate"]) assert.deepEqual(await run("orders.mjs", "message-id"), Array(3).fill(outcome));
-  const outputs = [1, 2, 3].map((order) => `for order ${order}`);
-  assert.deepEqual(await subscriber.received("mail", 3), outputs);
-  assert.deepEqual(await run("checkout.mjs", "invokeEvent"), ["receipt 1", "receipt 1"]);
-  assert.deepEqual(await run("billing.mjs", ":fence"), ["Stale", "published"]);
-  assert.deepEqual(await subscriber.received("invoices", 4), [...outputs, "total: 12"]);
-  const audit = (await run("audit.mjs", '"audit"')).join("\n");
-  assert.match(audit, /balanced: true/);
-  for (const [count] of EXACTLY_ONCE.block("text", "owed").matchAll(/\w+/g)) assert.match(audit, new RegExp(`${count}: \\d`));
-});
-
-test("the sample worker publishes one output per input while its socket is cut", async (t) => {
-  const [reader, gateway] = [await Reader.start(t), await Gateway.start(t)];
-  const proxy = await ProxyProcess.start(t).open(gateway);
-  await reader.paste("hub.mjs", EXACTLY_ONCE.block("js", "SignJWT").replace(/"http:.*"/, `"${proxy.endpoint}", "${ACCESS_KEY}"`));
-  await reader.paste("worker.mjs", EXACTLY_ONCE.block("js", "transaction"));
-  await reader.run("npm install ws; node worker.mjs").printed(/^waiting for orders$/);
-  await proxy.random({ seed: 1, bytes_min: 1_000, bytes_max: 6_000, connections_max: 8, actions: CUTS });
-  await proxy.strike("cut_rst");
-  const client = await Client.connect(t, gateway, { token: { groups: ["mail"] } });
-  const orders = [...Array(200).keys()];
-  for (const order of orders) await client.sdk.sendToGroup("orders", { order }, "json");
-  assert.deepEqual(await client.received("mail", orders.length), orders.map((order) => `for order ${order}`));
-  assert.ok((await proxy.report()).faults >= 5, "too few cuts to mean anything");
+  for (const outcome of ["published", "duplicate"]) assert.deepEqual(await run("python orders.py"), Array(3).fill(outcome));
+  assert.deepEqual(await run("node checkout.mjs"), ["receipt 1"]);
+  await run("python invoice.py; python invoice.py");
+  const fenced = reader.run(EXACTLY_ONCE.block("sh", "fence.py"), { env });
+  assert.equal(await within("the refusal", fenced.ended), 1);
+  assert.match(fenced.errors.join("\n"), /Stale/);
+  await run("oncewire send invoices last");
+  assert.deepEqual(await member.received("invoices", 3), ["invoice for order 1", "total: 12", "last"]);
+  assert.deepEqual(await member.received("mail", 1), ["thanks for order 1"]);
 });
 
 test("the samples for durable subscriptions do what the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/guides/subscriptions.md")];
-  const files = { "hub.py": "hmac", "worker.py": "def resize", "producer.py": "backlogMax" };
-  for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word).replace("7080", reader.port));
-  await dev(reader);
+  const [{ reader }, guide] = [await withOurClients(t), page("docs/guides/subscriptions.md")];
+  await reader.paste("worker.py", guide.block("python"));
   await reader.run(guide.block("sh", "create resize")).done();
-  const listener = reader.run("oncewire listen thumbnails");
-  await until("the join", () => listener.errors.includes("listening to thumbnails"));
   const worker = reader.run(guide.block("sh", "worker.py"));
-  await worker.printed(/notes.txt, attempt 2/);
-  assert.deepEqual(worker.lines, guide.block("text", "cat.png, attempt 1").trim().split("\n"));
+  await until("the dead letter", async () => (await reader.run("oncewire subscription show resize --json").done()).some((line) => /"dead": ?1/.test(line)));
+  assert.deepEqual(worker.lines, guide.block("text").trim().split("\n"));
   const replay = await reader.run(guide.block("sh", "subscription replay")).done();
-  assert.match(replay.at(-2), / 2 +- +not an image +jobs.images +"notes.txt"/);
+  assert.match(replay.at(-2), /not an image +jobs.images +"notes.txt"/);
   assert.equal(replay.at(-1), "replayed dead letters: 1");
   await until("two new attempts", () => worker.lines.length === 5);
   assert.deepEqual(worker.lines.slice(3), worker.lines.slice(1, 3));
-
-  const producer = await reader.run("python3 producer.py").done();
-  assert.equal(producer.at(-1), "published 5.png");
-  await listener.printed(/small-5.png/);
-  assert.deepEqual(listener.lines.toSorted(), ["1", "2", "3", "4", "5", "cat"].map((name) => `small-${name}.png`));
-
-  const byHand = reader.run(guide.block("sh", "websocat"));
-  byHand.child.stdin.write(guide.block("json", '"subscribe"'));
-  const { delivery } = JSON.parse(await byHand.printed(/"delivery"/));
-  await byHand.printed(/"ackId":1/);
-  for (const frame of guide.block("json", '"settle"').trim().split("\n")) {
-    byHand.child.stdin.write(`${frame.replace('"ID"', `"${delivery.id}"`)}\n`);
-    await byHand.printed(new RegExp(`"ackId":${JSON.parse(frame).ackId}`));
-  }
-  const general = (key, value) => (["id", "revision", "message"].includes(key) ? typeof value : value);
-  const documented = [guide.block("json", "waitSeconds"), guide.block("json", "Stale")].join("").trim().split("\n");
-  const frames = (lines) => lines.filter((line) => /"type":"(ack|message)"/.test(line)).map((line) => JSON.parse(line, general));
-  assert.deepEqual(new Set(frames(byHand.lines)), new Set(frames(documented)));
+  assert.deepEqual(await reader.run("oncewire listen thumbnails --rewind 10 --count 1").done(), ["small-cat.png"]);
 });
 
 test("the samples for history do what the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/guides/history.md")];
-  await reader.run(guide.block("sh", "dev --history")).printed(/^client URL: /);
-  assert.deepEqual(await reader.run(guide.block("sh", "--rewind 3")).done(), ["3", "4", "5"]);
+  const [{ reader, env }, guide] = [await withOurClients(t), page("docs/guides/history.md")];
+  await reader.paste("ours.mjs", guide.block("js", "OncewireClient"));
+  await reader.paste("official.mjs", guide.block("js", "WebPubSubClient"));
+  await reader.paste("scroll.py", guide.block("python"));
+  const [url] = await reader.run(`${guide.block("sh")}echo "$CLIENT_URL"`).done();
+  const pairs = await reader.run("python scroll.py", { env }).done();
+  assert.deepEqual(pairs.filter((line) => line !== "[]"), ["['4', '5']", "['2', '3']", "['1']"]);
 
-  const byHand = reader.run(PROTOCOLS.block("sh", "--protocol"));
-  byHand.child.stdin.write(guide.block("json", "joinGroup"));
-  await byHand.printed(/"revision"/);
-  const general = (line) => JSON.parse(line, (key, value) => (["position", "revision"].includes(key) ? typeof value : value));
-  assert.deepEqual(byHand.lines.slice(1).map(general), guide.block("json", "rewound").trim().split("\n").map(general));
-
-  await reader.paste("late.mjs", guide.block("js", "WebPubSubClient"));
-  await reader.paste("follow.mjs", guide.block("js", "revision"));
-  const late = reader.run(guide.block("sh", "late.mjs"));
-  await late.printed(/^5$/);
-  for (const expected of [["1", "2", "3", "4", "5"], ["away"]]) {
-    const follower = reader.run(guide.block("sh", "follow.mjs"));
-    await follower.printed(new RegExp(`^${expected.at(-1)}$`));
-    follower.stop();
-    await within("its end", follower.ended);
-    assert.deepEqual(follower.lines, expected);
-    await reader.run("oncewire send lobby away").done();
+  const late = ["ours", "official"].map((name) => reader.run(`node ${name}.mjs`, { env: { CLIENT_URL: url } }));
+  for (const client of late) await client.printed(/^5$/);
+  await reader.run("oncewire send lobby live").done();
+  for (const client of late) {
+    await client.printed(/^live$/);
+    assert.deepEqual(client.lines, ["3", "4", "5", "live"]);
   }
-  await until("the live messages", () => late.lines.length === 4);
-  assert.deepEqual(late.lines, ["4", "5", "away", "away"]);
 });
 
-test("the sample reads history over REST as the page says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/guides/history-rest.md")];
-  await reader.paste("oncewire.toml", guide.block("toml").replace("7080", reader.port));
-  await reader.paste("read.mjs", guide.block("js").replace("7080", reader.port));
-  await reader.run(guide.block("sh")).printed(/^ready: /);
-  assert.deepEqual(await reader.run("node read.mjs").done(), ["two", "three", "four"]);
-});
+test("the sample pages get one whole answer from a job whose worker is killed, and see a stop", async (t) => {
+  const [{ reader }, guide] = [await withOurClients(t), page("docs/guides/streams.md")];
+  const files = { "model.py": "def words", "stop.py": "cancel_stream", "worker.py": "job.stream" };
+  for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word));
+  await reader.paste("page.mjs", guide.block("js", "OncewireClient"));
+  await reader.paste("official.mjs", guide.block("js", "onGroupStream"));
+  const run = (commands) => reader.run(guide.block("sh") + commands);
+  const answer = Array.from({ length: 500 }, (_, index) => `word${index + 1} `).join("");
 
-test("the sample page gets the whole answer when it starts in the middle of it, and sees a stop", async (t) => {
-  const [reader, STREAMS] = [await Reader.start(t), page("docs/guides/streams.md")];
-  const files = { "oncewire.toml": ["toml"], "hub.mjs": ["js", "AccessKey"], "model.mjs": ["js", ":append"], "page.mjs": ["js", "onGroupStream"], "stop.mjs": ["js", ":cancel"] };
-  for (const [name, block] of Object.entries(files)) await reader.paste(name, STREAMS.block(...block).replace("7080", reader.port));
-  await reader.run(STREAMS.block("sh", "oncewire serve")).printed(/^ready: /);
-  const [, key] = /access_key = "(.*)"/.exec(STREAMS.block("toml"));
-  const watcher = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token: { key, groups: ["answers.42"] } });
-  reader.run("node model.mjs first");
-  await watcher.received("answers.42", 400);
-  const words = Array.from({ length: 800 }, (_, index) => `word${index + 1} `);
-  const sample = reader.run("node page.mjs");
-  assert.equal(await sample.printed(/\)$/), `${words.join("")}(complete)`);
+  // These two writers stop after one part, so that their streams stay open however slow the machine is.
+  await reader.paste("stuck.py", `import sys, threading, model, runpy
+def words():
+    yield "half "
+    threading.Event().wait()
+model.words = words
+if sys.argv[1] == "worker":
+    runpy.run_path("worker.py")
+model.Hub("chat").stream("answers", words(), stream_id="second")
+`);
+  await run("python model.py first").done();
+  const [ours, official] = [run("node page.mjs"), run("node official.mjs")];
+  await ours.printed(new RegExp(`^first: ${answer.length} characters, complete$`));
+  await official.printed(/\(complete\)$/);
 
-  // The test opens this stream itself, so that it stays open however slow the machine is.
-  await reader.paste("open.mjs", `import { post } from "./hub.mjs";
-    await post("groups/answers.42/streams/second/:append", { from: 1, parts: [{ dataType: "text", data: "half " }] });`);
-  assert.deepEqual(await reader.run("node open.mjs && node stop.mjs second").done(), ["204"]);
-  await sample.printed(/^half \(Cancelled\)$/);
-});
+  run("python stuck.py writer");
+  await ours.printed(/^second: 5 characters, open$/);
+  assert.deepEqual(await run("python stop.py").done(), ["True"]);
+  await ours.printed(/^second: 5 characters, Cancelled$/);
 
-test("a REST request without an SDK reaches a client", async (t) => {
-  const reader = await Reader.start(t);
-  await dev(reader);
-  const client = reader.run(PROTOCOLS.block("sh", "webpubsub_mode"));
-  client.child.stdin.write("here\n");
-  await client.printed(/^here$/);
-  assert.deepEqual(await reader.run(`cat > send.mjs <<'END'\n${REST.block("js")}END\nnode send.mjs`).done(), ["202"]);
-  await client.printed(/^hello over REST$/);
+  await run("oncewire subscription create answers --group questions; oncewire send questions third").done();
+  const killed = run("exec python stuck.py worker");
+  await ours.printed(/^third: 5 characters, open$/);
+  killed.child.kill("SIGKILL");
+  run("python worker.py");
+  await ours.printed(new RegExp(`^third: ${answer.length} characters, complete$`));
+  await until("four ends", () => official.lines.length === 4);
+  assert.deepEqual(official.lines, [`${answer}(complete)`, "half (Cancelled)", "half (Stale)", `${answer}(complete)`]);
 });
 
 test("curl takes a message through a subscription", async (t) => {
@@ -470,16 +442,14 @@ test("a request with the two repeatability headers is executed once", async (t) 
 });
 
 test("the presence guide's client lists the members, also after the gateway is killed", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/guides/presence.md")];
-  await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
-  await reader.paste("who.mjs", guide.block("js", "new WebPubSubClient"));
-  const gateway = await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
-  const start = (user) => reader.run(guide.block("sh", "node who.mjs").replace("ada", user));
-  const clients = [start("ada"), start("bob")];
-  for (const client of clients) await client.printed(/^here: ada, bob$/);
+  const [{ reader, gateway }, guide] = [await withOurClients(t), page("docs/guides/presence.md")];
+  await reader.paste("who.mjs", guide.block("js", "OncewireClient"));
+  const start = (name) => reader.run(guide.block("sh", "node who.mjs").replace("Ada", name));
+  const clients = [start("Ada"), start("Bob")];
+  for (const client of clients) await client.printed(/^here: Ada, Bob$/);
   await reader.runPrinted(gateway.kill).done();
   await until("the restart", () => fetch(`http://127.0.0.1:${reader.port}/api/health`).then(({ ok }) => ok, () => false));
-  for (const client of [start("cy"), ...clients]) await client.printed(/^here: ada, bob, cy$/);
+  for (const client of [start("Cy"), ...clients]) await client.printed(/^here: Ada, Bob, Cy$/);
 });
 
 test("the presence guide's handler gets joined and left", async (t) => {
@@ -499,15 +469,15 @@ test("the presence guide's handler gets joined and left", async (t) => {
 test("the samples for the TypeScript client do what the guide says", async (t) => {
   const [reader, guide] = [await Reader.start(t), page("docs/clients/oncewire-typescript.md")];
   await reader.run(guide.block("sh", "npm install")).done();
-  const samples = { hello: "lobby", producer: "producer-session", consumer: "consumer-session", invoices: "invoices-session", worker: "subscribe(", tour: "openStream" };
+  const samples = { hello: "lobby", producer: "producer-session", consumer: "consumer-session", worker: "subscribe(", tour: "room.streams()" };
   for (const [name, word] of Object.entries(samples)) await reader.paste(`${name}.mjs`, guide.block("js", word));
   await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
   const run = (commands) => reader.run(guide.block("sh", "export CLIENT_URL") + commands);
   const start = (name) => run(`exec node ${name}.mjs`);
   assert.deepEqual(await start("hello").done(), ["ada: hello"]);
 
-  const [consumer, invoices] = [start("consumer"), start("invoices")];
-  for (const program of [consumer, invoices]) await program.printed(/^waiting for orders$/);
+  const consumer = start("consumer");
+  await consumer.printed(/^waiting for orders$/);
   const producer = start("producer");
   await consumer.printed(/^1 orders/);
   for (const { child } of [producer, consumer]) child.kill("SIGKILL");
@@ -515,14 +485,13 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   const restarted = start("consumer");
   await start("producer").done();
   await restarted.printed(/^waiting for orders$/);
-  await run("oncewire listen invoices --rewind 1 --count 1").printed(/invoice \d+/);
   const totals = async () => JSON.parse(await readFile(path.join(reader.folder, "totals.json"), "utf8"));
   await until("all orders", async () => (await totals()).orders >= 1_000, 600_000);
   assert.equal((await totals()).sum, 500_500);
 
   const tour = start("tour");
-  for (const line of [/^here: ada$/, /^complete$/]) await tour.printed(line);
-  assert.deepEqual(tour.lines.filter((line) => !line.startsWith("here")), ["{ order: 1000 }", "one", "two", "complete"]);
+  for (const line of [/^here: Ada$/, /^complete/]) await tour.printed(line);
+  assert.deepEqual(tour.lines.filter((line) => !line.startsWith("here")), ["open: one ", "open: one two", "complete: one two"]);
 
   await run(guide.block("sh", "subscription create")).done();
   await start("worker").printed(/^attempt 1: water the plants$/);
@@ -574,8 +543,17 @@ test("the commands of the Rust guide give a client URL and a subscription with a
   for (const { language, text } of guide.blocks) if (language === "rust") guide.block("rust", text);
 });
 
+test("the guide to the outbox shows the command and the code of its example", async () => {
+  const guide = page("docs/guides/postgres-outbox.md");
+  // The step `outbox` of tests/run runs both.
+  assert.equal(guide.block("sh"), "examples/postgres-outbox/run\n");
+  const demo = await readFile(repositoryFile("examples/postgres-outbox/demo.py"), "utf8");
+  assert.ok(demo.replace(/^ +/gm, "").includes(guide.block("python")));
+});
+
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
   // tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
-  const elsewhere = [page("docs/clients/azure-go.md"), page("docs/clients/azure-java.md"), page("docs/tutorials/testing.md"), page("docs/guides/sse.md")];
+  const elsewhere = [page("docs/clients/oncewire-python.md"), page("docs/tutorials/job-queue.md"), page("docs/clients/azure-go.md"), page("docs/clients/azure-java.md"), page("docs/tutorials/testing.md"), page("docs/guides/sse.md"), page("docs/tutorials/chat-room.md"), page("docs/clients/oncewire-react.md")];
+  elsewhere.push(page("docs/tutorials/ai-chat.md"));
   assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
 });
