@@ -431,7 +431,12 @@ impl World {
             groups: groups.iter().map(|g| group(g)).collect(),
             ..new_session(id)
         });
-        assert_eq!(self.read_frames(&client), ["connected"]);
+        // The frame has a position if one of the groups has history.
+        let frames = self.read_frames(&client);
+        assert!(
+            matches!(&frames[..], [frame] if frame.starts_with("connected")),
+            "{frames:?}"
+        );
         client
     }
 
