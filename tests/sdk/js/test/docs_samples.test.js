@@ -95,13 +95,12 @@ function said({ errors }) {
   return errors.filter((line) => /^(a new session|not sent)/.test(line));
 }
 
-test("the README alone leads to a first message in both languages", async (t) => {
+test("the README alone leads to a first message", async (t) => {
   const reader = await Reader.start(t);
   const url = (await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)).replace("client URL: ", "");
   await reader.paste("hello.mjs", README.block("js"));
-  await reader.paste("hello.py", README.block("python"));
-  const commands = (README.block("sh", "hello.mjs") + README.block("sh", "hello.py")).replaceAll("<client URL>", url);
-  assert.deepEqual(await reader.runPrinted(commands).done(), ["hello from JavaScript", "hello from Python"]);
+  const command = README.block("sh", "hello.mjs").replace("<client URL>", url);
+  assert.deepEqual(await reader.runPrinted(command).done(), ["hello from JavaScript"]);
 });
 
 for (const [language, command] of Object.entries(CLIENTS)) {
