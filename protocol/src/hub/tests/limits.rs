@@ -716,9 +716,10 @@ fn nothing_grows_over_ten_thousand_sessions() {
         ),
         (0, 0, 0)
     );
-    let empty = World::before_first_start(settings(), usize::MAX).hub.state;
-    let largest = state_sizes.iter().max().unwrap() - format!("{empty:?}").len();
-    assert!(largest < 300, "{largest} characters about applied appends");
+    // Offsets and times get more digits, but nothing is added.
+    let early = state_sizes[..100].iter().max().unwrap();
+    let largest = state_sizes.iter().max().unwrap();
+    assert!(largest - early < 50, "{early} grew to {largest} characters");
     assert_eq!(
         hub.sessions.groups().keys().collect::<Vec<_>>(),
         [&GroupName::new("everybody").unwrap()]
