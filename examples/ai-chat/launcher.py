@@ -1,4 +1,4 @@
-"""Runs the chat's processes on loopback, and starts again those that you kill. In production, your platform does this."""
+"""Runs the chat's processes on loopback, and restarts those that you kill. In production, your platform does this."""
 
 import os
 import random

@@ -101,7 +101,7 @@ class Sandbox:
         shutil.rmtree(self.directory)
 
     def start_gateway(self):
-        """Starts the gateway, by default on a free port. It keeps its log in `data`, and prints only its errors."""
+        """Starts the gateway, by default on a free port. It stores its messages in `data`, and prints only its errors."""
         environment = {"ONCEWIRE_ACCESS_KEY": self._key, "ONCEWIRE_LOG": "error"}
         self.gateway = self.spawn(self._gateway_command, environment, stdout=subprocess.PIPE, text=True)
         line = self.gateway.stdout.readline()

@@ -12,7 +12,7 @@ class OncewireError(Exception):
 
 
 class Unavailable(OncewireError):
-    """The gateway could not be reached, or asked to wait, for `retry_seconds`. Nothing was changed, so you can call again."""
+    """For all of `retry_seconds`, the gateway was unreachable or busy. Nothing was changed, so you can call again."""
 
 
 class OutcomeUnknown(OncewireError):
@@ -29,7 +29,7 @@ class Refused(OncewireError):
         self.body = body
         """The gateway's JSON."""
         self.code: str | None = body.get("code")
-        """Such as `Error.BadRequest`. It is None if the response was not a gateway's, but perhaps a proxy's."""
+        """The error's code, such as `Error.BadRequest`. It is None if the response came from elsewhere, such as a proxy."""
 
     def __str__(self) -> str:
         if self.code is None:
@@ -58,7 +58,7 @@ class StreamEnded(Refused):
 
 
 class Compacted(Refused):
-    """Messages after the position may be gone."""
+    """The position is older than the history that is kept, so messages after it may be gone."""
 
     @property
     def first(self) -> str | None:
@@ -67,7 +67,7 @@ class Compacted(Refused):
 
 
 def refusal(response: httpx.Response) -> Refused:
-    """Returns the error for a response that is no success."""
+    """Returns the error for an unsuccessful response."""
     try:
         body = response.json()
     except ValueError:

@@ -19,7 +19,7 @@ MessageState = Literal["waiting", "leased", "delayed", "dead"]
 
 
 class SubscriptionSettings(TypedDict, total=False):
-    """The REST reference has their meanings, ranges and defaults."""
+    """A subscription's settings. The guide "Durable subscriptions" has their meanings and defaults."""
 
     ack_wait_seconds: int
     deliveries_max: int
@@ -56,7 +56,7 @@ class AsyncHub:
     ) -> str:
         """Returns a WebSocket URL with which a client can connect for `minutes`. It makes no request.
 
-        The client joins `groups` when it connects. `endpoint` is the gateway's address for clients, if that is another one.
+        The client joins `groups` when it connects. Pass `endpoint` if clients reach the gateway at another address.
         """
         if user is not None and (not isinstance(user, str) or not user):
             raise ValueError("user must be a string that is not empty")
@@ -79,7 +79,7 @@ class AsyncHub:
     ) -> bool:
         """Publishes a message, with the arguments of `Message`. Returns False if the hub has already published its id.
 
-        Raises PayloadMismatch if that was another message. Metadata travels in headers here, so an uppercase key or a comma
+        Raises PayloadMismatch if the id had other content. Metadata travels in headers here, so an uppercase key or a comma
         in a value is a ValueError.
         """
         body, headers = encode_send(Message(group, data, message_id=message_id, metadata=metadata))
@@ -152,7 +152,7 @@ class AsyncHub:
     ) -> dict[str, Any]:
         """Creates a subscription to these groups or patterns, or replaces all its settings. Returns it as `get_subscription` does.
 
-        `start` counts only at creation. It is `new` (the default), `first` or a position.
+        `start` applies only when the subscription is created. It is `new` (the default), `first` or a position.
         """
         body = {"groups": _strings("groups", groups), **_encode_settings(settings)}
         if start is not None:
@@ -192,7 +192,7 @@ class AsyncHub:
         return int(response.json()["purged"])
 
     async def request(self, method: str, path: str, body: Any = None) -> Any:
-        """Calls any other operation but `:pull`, and returns its JSON or None. `path` is below the hub, and percent-encoded."""
+        """Calls any REST operation except `:pull`, and returns its JSON or None. `path` is below the hub, and percent-encoded."""
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
         return response.json() if response.content else None
 

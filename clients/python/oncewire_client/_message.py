@@ -23,7 +23,7 @@ class Message:
     """ASCII text. The hub publishes an id once within `message_id_window_seconds`, which is 300 by default."""
     metadata: Mapping[str, str] | None = None
     ttl_seconds: int | None = None
-    """Members that have not got the message after this time never get it. At most 300."""
+    """The time to live, at most 300. A member that has not received the message by then never gets it."""
 
 
 def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:

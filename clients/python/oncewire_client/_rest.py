@@ -27,10 +27,12 @@ IDLE_CONNECTIONS_MAX = 20
 # These failures come before the request's first byte.
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 # The gateway gives these statuses without knowing what became of an earlier attempt.
-BLIND_STATUSES = (401, 403, 412, 421)
+INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
 
 
 class Rest:
+    """The HTTP transport that a hub shares with its workers and streams."""
+
     def __init__(self, hub: str, connection_string: str, retry_seconds: float) -> None:
         self.endpoint, self._key = _parse_connection_string(connection_string)
         self.hub = segment(hub)
@@ -55,10 +57,10 @@ class Rest:
         retry_seconds: float | None = None,
         response_seconds: float = RESPONSE_SECONDS_MAX,
     ) -> httpx.Response:
-        """Retries until the request succeeds or is refused, or `retry_seconds` have passed. A `Refused` is certain.
+        """Retries until the request succeeds or is refused, or `retry_seconds` have passed. `Refused` means that no attempt ran.
 
         It takes effect at most once, unless `may_repeat` says that a second time does no harm. `path` is below the hub.
-        An `identity` from the caller may have been sent before, by another process. A `body` is JSON unless it is bytes.
+        `identity` comes from `request_identity`, and another process may have sent it before. A `body` is JSON unless it is bytes.
         """
         url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
@@ -69,7 +71,7 @@ class Rest:
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
-            # A new identity lets a request wait for longer than the gateway remembers one.
+            # While no attempt can have run, each gets a new identity. An old one would expire during a long outage.
             if not may_repeat and not is_in_doubt:
                 identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
             pause = backoff * random.uniform(0.5, 1)
@@ -83,7 +85,7 @@ class Rest:
                     return response
                 refused = refusal(response)
                 if not _is_temporary(refused):
-                    if is_in_doubt and (refused.code is None or refused.status in BLIND_STATUSES):
+                    if is_in_doubt and (refused.code is None or refused.status in INCONCLUSIVE_STATUSES):
                         raise OutcomeUnknown(f"{method} {url}: {refused}")
                     raise refused
                 problem = str(refused) if refused.code else f"status {refused.status}"
@@ -145,7 +147,10 @@ def segment(name: str) -> str:
 
 
 def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
-    """The gateway refuses a request with these headers once it may have forgotten it. With a plain request id, it would run again."""
+    """Returns the headers that make a request run at most once.
+
+    The gateway refuses a request with these headers once it may have forgotten it. With a plain request id, it would run again.
+    """
     if not re.fullmatch(r"[!-~]{1,256}", request_id):
         raise ValueError("request_id must have 1 to 256 visible ASCII characters")
     if first_sent.utcoffset() is None:

@@ -1,4 +1,4 @@
-"""The passages between blocking code and asyncio.
+"""Runs coroutines from blocking code, and blocking code from coroutines.
 
 The blocking classes have no logic of their own. They run the `async` ones on an event loop in a background thread, which also
 keeps leases and streams alive while the application's threads are blocked.
@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 T = TypeVar("T")
-# Holds at most the one iteration of a stream, and then None for the end of the call.
-Errands = queue.SimpleQueue[Callable[[], None] | None]
+# What the thread that waits in `block_on` is to run: at most one callback, which reads a stream's iterator. None ends the wait.
+Callbacks = queue.SimpleQueue[Callable[[], None] | None]
 
-_caller: contextvars.ContextVar[Errands] = contextvars.ContextVar("caller")
+_caller: contextvars.ContextVar[Callbacks] = contextvars.ContextVar("caller")
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _loop_thread: threading.Thread | None = None
@@ -28,12 +28,12 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
     if threading.current_thread() is _loop_thread:
         raise RuntimeError("a blocking call inside an async iterator would never return: use AsyncHub there")
     loop = _background_loop()
-    errands: Errands = queue.SimpleQueue()
+    callbacks: Callbacks = queue.SimpleQueue()
     ended = threading.Event()
     task: asyncio.Future[T] | None = None
 
     async def run() -> T:
-        _caller.set(errands)
+        _caller.set(callbacks)
         return await start()
 
     def begin() -> None:
@@ -43,7 +43,7 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
 
     def end(_: object) -> None:
         ended.set()
-        errands.put(None)
+        callbacks.put(None)
 
     def cancel() -> None:
         if task is None:
@@ -53,8 +53,8 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
 
     try:
         loop.call_soon_threadsafe(begin)
-        while errand := errands.get():
-            errand()
+        while callback := callbacks.get():
+            callback()
     except BaseException:
         loop.call_soon_threadsafe(cancel)
         ended.wait()
@@ -64,27 +64,28 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
 
 
 def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Runs `function` in a daemon thread, which can't hold up the end of the process as that of an executor would."""
-    errand, future = _errand(function)
-    threading.Thread(target=contextvars.copy_context().run, args=[errand], name="oncewire", daemon=True).start()
+    """Runs `function` in a daemon thread, because an executor's thread would keep the process from exiting."""
+    callback, future = _with_future(function)
+    threading.Thread(target=contextvars.copy_context().run, args=[callback], name="oncewire", daemon=True).start()
     return future
 
 
 def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     """Runs `function` in the thread that waits in `block_on`, as a database cursor requires. Without one, it starts a thread."""
-    errands = _caller.get(None)
-    if errands is None or threading.current_thread() is not _loop_thread:
+    callbacks = _caller.get(None)
+    if callbacks is None or threading.current_thread() is not _loop_thread:
         return in_new_thread(function)
-    errand, future = _errand(function)
-    errands.put(errand)
+    callback, future = _with_future(function)
+    callbacks.put(callback)
     return future
 
 
-def _errand(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio.Future[T]]:
+def _with_future(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio.Future[T]]:
+    """Returns a callback that runs `function` in any thread, and the future of its result."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
 
-    def errand() -> None:
+    def callback() -> None:
         try:
             future.set_result(function())
         except StopIteration as error:
@@ -95,7 +96,7 @@ def _errand(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio.Futu
             future.set_exception(_wrapped(error))
             raise
 
-    return errand, asyncio.wrap_future(future)
+    return callback, asyncio.wrap_future(future)
 
 
 def _wrapped(error: BaseException) -> RuntimeError:
@@ -116,6 +117,7 @@ def _background_loop() -> asyncio.AbstractEventLoop:
 
 
 def _forget_parents_loop() -> None:
+    """A forked child has no copy of the loop's thread, and may have inherited the lock while it was held."""
     global _lock, _loop
     _lock = threading.Lock()
     _loop = None

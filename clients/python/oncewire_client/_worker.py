@@ -26,6 +26,8 @@ OUTAGE_WARNING_SECONDS = 5.0
 SHUTDOWN_SECONDS_MAX = 5.0
 # The gateway needs a moment to notice that a pull has ended. Until then, it could lease an abandoned job to that pull.
 RELEASE_DELAY_SECONDS = 1
+# The time between two cancellations of a pull that has not ended.
+CANCEL_RETRY_SECONDS = 0.1
 
 log = logging.getLogger("oncewire_client")
 
@@ -39,10 +41,12 @@ class Fatal(Exception):
 
 class _Attempt(NamedTuple):
     handler: asyncio.Task[BaseException | None]
-    attendant: asyncio.Task[None]
+    supervisor: asyncio.Task[None]
 
 
 class Worker:
+    """Takes the jobs of one subscription. Each attempt has two tasks: its handler, and a supervisor that keeps the lease."""
+
     def __init__(
         self, rest: Rest, subscription: str, handler: Callable[[AsyncJob], Awaitable[object]], concurrency: int, name: str | None
     ) -> None:
@@ -109,7 +113,7 @@ class Worker:
         lease = Lease(self._rest, message["delivery"])
         job = AsyncJob(message, lease)
         handler = asyncio.create_task(self._call_handler(job))
-        self._attempts[lease] = _Attempt(handler, asyncio.create_task(self._attend(job, lease, handler)))
+        self._attempts[lease] = _Attempt(handler, asyncio.create_task(self._supervise(job, lease, handler)))
 
     async def _call_handler(self, job: AsyncJob) -> BaseException | None:
         """Returns the handler's exception, if any."""
@@ -122,7 +126,7 @@ class Worker:
             return error
         return None
 
-    async def _attend(self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]) -> None:
+    async def _supervise(self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]) -> None:
         """Renews the lease, and then settles. If this is cancelled, the attempt is left to `_shut_down`."""
         renewer = asyncio.create_task(lease.renew_until_lost())
         try:
@@ -141,6 +145,7 @@ class Worker:
         self._has_room.set()
 
     async def _settle(self, job: AsyncJob, lease: Lease, error: BaseException | None) -> None:
+        """Settles a job that its handler has left unsettled, and logs what went wrong."""
         attempt = f"Attempt {job.attempt} of job {job.key} in {self._subscription}"
         is_due_to_loss = lease.state is State.LOST and isinstance(error, LeaseLost | asyncio.CancelledError)
         if error is not None and not is_due_to_loss:
@@ -161,14 +166,14 @@ class Worker:
         self._stopped.set()
         # End the pull first, or it could take the jobs that are abandoned here. httpx can miss a cancellation while it connects.
         if puller.cancelling():
-            await asyncio.wait([puller], timeout=0.1)
+            await asyncio.wait([puller], timeout=CANCEL_RETRY_SECONDS)
         while not puller.done():
             puller.cancel()
-            await asyncio.wait([puller], timeout=0.1)
+            await asyncio.wait([puller], timeout=CANCEL_RETRY_SECONDS)
         tasks: list[asyncio.Task[Any]] = []
-        for lease, (handler, attendant) in self._attempts.items():
-            attendant.cancel()
-            tasks += [handler, attendant]
+        for lease, (handler, supervisor) in self._attempts.items():
+            supervisor.cancel()
+            tasks += [handler, supervisor]
             # A handler that has settled its job may finish, because no other attempt would do the rest.
             if lease.state is State.SETTLED:
                 continue

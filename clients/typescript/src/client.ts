@@ -22,7 +22,7 @@ const OWNER_KEY = "owner";
 /** An owner that no URL names. */
 const NOBODY = "";
 
-/** How long `start` waits for `getUrl` before it asks again, in response timeouts. */
+/** How long `start` waits for `getUrl` before it asks again, as a multiple of `responseTimeoutMs`. */
 const URL_TIMEOUTS = 6;
 
 /** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
@@ -237,7 +237,7 @@ export class OncewireClient {
    * The messages, each once and in order, until the client stops, without those of groups that only handles are in. Every running
    * iteration gets every message. One that falls 30,000 or 32 MiB behind another throws a `MessagesDroppedError`.
    *
-   * A page, or a client that has called `group`, `subscribe` or `watch`, need not read messages. It keeps as many for the next
+   * A page, or a client that has called `group`, `subscribe` or `watch`, need not read messages. It keeps that many for the next
    * iteration. If it has dropped some, or the previous client has stopped with them, that iteration throws the same error.
    */
   messages(): AsyncGenerator<Message, void> {

@@ -1,6 +1,7 @@
 /** What a client URL says about its session. The token is only read here; the gateway checks it. */
 import { toBytes } from "./payload.js";
 
+/** A parsed result of `getUrl`. */
 export interface ClientUrl {
   readonly url: URL;
   /** The URL without its access token and rewind. */
@@ -18,7 +19,7 @@ export function isPage(): boolean {
   return "document" in globalThis;
 }
 
-/** Throws a `TypeError` if `text` is no client URL. */
+/** Throws a `TypeError` if `text` is not a client URL. */
 export function parseClientUrl(text: string): ClientUrl {
   const url = toWebSocketUrl(text);
   // The errors of `URL` and `WebSocket` would quote the access token.
@@ -46,7 +47,7 @@ function toWebSocketUrl(text: string): URL | undefined {
   }
 }
 
-/** A token that is no JWT has no claims. */
+/** A token that is not a JWT has no claims. */
 function claimsOf(token: string): Record<string, unknown> {
   try {
     const base64 = token.split(".")[1]!.replaceAll("-", "+").replaceAll("_", "/");
@@ -56,7 +57,7 @@ function claimsOf(token: string): Record<string, unknown> {
   }
 }
 
-/** A claim is a text or a list of texts. */
+/** A claim is a string or a list of strings. */
 function textsOf(claim: unknown): string[] {
   return [claim].flat().filter((value): value is string => typeof value === "string" && value !== "");
 }

@@ -9,7 +9,7 @@ import { toPayload } from "./payload.js";
 
 const EMPTY_CHECKSUM = 0x811c9dc5;
 
-/** The end of what a reader has had. A place is never changed, so an old one can be stored when its message is processed. */
+/** The point up to which a reader has received a group. A place is never changed, so an old one can be stored when its message is processed. */
 export interface Place {
   /** The revision from which the reader has had everything. */
   readonly first: number;
@@ -18,7 +18,7 @@ export interface Place {
   readonly revision: number;
   /** False if a part of `revision` may be missing although `base` covers it, because its first message is not known. */
   readonly isExact: boolean;
-  /** Those of the messages with `revision`. Counting would not do: a rewind omits expired messages, and adds unechoed ones. */
+  /** The checksums of the messages with `revision`. Counting would not do: a rewind omits expired messages, and adds unechoed ones. */
   readonly checksums: number[];
   /** The stream of the last message, and the number of its next part. */
   readonly streamId?: string;
@@ -86,6 +86,7 @@ function placeAt(revision: number): Place {
   return { first: revision, base: revision, revision, isExact: false, checksums: [], nextNumber: 0, texts: [] };
 }
 
+/** Returns the place that follows `last` once the reader has received `frame`. */
 function placeAfter(last: Place | undefined, frame: MessageFrame, revision: number): Place {
   const { stream, dataType } = frame;
   if (!last || revision < last.revision) last = { ...placeAt(revision), first: Math.min(revision, last?.first ?? revision) };
@@ -113,6 +114,7 @@ function placeAfter(last: Place | undefined, frame: MessageFrame, revision: numb
   return { first: last.first, base, revision, isExact: last.isExact || isNewRevision, checksums, streamId: stream?.streamId, nextNumber, texts };
 }
 
+/** Returns what the lost session had not delivered of a message, if anything. */
 function withoutOverlap(overlap: Overlap, frame: MessageFrame, revision: number): MessageFrame | undefined {
   const { place, repeats } = overlap;
   const { sequenceId } = frame;
@@ -149,7 +151,7 @@ function isPart({ stream }: MessageFrame): boolean {
   return stream !== undefined && !stream.endOfStream;
 }
 
-/** It is the same in both encodings. The end of a stream has no data, and is known by its id. */
+/** Returns a checksum that is the same in JSON and protobuf. The end of a stream has no data, and is known by its id. */
 function checksumOf(frame: MessageFrame): number {
   const { text, json, binary, protobuf } = toPayload(frame);
   const bytes = binary ?? protobuf;

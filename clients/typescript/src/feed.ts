@@ -6,7 +6,7 @@ import { MessagesDroppedError } from "./errors.js";
 export const OUTBOX_MESSAGES_MAX = 30_000;
 export const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 
-/** It holds as much as an outbox. With more, it drops everything and ends, so that its reader learns of the gap. */
+/** A queue that holds as much as an outbox. With more, it drops everything and ends, so that its reader learns of the gap. */
 export class Feed<T> {
   #items: { item: T; bytes: number }[] = [];
   #bytes = 0;

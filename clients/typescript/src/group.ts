@@ -29,6 +29,7 @@ export interface Group extends AsyncIterable<GroupMessage> {
   close(): void;
 }
 
+/** Joins a group, and returns a new handle for it. */
 export function openGroup(groups: Groups, name: string, options: JoinOptions, toMessage: (frame: MessageFrame) => GroupMessage): Group {
   const ready = deferred<JoinResult>();
   const feed = new Feed<GroupMessage>();

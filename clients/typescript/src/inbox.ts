@@ -35,7 +35,7 @@ export interface Envelope {
 }
 
 export interface GroupMessage extends Envelope {
-  /** In a group with history, the message's place in the hub's log. The messages of one transaction share it. */
+  /** In a group with history, the message's number in its hub. The messages of one transaction share it. */
   readonly revision?: number;
   /**
    * In a group with history that this client has joined, the `rewind` that brings the messages of later revisions, and the

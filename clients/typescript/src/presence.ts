@@ -86,7 +86,7 @@ export class MemberList {
 }
 
 /** A watched group. Its watchers share one membership in the companion group, and one list. */
-interface Room {
+interface Watch {
   list: MemberList;
   members: Member[];
   hasList: boolean;
@@ -98,65 +98,65 @@ interface Room {
 export class Watchers {
   readonly #groups: Groups;
   /** By companion group. */
-  readonly #rooms = new Map<string, Room>();
+  readonly #watches = new Map<string, Watch>();
 
   constructor(groups: Groups) {
     this.#groups = groups;
   }
 
   async watch(group: string, onChange: (presence: Presence) => void): Promise<Presence> {
-    const room = this.#rooms.get(group) ?? this.#open(group);
+    const watch = this.#watches.get(group) ?? this.#open(group);
     const listener = () => onChange(presence);
     const presence: Presence = {
       get members() {
-        return room.members;
+        return watch.members;
       },
       get suspended() {
-        return room.list.suspended;
+        return watch.list.suspended;
       },
       close: async () => {
-        if (!room.listeners.delete(listener) || room.listeners.size > 0) return;
-        room.hold.release();
-        if (this.#rooms.get(group) === room) this.#rooms.delete(group);
+        if (!watch.listeners.delete(listener) || watch.listeners.size > 0) return;
+        watch.hold.release();
+        if (this.#watches.get(group) === watch) this.#watches.delete(group);
       },
     };
-    const isLate = room.hasList;
-    room.listeners.add(listener);
-    await room.joined;
+    const isLate = watch.hasList;
+    watch.listeners.add(listener);
+    await watch.joined;
     if (isLate) listener();
     return presence;
   }
 
   /** The next session gets new lists, whose offsets may be those of another log. */
   onSessionLost(): void {
-    for (const room of this.#rooms.values()) {
-      room.list = new MemberList();
-      notify(room);
+    for (const watch of this.#watches.values()) {
+      watch.list = new MemberList();
+      notify(watch);
     }
   }
 
-  #open(group: string): Room {
+  #open(group: string): Watch {
     const joined = deferred();
     const hold = this.#groups.hold(group, {}, {
       isInternal: true,
       onJoined: () => joined.resolve(),
       onMessage({ dataType, data }) {
-        if (dataType === "json" && room.list.apply(data as PresenceMessage)) notify(room);
+        if (dataType === "json" && watch.list.apply(data as PresenceMessage)) notify(watch);
       },
       onGap() {},
       onEnd: (error) => {
-        this.#rooms.delete(group);
+        this.#watches.delete(group);
         joined.reject(error ?? new ClosedError("the client has stopped"));
       },
     });
-    const room: Room = { list: new MemberList(), members: [], hasList: false, listeners: new Set(), joined: joined.promise, hold };
-    this.#rooms.set(group, room);
-    return room;
+    const watch: Watch = { list: new MemberList(), members: [], hasList: false, listeners: new Set(), joined: joined.promise, hold };
+    this.#watches.set(group, watch);
+    return watch;
   }
 }
 
-function notify(room: Room): void {
-  room.members = room.list.members;
-  room.hasList = true;
-  for (const listener of [...room.listeners]) listener();
+function notify(watch: Watch): void {
+  watch.members = watch.list.members;
+  watch.hasList = true;
+  for (const listener of [...watch.listeners]) listener();
 }

@@ -20,7 +20,7 @@ export interface StreamText {
   readonly attempt: number;
   readonly metadata: Metadata;
   readonly fromUserId?: string;
-  /** That of the attempt's first message. */
+  /** The position of the attempt's first message. */
   readonly position?: string;
 }
 
@@ -44,14 +44,17 @@ export class StreamReader {
 
     const continued = open && number >= open.nextNumber ? open : undefined;
     const attempt = (last?.state.attempt ?? 0) + 1;
+    let status: StreamText["status"] = "open";
+    if (endOfStream) status = error ? "failed" : "complete";
     const before = continued?.state ?? { id, group, text: "", truncated: false, attempt, metadata, fromUserId, position };
     const state: StreamText = {
       ...before,
       text: before.text + (data.text ?? ""),
       truncated: before.truncated || number !== (continued?.nextNumber ?? 1),
-      status: !endOfStream ? "open" : error ? "failed" : "complete",
+      status,
       error,
     };
+    // A stream that has ended is remembered only to count its attempts.
     this.#remember(key, endOfStream ? { ...state, text: "" } : state, number + parts);
     return state;
   }

@@ -14,7 +14,8 @@ pub enum DevMode {
 }
 
 impl DevMode {
-    /// The keys of a file that have no effect. The two lists would let other hosts and their pages in.
+    /// The keys of a file that have no effect. `public_urls` and `allowed_origins` would let other hosts and
+    /// their pages in.
     pub const IGNORED_KEYS: [&str; 4] =
         ["access_key", "admin_key", "public_urls", "allowed_origins"];
 

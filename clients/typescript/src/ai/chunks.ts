@@ -4,6 +4,7 @@ import type { UIMessageChunk } from "ai";
 import { AnswerError } from "./errors.js";
 import { isAwaited, textOf, type Turn } from "./turns.js";
 
+/** The chunks of one response. It remembers how much of the answer it has given out. */
 export class Chunks {
   readonly #answerId: string;
   readonly #replacesAttempts: boolean;
@@ -17,14 +18,15 @@ export class Chunks {
     this.#replacesAttempts = replacesAttempts;
   }
 
-  /** Returns `undefined` until there is news. Throws if the answer has ended without being complete. */
+  /** Returns the next chunk, or `undefined` if nothing has changed. Throws if the answer has ended without being complete. */
   next(turn: Turn | undefined): UIMessageChunk | undefined {
     // The question was asked again, and has another answer now.
     if (!turn) throw abortError();
     const { stream, status } = turn;
     const text = textOf(turn);
     const id = String(stream?.attempt);
-    if (this.#part && (this.#part.id !== id || text.length < this.#part.length)) {
+    const hasRestarted = this.#part && (this.#part.id !== id || text.length < this.#part.length);
+    if (hasRestarted) {
       if (status === "stopped") throw abortError();
       if (!this.#replacesAttempts) throw new AnswerError("Stale");
       this.#part = undefined;

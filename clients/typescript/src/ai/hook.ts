@@ -11,6 +11,7 @@ import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./
 
 const NO_TURNS: Turn[] = [];
 
+/** The options of `useOncewireChat`. */
 export interface ChatOptions extends RequestOptions, MessagesOptions, Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
   /** The name of the chat's group, which needs history. */
   id: string;
@@ -33,7 +34,7 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   const options = useLatest({ ...request, userId, replacesAttempts: true });
   const { room, transport, key } = useMemo(() => {
     const room = new Room(client, id, rewind, () => options.current);
-    // Another id makes `useChat` start empty, which another user needs too.
+    // `useChat` starts empty when its id changes. Each client gets a new id, so that no user sees the previous one's chat.
     return { room, transport: transportOf(room), key: `${id} ${client ? generateId() : ""}` };
   }, [client, id, rewind, options]);
 
@@ -63,6 +64,7 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   useEffect(() => {
     if (needsResume) void resumeStream();
   }, [needsResume, awaited, resumeStream]);
+  // A Stop from before a reload must still reach a job that begins later.
   useEffect(() => {
     if (!group.isLoading) room.enforceStops();
   }, [room, group.isLoading]);
@@ -81,9 +83,11 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
       regenerate({ messageId, ...requestOptions } = {}) {
         const known = current();
         const newest = latest.current.messages.at(-1);
+        // A question whose request has failed is known only to `useChat`.
         const unsent = newest?.role === "user" && !known.some(({ id }) => id === newest.id) ? [newest] : [];
         latest.current.setMessages([...known, ...unsent]);
-        return latest.current.regenerate({ ...requestOptions, messageId: messageId ?? unsent[0]?.id ?? room.own().at(-1)?.answerId });
+        const lastId = unsent[0]?.id ?? room.own().at(-1)?.answerId;
+        return latest.current.regenerate({ ...requestOptions, messageId: messageId ?? lastId });
       },
       clearError() {
         setStopFailure(undefined);
@@ -98,7 +102,8 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
 
   const error = chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
   // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
-  const status = last && awaited ? (last.status === "waiting" ? "submitted" : "streaming") : chat.status;
+  let status = chat.status;
+  if (last && awaited) status = last.status === "waiting" ? "submitted" : "streaming";
   return { ...group, ...actions, id, messages, status, error, stop };
 }
 

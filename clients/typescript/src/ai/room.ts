@@ -11,19 +11,25 @@ import { type ChatMessage, type Question, toTurns, type Turn } from "./turns.js"
 /** The questions and the Stops of this page that a room remembers. It needs them only until the group has them. */
 const SENT_MAX = 100;
 
+/** How questions and Stops are sent to the application's server. */
 export interface RequestOptions {
-  /** Gets `POST {chatId, answerId, message, messages}`, and at `/stop` below it `POST {chatId, answerId}`. Default: `/api/chat`. */
+  /**
+   * The URL to which a question is posted, as `{chatId, answerId, message, messages}`. A Stop is posted to `/stop` below it, as
+   * `{chatId, answerId}`. Default: `/api/chat`.
+   */
   api?: string;
+  /** More headers for both requests. */
   headers?: Record<string, string> | Headers;
   /** More properties for the body of both requests. */
   body?: object;
+  /** Sends both requests. Default: the global `fetch`. */
   fetch?: typeof fetch;
 }
 
 export interface RoomOptions extends RequestOptions {
   /** Only this user's questions are resumed and stopped, and those without a `userId`. Default: everybody's. */
   userId?: string;
-  /** True if the caller shows the room's text instead of the chunks, so that these may go on with another attempt. */
+  /** True if the caller shows the room's text instead of the chunks, so that a response can outlast a failed attempt. */
   replacesAttempts?: boolean;
 }
 
@@ -88,7 +94,7 @@ export class Room {
     return this.#followed.has(answerId);
   }
 
-  /** `signal` ends only the reading: `useChat` also aborts it when its component unmounts. */
+  /** Posts the last message as a question, and returns its answer. `signal` does not stop the job, because an unmount aborts it too. */
   async ask(messages: UIMessage[], signal: AbortSignal | undefined, request: ChatRequestOptions): Promise<ReadableStream<UIMessageChunk>> {
     if (!this.#client) throw new ClosedError("nobody is signed in");
     const message = messages.at(-1) as ChatMessage | undefined;
@@ -100,6 +106,7 @@ export class Room {
     this.#asked = [...this.#asked, question].slice(-SENT_MAX);
     this.#followed.add(answerId);
     this.#changed();
+    // A listener keeps the session in the group while the request is under way.
     const unsubscribe = this.subscribe(() => {});
     try {
       await this.#post("", { answerId, message, messages: messages.filter(({ parts }) => parts.length > 0) }, request);
@@ -119,7 +126,9 @@ export class Room {
     let unsubscribe = () => {};
     try {
       await new Promise<void>((resolve) => {
-        const check = () => this.#source.snapshot().isLoading || resolve();
+        const check = () => {
+          if (!this.#source.snapshot().isLoading) resolve();
+        };
         unsubscribe = this.subscribe(check);
         check();
       });
@@ -183,6 +192,7 @@ export class Room {
     check();
   }
 
+  /** Returns an answer as the chunks of a response, from its beginning. */
   #follow(answerId: string, signal: AbortSignal | undefined): ReadableStream<UIMessageChunk> {
     this.#followed.add(answerId);
     let isReleased = false;

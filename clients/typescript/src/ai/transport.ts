@@ -8,7 +8,9 @@ import { Room, type RoomOptions } from "./room.js";
 /** The chats that a transport remembers for `stop`. */
 const ROOMS_MAX = 100;
 
+/** The options of `OncewireChatTransport`. */
 export interface TransportOptions extends Omit<RoomOptions, "replacesAttempts"> {
+  /** The client that joins the chats' groups, such as that of `useConnection()`. */
   client: OncewireClient;
   /** How many of the group's last messages are searched for the answer to resume. Default: 50. */
   rewind?: number;
@@ -19,6 +21,7 @@ export interface TransportOptions extends Omit<RoomOptions, "replacesAttempts"> 
  * with an `AnswerError`. `useOncewireChat` replaces the text instead.
  */
 export class OncewireChatTransport<Message extends UIMessage = UIMessage> implements ChatTransport<Message> {
+  /** Tells `useChat` that a resumed answer starts again from its beginning. */
   readonly resumeStreamIsReplay = true;
   readonly #options: TransportOptions;
   readonly #rooms = new Map<string, Room>();
@@ -28,7 +31,9 @@ export class OncewireChatTransport<Message extends UIMessage = UIMessage> implem
     this.#options = options;
   }
 
-  sendMessages({ chatId, messages, abortSignal, headers, body }: Parameters<ChatTransport<Message>["sendMessages"]>[0]): Promise<ReadableStream<UIMessageChunk>> {
+  /** Posts the last message as a question, and returns its answer. Rejects with a `ChatRequestError`, or with the error of `fetch`. */
+  sendMessages(request: Parameters<ChatTransport<Message>["sendMessages"]>[0]): Promise<ReadableStream<UIMessageChunk>> {
+    const { chatId, messages, abortSignal, headers, body } = request;
     return this.#room(chatId).ask(messages, abortSignal, { headers, body });
   }
 
@@ -48,6 +53,7 @@ export class OncewireChatTransport<Message extends UIMessage = UIMessage> implem
   #room(chatId: string): Room {
     const { client, rewind = DEFAULT_REWIND } = this.#options;
     const room = this.#rooms.get(chatId) ?? new Room(client, chatId, rewind, () => this.#options);
+    // Moving it to the end makes the first room the least recently used.
     this.#rooms.delete(chatId);
     this.#rooms.set(chatId, room);
     if (this.#rooms.size > ROOMS_MAX) this.#rooms.delete(this.#rooms.keys().next().value!);

@@ -4,7 +4,7 @@ import type { UIMessage } from "ai";
 import type { StreamText } from "../index.js";
 import type { Entry } from "../react/entries.js";
 
-/** `waiting` is for a worker, also between attempts. Another attempt can follow `failed`. */
+/** An answer is `waiting` until a worker begins it, and between attempts. Another attempt can follow `failed`. */
 export type AnswerStatus = "waiting" | "streaming" | "complete" | "stopped" | "failed";
 
 /** A question has `userId`. An answer has `status`, and `truncated` if a part of its text is missing. */
@@ -18,6 +18,7 @@ export interface Question {
   message: ChatMessage;
 }
 
+/** A question and its answer. */
 export interface Turn {
   readonly answerId: string;
   /** Absent if it is older than the loaded messages. */
@@ -31,7 +32,7 @@ export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, st
   const questions = new Map<string, Question>();
   const streams = new Map<string, StreamText>();
   const stops = new Set(stopped);
-  // The id of each place's answer. A question that is asked again keeps its place, and only the latest answer.
+  // The answers' ids in the order of the chat, by question. A question that is asked again keeps its place, and gets the new answer.
   const places = new Map<string, string>();
   const addQuestion = (question: Question) => {
     if (questions.has(question.answerId)) return;
@@ -44,8 +45,11 @@ export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, st
     if (stream) {
       streams.set(stream.id, stream);
       if (!questions.has(stream.id)) places.set(stream.id, stream.id);
-    } else if (isQuestion(data.json)) addQuestion(data.json);
-    else if (data.json?.type === "stop") stops.add(data.json.answerId);
+    } else if (isQuestion(data.json)) {
+      addQuestion(data.json);
+    } else if (data.json?.type === "stop") {
+      stops.add(data.json.answerId);
+    }
   }
   for (const question of asked) addQuestion(question);
 
@@ -55,6 +59,7 @@ export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, st
   });
 }
 
+/** True if the answer is still to come, or is being written. */
 export function isAwaited({ status }: Turn): boolean {
   return status === "waiting" || status === "streaming";
 }
@@ -87,6 +92,7 @@ export function toMessages(turns: readonly Turn[], previous: readonly ChatMessag
   return messages;
 }
 
+/** Returns the assistant's message of a turn. */
 export function toAnswer(turn: Turn): ChatMessage {
   const { answerId, status, stream } = turn;
   const text = textOf(turn);
@@ -96,7 +102,8 @@ export function toAnswer(turn: Turn): ChatMessage {
 
 function isSameAnswer(one: ChatMessage, other: ChatMessage): boolean {
   const text = ({ parts: [part] }: ChatMessage) => (part?.type === "text" ? part.text : "");
-  return one.metadata?.status === other.metadata?.status && one.metadata?.truncated === other.metadata?.truncated && text(one) === text(other);
+  if (one.metadata?.status !== other.metadata?.status) return false;
+  return one.metadata?.truncated === other.metadata?.truncated && text(one) === text(other);
 }
 
 /** The server passes on what a user has sent, which must not break the other users' pages. */

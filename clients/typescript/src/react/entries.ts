@@ -17,6 +17,7 @@ export function isFinal({ status, error }: StreamText): boolean {
   return status === "complete" || error?.name === "Cancelled";
 }
 
+/** The list of one group. Live messages are added at its end, and pages of history at its beginning. */
 export class Entries {
   readonly #reader = new StreamReader();
   /** By key, oldest first. */
@@ -40,15 +41,24 @@ export class Entries {
     if (!stream) return false;
 
     const earlier = this.#entries.get(this.#unfinished.get(stream.id) ?? 0);
-    const { key, ...place } = earlier ?? { key: ++lastKey, revision, position };
+    // A stream keeps the key and the place of its first part.
+    const first = earlier ?? { key: ++lastKey, revision, position };
+    const { key } = first;
     if (isFinal(stream)) this.#unfinished.delete(stream.id);
     else this.#unfinished.set(stream.id, key);
-    return this.#set({ key, stream, metadata: stream.metadata, fromUserId: stream.fromUserId, revision: place.revision, position: place.position });
+    return this.#set({
+      key,
+      stream,
+      metadata: stream.metadata,
+      fromUserId: stream.fromUserId,
+      revision: first.revision,
+      position: first.position,
+    });
   }
 
   /**
-   * The `before` of a listing that ends with the oldest entry's revision, if another revision follows it. The listing includes that
-   * revision because the list may begin inside a transaction.
+   * Returns the position before which to read the next older page: that of the list's second revision, if it has one. The page
+   * then includes the oldest revision, because the list may begin inside a transaction.
    */
   before(): string | undefined {
     const [oldest] = this.#entries.values();
@@ -66,16 +76,18 @@ export class Entries {
     const edge = known[0]?.revision ?? Infinity;
     const knownStreams = new Set(known.map(({ stream }) => stream?.id));
     const isAtEdge = ({ revision, stream }: Entry) => revision === edge && !stream;
+    // The messages of a transaction share a revision, and the list may have only the last of them.
     let missingAtEdge = page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
 
     const older: Entry[] = [];
     for (const entry of page.list()) {
       const { revision = 0, stream } = entry;
       if (!stream) {
-        if (revision < edge || (revision === edge && missingAtEdge-- > 0)) older.push(entry);
+        if (revision < edge || (revision === edge && missingAtEdge > 0)) older.push(entry);
+        if (revision === edge) missingAtEdge--;
         continue;
       }
-      // Under a known id, only a stream that had ended earlier is neither the known one nor one of its failed attempts.
+      // A stream with a known id is the known stream or one of its failed attempts, unless it ended before the list begins.
       if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge)) continue;
       if (!isFinal(stream)) this.#unfinished.set(stream.id, entry.key);
       older.push(entry);

@@ -19,11 +19,18 @@ export class HistoryError extends Error {
   override readonly name = "HistoryError";
 }
 
-export async function readPage(fetchHistory: FetchHistory, group: string, before: string): Promise<{ messages: GroupMessage[]; before?: string }> {
+/** Fetches the page before a position. Throws a `HistoryError`, or the error of `fetchHistory`. */
+export async function readPage(
+  fetchHistory: FetchHistory,
+  group: string,
+  before: string,
+): Promise<{ messages: GroupMessage[]; before?: string }> {
   const result = await fetchHistory(before);
   if (result instanceof Response && !result.ok) throw new HistoryError(`the request for older messages got the status ${result.status}`);
   const page: HistoryPage | undefined = result instanceof Response ? await result.json().catch(() => undefined) : result;
-  if (!Array.isArray(page?.value) || typeof page.end !== "string") throw new HistoryError("fetchHistory must return the gateway's page, with `value` and `end`");
+  if (!Array.isArray(page?.value) || typeof page.end !== "string") {
+    throw new HistoryError("fetchHistory must return the gateway's page, with `value` and `end`");
+  }
   if (page.nextLink) throw new HistoryError("the page has a `nextLink`, which the server must follow");
   if (page.before === before) throw new HistoryError("the server must pass `before` on to the gateway");
 

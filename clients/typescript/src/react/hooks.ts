@@ -7,13 +7,15 @@ import type { FetchHistory } from "./history.js";
 import { useConnection, useLatest } from "./provider.js";
 import { DEFAULT_REWIND, LOADING, type Snapshot, Source } from "./timeline.js";
 
+/** The options of `useMessages`. */
 export interface MessagesOptions {
-  /** How many earlier messages come first, up to 1,000. A stream is one. Give 0 for a group without history. Default: 50. */
+  /** How many earlier messages come first, up to 1,000. A stream counts as one. Give 0 for a group without history. Default: 50. */
   rewind?: number;
   /** Enables `loadOlder`. If the rewind brings fewer messages than asked for, it is called at once. */
   fetchHistory?: FetchHistory;
 }
 
+/** The result of `useMessages`. */
 export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError"> {
   /** A `RefusedError` if the gateway has refused the join, or why the last `loadOlder` has failed. */
   readonly error?: Error;
@@ -32,7 +34,7 @@ export function useMessages(group: string, { rewind = DEFAULT_REWIND, fetchHisto
   }, [source, latest]);
 
   const hasOlder = snapshot.hasOlder && fetchHistory !== undefined;
-  // After a short rewind, only the log can have more. Asking now spares the user a button that loads nothing.
+  // After a short rewind there is seldom more. Asking now spares the user a button that loads nothing.
   const isShort = hasOlder && snapshot.messages.length < rewind;
   useEffect(() => {
     if (isShort) void loadOlder();
@@ -68,26 +70,29 @@ interface PresenceResult {
 
 const NOBODY: PresenceResult = { members: [], suspended: false };
 
-/** Watches who is in a group. With `metadata`, it also joins the group with that state, and sends each change of it. */
+/**
+ * Watches who is in a group. With `metadata`, it also joins the group with that state, and sends each change of it. `suffix` is
+ * that of the hub's presence rule, `!presence` by default.
+ */
 export function usePresence(group: string, { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {}): PresenceResult {
   const { client } = useConnection();
   // Results are tagged with this, so that those of an earlier client or group are never returned.
-  const room = useMemo(() => ({ client, group, suffix }), [client, group, suffix]);
-  const [list, setList] = useState<{ room: object; result: PresenceResult }>();
+  const target = useMemo(() => ({ client, group, suffix }), [client, group, suffix]);
+  const [list, setList] = useState<{ target: object; result: PresenceResult }>();
   useEffect(() => {
-    if (!room.client) return;
+    if (!target.client) return;
     let isCurrent = true;
-    const show = (result: PresenceResult) => isCurrent && setList({ room, result });
-    const watching = room.client.watch(room.group, ({ members, suspended }) => show({ members, suspended }), { suffix: room.suffix });
+    const show = (result: PresenceResult) => isCurrent && setList({ target, result });
+    const watching = target.client.watch(target.group, ({ members, suspended }) => show({ members, suspended }), { suffix: target.suffix });
     watching.catch((error) => show({ ...NOBODY, error }));
     return () => {
       isCurrent = false;
       watching.then((presence) => presence.close()).catch(() => {});
     };
-  }, [room]);
+  }, [target]);
 
   const error = useMembership(group, metadata);
-  const result = list?.room === room ? list.result : NOBODY;
+  const result = list?.target === target ? list.result : NOBODY;
   return { ...result, error: result.error ?? error };
 }
 

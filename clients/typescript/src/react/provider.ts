@@ -10,6 +10,7 @@ export interface ProviderProps extends Omit<ClientOptions, "acknowledge" | "wate
   children?: ReactNode;
 }
 
+/** The result of `useConnection`. */
 export interface Connection {
   /** `idle` on the server, in the first render, and without a user. */
   readonly status: Status;
@@ -59,7 +60,7 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
   return createElement(Context.Provider, { value }, children);
 }
 
-/** Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
+/** Returns the client and its state. Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
 export function useConnection(): Connection {
   const connection = useContext(Context);
   if (!connection) throw new TypeError("the hooks of oncewire-client need an OncewireProvider above them");

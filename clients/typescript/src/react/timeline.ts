@@ -15,7 +15,9 @@ export interface Snapshot {
   readonly isLoading: boolean;
   /** False if history could not supply all of the rewind, or of the gap after a lost session. */
   readonly complete: boolean;
+  /** True if `loadOlder` may bring more. */
   readonly hasOlder: boolean;
+  /** True while `loadOlder` is under way. */
   readonly isLoadingOlder: boolean;
   /** Why no more messages will come. */
   readonly failure?: Error;
@@ -67,6 +69,7 @@ export class Source {
   }
 }
 
+/** Reads one handle into a list of entries, and tells its listeners of each new snapshot. */
 class Timeline {
   readonly listeners = new Set<() => void>();
   snapshot = LOADING;
@@ -87,7 +90,7 @@ class Timeline {
   constructor(client: OncewireClient, group: string, rewind: number) {
     // A group without history refuses every rewind.
     this.#group = client.group(group, rewind > 0 ? { rewind: String(rewind) } : {});
-    this.#stopListening = client.on("rejoined", () => this.#publishSoon());
+    this.#stopListening = client.on("rejoined", () => this.#notifySoon());
     void this.#read();
   }
 
@@ -103,9 +106,9 @@ class Timeline {
         .catch((error) => void (this.#historyError = error))
         .finally(() => {
           this.#loadingOlder = undefined;
-          this.#publish();
+          this.#notify();
         });
-      this.#publish();
+      this.#notify();
     }
     await this.#loadingOlder;
   }
@@ -115,19 +118,20 @@ class Timeline {
       const { position, rewound = 0 } = await this.#group.ready;
       this.#joinPosition = position;
       this.#isLoading = rewound > 0;
-      this.#publishSoon();
+      this.#notifySoon();
       let count = 0;
       for await (const message of this.#group) {
         if (this.#entries.add(message)) this.#nextPage = undefined;
-        this.#isLoading = ++count < rewound;
-        this.#publishSoon();
+        count++;
+        this.#isLoading = count < rewound;
+        this.#notifySoon();
       }
       this.#failure = new ClosedError("the client has stopped");
     } catch (error) {
       this.#failure = error as Error;
     }
     this.#isLoading = false;
-    this.#publish();
+    this.#notify();
   }
 
   /** A page can consist of what the list has already, so this reads until there is something new. */
@@ -145,11 +149,11 @@ class Timeline {
     return !this.#isLoading && this.#joinPosition !== undefined && !this.#isAtBeginning && this.#entries.size < ENTRIES_MAX;
   }
 
-  #publishSoon(): void {
-    this.#timer ??= setTimeout(() => this.#publish(), BATCH_MS);
+  #notifySoon(): void {
+    this.#timer ??= setTimeout(() => this.#notify(), BATCH_MS);
   }
 
-  #publish(): void {
+  #notify(): void {
     clearTimeout(this.#timer);
     this.#timer = undefined;
     // Half of a rewind would show an answer that has ended as still open.

@@ -16,7 +16,7 @@ use crate::access::{
 };
 use crate::failure::Failure;
 
-/// The rules of every hub without a configuration file, as a file for one hub.
+/// Tells the user which rules `dev` gives every hub when it has no file, and how to get them with `serve`.
 const RULES: &str = "
 Here all groups of every hub have history and presence. For the same in the hub \"chat\", `serve --config` needs:
 
