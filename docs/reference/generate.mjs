@@ -109,7 +109,7 @@ function toml(value) {
 function markdown(paragraph) {
   return paragraph
     .replace(/`(\w+_\w+)`/g, (code, name) => (name in schema.properties ? `[${code}](#${name})` : code))
-    .replace(/^(Cost|Danger):/, "**$1:**");
+    .replace(/^(Cost|Danger):/, "*$1:*");
 }
 
 function commandLine() {
