@@ -29,21 +29,22 @@ export interface StreamText {
  * characters of the open ones. A stream that it has forgotten continues as `truncated`.
  */
 export class StreamReader {
-  /** By group and id, in the order of their last messages. */
+  /** The open ones by group, id and writer, in the order of their last messages. Two users can use one id at the same time. */
   readonly #streams = new Map<string, { state: StreamText; nextNumber: number }>();
+  /** By group and id, because a job's attempts can have different writers. */
+  readonly #attempts = new Map<string, number>();
   #characters = 0;
 
   /** Returns the stream's new state, or `undefined` if the message is not of a stream, or repeats its parts. */
   read({ stream, group, data, metadata, fromUserId, position }: GroupMessage): StreamText | undefined {
     if (!stream) return undefined;
     const { streamId: id, streamSequenceId: number, parts = 1, endOfStream, error } = stream;
-    const key = JSON.stringify([group, id]);
-    const last = this.#streams.get(key);
-    const open = number > 1 && last?.state.status === "open" ? last : undefined;
+    const key = JSON.stringify([group, id, fromUserId]);
+    const open = number > 1 ? this.#streams.get(key) : undefined;
     if (open && !endOfStream && number + parts <= open.nextNumber) return undefined;
 
     const continued = open && number >= open.nextNumber ? open : undefined;
-    const attempt = (last?.state.attempt ?? 0) + 1;
+    const attempt = continued?.state.attempt ?? this.#countAttempt(JSON.stringify([group, id]));
     let status: StreamText["status"] = "open";
     if (endOfStream) status = error ? "failed" : "complete";
     const before = continued?.state ?? { id, group, text: "", truncated: false, attempt, metadata, fromUserId, position };
@@ -54,9 +55,17 @@ export class StreamReader {
       status,
       error,
     };
-    // A stream that has ended is remembered only to count its attempts.
-    this.#remember(key, endOfStream ? { ...state, text: "" } : state, number + parts);
+    if (endOfStream) this.#forget(key);
+    else this.#remember(key, state, number + parts);
     return state;
+  }
+
+  #countAttempt(key: string): number {
+    const attempt = (this.#attempts.get(key) ?? 0) + 1;
+    this.#attempts.delete(key);
+    this.#attempts.set(key, attempt);
+    if (this.#attempts.size > STREAMS_MAX) this.#attempts.delete(this.#attempts.keys().next().value!);
+    return attempt;
   }
 
   #remember(key: string, state: StreamText, nextNumber: number): void {

@@ -2,6 +2,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { OncewireClient } from "../../../clients/typescript/dist/node.js";
+import { serviceOf } from "../../sdk/js/support/service.js";
+import { until } from "../../sdk/js/support/waiting.js";
 import { ROOM, Scene } from "../support/react.js";
 
 /** Runs in the page. */
@@ -15,6 +18,8 @@ test("3,000 tokens are one exact entry after a reload and a killed gateway, in f
   await write(tokens.slice(0, 1_000));
   await scene.publish(1);
   await page.again();
+  // The page asks its server for older messages, which needs the gateway.
+  await page.expect(() => results.room.hasOlder, false);
   await scene.gateway.kill();
   await scene.gateway.launch();
   await scene.publish(2);
@@ -78,6 +83,42 @@ test("presence has each member's state, and another user starts with nothing of 
   await page.show(null, calls("Nobody"));
   await watcher.expect(members, []);
   await page.expect(() => results.connection.status, "idle");
+});
+
+test("two users' streams with one id are two entries", async (t) => {
+  const scene = await Scene.start(t);
+  const page = await scene.open("bob", { room: ["messages", ROOM] });
+  const writers = [];
+  for (const userId of ["ada", "eve"]) {
+    const { url } = await serviceOf(scene.gateway).getClientAccessToken({ userId, roles: ["webpubsub.sendToGroup"] });
+    const client = new OncewireClient({ getUrl: () => url });
+    t.after(() => client.close());
+    await client.start();
+    writers.push(await client.openStream(ROOM, { id: "s" }));
+  }
+  for (const texts of ["ax", "by"]) {
+    for (const [index, writer] of writers.entries()) await writer.write({ text: texts[index] });
+  }
+  await page.expect(shown, ["ab", "xy"]);
+});
+
+test("loading ends if the session is lost during the rewind, and the next rewind is shorter", async (t) => {
+  const scene = await Scene.start(t);
+  await scene.publish(1, 2, 3);
+  const page = await scene.open("ada", {});
+  let dropped = 0;
+  await page.routeWebSocket(/client/, (socket) => {
+    socket.connectToServer().onMessage((text) => {
+      if (dropped < 3 && JSON.parse(text).type === "message") dropped++;
+      else socket.send(text);
+    });
+  });
+  await page.again();
+  await page.show("ada", { room: ["messages", ROOM] });
+  await until("the rewind", () => dropped === 3);
+  await scene.rest("DELETE", `groups/${ROOM}/messages`);
+  await serviceOf(scene.gateway).closeAllConnections();
+  await page.expect(() => results.room.isLoading, false);
 });
 
 test("a refusal is the hook's error", async (t) => {

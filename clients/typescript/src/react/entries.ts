@@ -22,8 +22,8 @@ export class Entries {
   readonly #reader = new StreamReader();
   /** By key, oldest first. */
   #entries = new Map<number, Entry>();
-  /** The keys of the streams that can still change, by id. */
-  readonly #unfinished = new Map<string, number>();
+  /** The keys of the streams that can still change, by id. Several users can write under one id. */
+  readonly #unfinished = new Map<string, number[]>();
 
   get size(): number {
     return this.#entries.size;
@@ -40,12 +40,11 @@ export class Entries {
     const stream = this.#reader.read(message);
     if (!stream) return false;
 
-    const earlier = this.#entries.get(this.#unfinished.get(stream.id) ?? 0);
+    const earlier = this.#replacedBy(stream);
     // A stream keeps the key and the place of its first part.
     const first = earlier ?? { key: ++lastKey, revision, position };
     const { key } = first;
-    if (isFinal(stream)) this.#unfinished.delete(stream.id);
-    else this.#unfinished.set(stream.id, key);
+    this.#setUnfinished(stream.id, key, !isFinal(stream));
     return this.#set({
       key,
       stream,
@@ -89,7 +88,7 @@ export class Entries {
       }
       // A stream with a known id is the known stream or one of its failed attempts, unless it ended before the list begins.
       if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge)) continue;
-      if (!isFinal(stream)) this.#unfinished.set(stream.id, entry.key);
+      if (!isFinal(stream)) this.#setUnfinished(stream.id, entry.key, true);
       older.push(entry);
     }
     const all = [...older, ...known].slice(-ENTRIES_MAX);
@@ -97,12 +96,25 @@ export class Entries {
     return all.length - known.length;
   }
 
+  /** Returns the entry of the same writer, or else a failed one, because another worker may make a job's next attempt. */
+  #replacedBy({ id, fromUserId }: StreamText): Entry | undefined {
+    const entries = (this.#unfinished.get(id) ?? []).flatMap((key) => this.#entries.get(key) ?? []);
+    return entries.find((entry) => entry.fromUserId === fromUserId) ?? entries.find(({ stream }) => stream?.status === "failed");
+  }
+
+  #setUnfinished(id: string, key: number, isUnfinished: boolean): void {
+    const keys = (this.#unfinished.get(id) ?? []).filter((other) => other !== key);
+    if (isUnfinished) keys.push(key);
+    if (keys.length > 0) this.#unfinished.set(id, keys);
+    else this.#unfinished.delete(id);
+  }
+
   #set(entry: Entry): boolean {
     this.#entries.set(entry.key, entry);
     if (this.#entries.size <= ENTRIES_MAX) return false;
     const { key, stream } = this.#entries.values().next().value!;
     this.#entries.delete(key);
-    if (stream && this.#unfinished.get(stream.id) === key) this.#unfinished.delete(stream.id);
+    if (stream) this.#setUnfinished(stream.id, key, false);
     return true;
   }
 }

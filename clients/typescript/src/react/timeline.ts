@@ -90,7 +90,11 @@ class Timeline {
   constructor(client: OncewireClient, group: string, rewind: number) {
     // A group without history refuses every rewind.
     this.#group = client.group(group, rewind > 0 ? { rewind: String(rewind) } : {});
-    this.#stopListening = client.on("rejoined", () => this.#notifySoon());
+    this.#stopListening = client.on("rejoined", (rejoined) => {
+      // The rest of the rewind may now come in fewer messages, or not at all.
+      if (rejoined.group === group && this.#joinPosition !== undefined) this.#isLoading = false;
+      this.#notifySoon();
+    });
     void this.#read();
   }
 
@@ -123,7 +127,7 @@ class Timeline {
       for await (const message of this.#group) {
         if (this.#entries.add(message)) this.#nextPage = undefined;
         count++;
-        this.#isLoading = count < rewound;
+        if (count >= rewound) this.#isLoading = false;
         this.#notifySoon();
       }
       this.#failure = new ClosedError("the client has stopped");
