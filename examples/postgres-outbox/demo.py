@@ -1,5 +1,6 @@
 """Commits and rolls back orders, kills the relay at each step, and checks what was published after each."""
 
+import contextlib
 import os
 import signal
 import socket
@@ -193,6 +194,14 @@ def large_transactions():
     stop(relay)
 
 
+def unpublishable_rows():
+    print("A row that the relay could never publish fails its own transaction.")
+    for note in ["[" * 200 + "]" * 200, "[-1e5000]", f"{10**400}.5"]:
+        with contextlib.suppress(psycopg.errors.CheckViolation):
+            database.execute("INSERT INTO outbox (group_name, data) VALUES ('orders', %s)", [f'{{"note": {note}}}'])
+    expect("the rows in the outbox", database.execute("SELECT count(*) FROM outbox").fetchone(), (0,))
+
+
 def two_relays():
     print("Four writers and two relays run at once, and the gateway is killed.")
     database.execute("CREATE TABLE counter AS SELECT 0 AS value")
@@ -226,7 +235,18 @@ def two_relays():
         stop(relay)
 
 
-SCENES = [rollback, late_commit, killed_relays, killed_gateway, frozen_relay, lost_claim, long_outages, large_transactions, two_relays]
+SCENES = [
+    rollback,
+    late_commit,
+    killed_relays,
+    killed_gateway,
+    frozen_relay,
+    lost_claim,
+    long_outages,
+    large_transactions,
+    unpublishable_rows,
+    two_relays,
+]
 
 
 with empty_schema() as url:

@@ -8,7 +8,10 @@ CREATE TABLE outbox (
     message_id uuid  NOT NULL DEFAULT gen_random_uuid(),
     -- These two are set before a row is sent for the first time. Such a row may have been published.
     batch      uuid,
-    first_sent timestamptz
+    first_sent timestamptz,
+    -- The gateway refuses deep nesting, and the relay can't pass on a number beyond Python's `float`.
+    CHECK (NOT jsonb_path_exists(data, 'strict $.**{101}')),
+    CHECK (NOT jsonb_path_exists(data, 'strict $.** ? (@.type() == "number" && @.abs() > 1e308)'))
 );
 CREATE INDEX ON outbox (batch) WHERE batch IS NOT NULL;
 
