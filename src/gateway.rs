@@ -405,6 +405,7 @@ impl Gateway {
                 boot: self.boot,
                 is_supervised: self.is_supervised,
                 faults: Arc::clone(faults),
+                queues: demo::Queues::new(engine.clone()),
             })
         });
         let routes = HttpRoutes {

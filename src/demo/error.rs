@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
+use super::{QUEUES_MAX, STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 
 /// The reason for refusing a request. The error message is sent to the client and never quotes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +42,12 @@ pub(super) enum DemoError {
     /// `oncewire dev` has such a supervisor.
     #[error("no supervisor would restart this gateway; use oncewire dev")]
     NoSupervisor,
+    /// The page's visitors have as many subscriptions as they may.
+    #[error("the demo has {QUEUES_MAX} queues already; try again in a few minutes")]
+    TooManyQueues,
+    /// The demo's hub can't be opened, or can't store a subscription.
+    #[error("the demo's hub is unavailable")]
+    Unavailable,
     /// Signing the access token failed.
     #[error("can't sign an access token")]
     SigningFailed,
@@ -58,6 +64,8 @@ impl DemoError {
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NoSocket => StatusCode::NOT_FOUND,
             Self::NoSupervisor => StatusCode::CONFLICT,
+            Self::TooManyQueues => StatusCode::TOO_MANY_REQUESTS,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::SigningFailed => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }

@@ -24,6 +24,9 @@ use crate::telemetry;
 /// The lifetime of the page's access tokens, in seconds. The page gets a new token for each new session.
 const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 
+/// The roles that all of the page's access tokens have.
+const GROUP_ROLES: [&str; 2] = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
+
 /// The request body of `POST /demo/negotiate`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -58,11 +61,43 @@ pub(super) async fn negotiate(
         return Err(DemoError::BadUser);
     }
     let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);
-    let url = client_url(&demo, &base, hub, &user).map_err(|_| DemoError::SigningFailed)?;
+    let roles = GROUP_ROLES.map(str::to_owned);
+    let url = client_url(&demo, &base, hub, &user, &roles).map_err(|_| DemoError::SigningFailed)?;
     Ok(json_response(NegotiateResponse {
         url: url.into(),
         hub,
         user_id: user,
+    }))
+}
+
+/// The request body of `POST /demo/queue`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct QueueRequest {}
+
+/// The response body of `POST /demo/queue`.
+#[derive(Serialize)]
+struct QueueResponse {
+    /// The WebSocket URL to connect to, including an access token.
+    url: String,
+    /// The name of the subscription, and of the group that it takes.
+    name: String,
+}
+
+/// `POST /demo/queue`: creates a subscription, and returns a URL whose sessions may work on only that one.
+pub(super) async fn queue(
+    State(demo): State<Arc<Demo>>,
+    Extension(BaseUrl(base)): Extension<BaseUrl>,
+    JsonBody(QueueRequest {}): JsonBody<QueueRequest>,
+) -> Result<Response, DemoError> {
+    let name = demo.queues.create().await?.as_str().to_owned();
+    let mut roles = GROUP_ROLES.map(str::to_owned).to_vec();
+    roles.push(format!("oncewire.subscribe.{name}"));
+    // A user of its own, so that the limits for one user are not shared among visitors.
+    let url = client_url(&demo, &base, HUB, &name, &roles).map_err(|_| DemoError::SigningFailed)?;
+    Ok(json_response(QueueResponse {
+        url: url.into(),
+        name,
     }))
 }
 
@@ -72,13 +107,19 @@ pub(super) async fn negotiate(
 /// If the `public_urls` setting is not empty, the gateway accepts only tokens whose audience is one of those
 /// URLs. So if `base_url` is another URL, such as a loopback address, the token gets the first of
 /// `public_urls` as its audience.
-fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url, SignError> {
+fn client_url(
+    demo: &Demo,
+    base_url: &Url,
+    hub: &str,
+    user: &str,
+    roles: &[String],
+) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {
         endpoint: base_url,
         hub,
         user_id: Some(user),
-        roles: &["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned),
+        roles,
         groups: &[],
         validity_seconds: TOKEN_VALIDITY_SECONDS,
     };

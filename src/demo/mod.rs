@@ -8,6 +8,7 @@ mod body;
 mod error;
 mod handlers;
 mod page;
+mod queues;
 mod site;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use oncewire_protocol::log::BootId;
 
+pub use self::queues::Queues;
 use crate::auth::AccessKeys;
 use crate::config::{Config, DEMO_GUARD_HUBS, DEMO_HUB};
 use crate::edge::FaultInjector;
@@ -31,6 +33,10 @@ pub const HUBS: [&str; 3] = [HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
 
 /// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;
+
+/// The maximum number of subscriptions that the page's visitors have at a time. Gateways of a cluster that
+/// create one at the same moment can exceed it by one each.
+pub const QUEUES_MAX: usize = 64;
 
 /// The maximum length of the user name for which the page requests an access token, in bytes.
 const USER_BYTES_MAX: usize = 128;
@@ -50,6 +56,8 @@ pub struct Demo {
     pub is_supervised: bool,
     /// The fault injector for the sockets of [`HUBS`].
     pub faults: Arc<FaultInjector>,
+    /// The subscriptions of the page's workers.
+    pub queues: Queues,
 }
 
 /// Returns a router that serves the page at `/` and its endpoints under `/demo/`.
@@ -61,6 +69,7 @@ pub fn router(demo: Demo) -> Router {
     let close_header = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
     let api_routes = Router::new()
         .route("/demo/negotiate", post(handlers::negotiate))
+        .route("/demo/queue", post(handlers::queue))
         .route("/demo/status", get(handlers::status))
         .route("/demo/faults/cut", post(handlers::cut))
         .route("/demo/faults/stall", post(handlers::stall))

@@ -2,7 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use oncewire::demo::BODY_BYTES_MAX;
+use futures_util::future::join_all;
+use oncewire::demo::{BODY_BYTES_MAX, QUEUES_MAX};
+use oncewire::engine::Action;
+use oncewire_protocol::log::{SubscriptionSettings, SubscriptionStart};
+use oncewire_protocol::wire::{HubName, SubscriptionName};
 use serde_json::{Value, json};
 
 use crate::gateway::tls::TlsFixture;
@@ -30,6 +34,7 @@ fn post(gateway: &Gateway, path: &str, body: impl Into<String>) -> HttpRequest {
 fn posts(gateway: &Gateway) -> Vec<HttpRequest> {
     let bodies = [
         ("/demo/negotiate", r#"{"user":"ann"}"#),
+        ("/demo/queue", "{}"),
         ("/demo/faults/cut", r#"{"connectionId":"c"}"#),
         (
             "/demo/faults/stall",
@@ -329,6 +334,74 @@ async fn the_status_reports_durability_and_the_current_boot() {
         (&json!("memory"), &json!("memory"))
     );
     assert_ne!(status["boot"], boot);
+}
+
+/// Asks for a queue. Returns its name, and a session with its URL.
+async fn open_queue(gateway: &Gateway) -> (String, Socket) {
+    let queue = post(gateway, "/demo/queue", "{}").send().await.json();
+    let url = queue["url"].as_str().unwrap();
+    let (_, token) = url.split_once("?access_token=").unwrap();
+    let connector = gateway.connector().query("access_token", token);
+    let connector = connector.offer(RELIABLE).hub(DEMO_HUB);
+    let mut socket = connector.open().await.unwrap();
+    socket.read_connected().await;
+    (queue["name"].as_str().unwrap().to_owned(), socket)
+}
+
+#[tokio::test]
+async fn a_visitor_can_work_only_on_their_own_queue() {
+    let gateway = gateway().await;
+    let (name, mut socket) = open_queue(&gateway).await;
+    let (other_name, _other_socket) = open_queue(&gateway).await;
+    let subscribe = |name: &str, ack_id: u64| json!({"type": "subscribe", "subscription": name, "credit": 1, "ackId": ack_id});
+    socket
+        .request_refused(subscribe(&other_name, 1), "Forbidden")
+        .await;
+    socket.request_ok(subscribe(&name, 2)).await;
+}
+
+#[tokio::test]
+async fn a_queue_refuses_jobs_after_a_few_kilobytes() {
+    let gateway = gateway().await;
+    let (name, mut socket) = open_queue(&gateway).await;
+    let job = "x".repeat(3000);
+    socket.request_ok(publish(&name, 1, job.as_str())).await;
+    socket.request_ack(publish(&name, 2, job.as_str())).await;
+    socket
+        .request_refused(publish(&name, 3, job.as_str()), "TooManyRequests")
+        .await;
+}
+
+#[tokio::test]
+async fn queues_are_limited_and_only_expired_ones_are_deleted() {
+    let gateway = gateway().await;
+    let hub_name = HubName::new(DEMO_HUB).unwrap();
+    let hub = gateway.engine().get_or_create_hub(&hub_name).await.unwrap();
+    let [expired, foreign] =
+        ["demo-queue-1-ab", "jobs"].map(|name| SubscriptionName::new(name).unwrap());
+    for name in [&expired, &foreign] {
+        let settings = SubscriptionSettings {
+            groups: vec!["jobs".to_owned()],
+            ..SubscriptionSettings::default()
+        };
+        let action = Action::put_subscription(name.clone(), settings, SubscriptionStart::New);
+        hub.execute(action, None).await.unwrap();
+    }
+
+    let mut statuses = Vec::new();
+    // In bursts, of which the last one crosses the limit.
+    while statuses.len() <= QUEUES_MAX {
+        let burst =
+            (0..10).map(|_| async { post(&gateway, "/demo/queue", "{}").send().await.status });
+        statuses.extend(join_all(burst).await);
+    }
+    statuses.sort();
+    let (accepted, refused) = statuses.split_at(QUEUES_MAX);
+    assert!(accepted.iter().all(|&status| status == 200), "{statuses:?}");
+    assert!(refused.iter().all(|&status| status == 429), "{statuses:?}");
+    assert!(hub.subscription(&expired).await.unwrap().is_none());
+    assert!(hub.subscription(&foreign).await.unwrap().is_some());
+    assert_eq!(hub.subscriptions().await.unwrap().len(), QUEUES_MAX + 1);
 }
 
 #[tokio::test]
