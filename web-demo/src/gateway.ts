@@ -1,5 +1,5 @@
 /**
- * The client for the gateway's demo routes: access tokens, status and fault injection.
+ * The client for the gateway's demo routes: access tokens, queues, status and fault injection.
  */
 
 /** The response to `negotiate`: a client URL for the demo's hub. */
@@ -7,6 +7,12 @@ export interface NegotiateResponse {
   url: string;
   hub: string;
   userId: string;
+}
+
+/** A subscription that takes the group of the same name, and a client URL whose sessions may work on it. */
+export interface Queue {
+  name: string;
+  url: string;
 }
 
 export interface GatewayStatus {
@@ -48,6 +54,11 @@ export async function negotiate(user: string, options: NegotiateOptions = {}): P
   }
 }
 
+/** Creates a subscription that nobody else knows. It lasts for at least five minutes. */
+export async function createQueue(): Promise<Queue> {
+  return (await post("demo/queue", {})).json();
+}
+
 /** Reports a client's error, except that of `negotiate`, which is expected while the gateway is down. */
 export function reportUnlessOffline(error: Error): void {
   if (!(error instanceof OfflineError)) reportError(error);
@@ -82,6 +93,9 @@ async function post(path: string, body: object): Promise<Response> {
     const response = await fetch(routeUrl(path), { method: "POST", headers, body: JSON.stringify(body) });
     if (response.ok) return response;
     const shouldRetry = isCluster && response.status === 404 && attempts < CLUSTER_ATTEMPTS_MAX;
-    if (!shouldRetry) throw new Error(`the gateway responded with ${response.status}`);
+    if (shouldRetry) continue;
+    // A proxy's response need not be JSON.
+    const refusal: { error?: string } = await response.json().catch(() => ({}));
+    throw new Error(refusal.error ?? `the gateway responded with ${response.status}`);
   }
 }

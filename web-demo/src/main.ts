@@ -1,16 +1,18 @@
 /**
- * The page's entry point: routing between its two views, and the theme button.
+ * The page's entry point: routing between its views, and the theme button.
  */
 import "./styles/base.css";
 import "./styles/lab.css";
 import "./styles/tour.css";
 import "./styles/guard.css";
 import "./styles/chat.css";
+import "./styles/workers.css";
 
 import { ChatView } from "./chat/chat_view.js";
 import { h, onClick, setText } from "./dom.js";
 import { LabView } from "./lab/lab_view.js";
 import { applyTheme, setTheme, theme, type Theme } from "./theme.js";
+import { WorkersView } from "./workers/workers_view.js";
 
 interface View {
   readonly element: HTMLElement;
@@ -19,7 +21,7 @@ interface View {
   show(): void;
 }
 
-const viewFactories: Record<string, () => View> = { lab: () => new LabView(), chat: () => new ChatView() };
+const viewFactories: Record<string, () => View> = { lab: () => new LabView(), chat: () => new ChatView(), workers: () => new WorkersView() };
 const views = new Map<string, View>();
 const main = document.querySelector("main") as HTMLElement;
 

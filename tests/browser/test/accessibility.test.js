@@ -22,6 +22,10 @@ async function show(page, gateway, view) {
     await page.click("#guard-run");
     await page.waitForSelector('#guard-run[aria-disabled="false"]');
     for (const summary of await page.locator("summary").all()) await summary.click();
+  } else if (view === "workers") {
+    await page.click("#workers-ask");
+    await page.click('#workers-kill[aria-disabled="false"]');
+    await page.waitForSelector('[data-worker="killed"]');
   } else {
     await page.click("#chat-enter");
     await page.waitForSelector('.room-state[data-open="true"]');
@@ -40,7 +44,7 @@ for (const colorScheme of ["light", "dark"]) {
     test(`axe reports no violations, ${colorScheme}, ${name}`, async (t) => {
       const gateway = await DevGateway.start(t, { store: "memory" });
       const browser = await Browser.launch(gateway, { colorScheme, viewport });
-      for (const view of ["lab", "chat"]) {
+      for (const view of ["lab", "chat", "workers"]) {
         const page = await browser.page();
         await show(page, gateway, view);
         assert.equal(await page.evaluate(() => document.documentElement.dataset.theme), colorScheme);
