@@ -26,7 +26,7 @@ export function SignIn({ onName }: { onName: (name: string) => Promise<void> }) 
   );
 }
 
-export function Room({ user, members, status, children }: { user: string; members: Member[]; status: Status; children: ReactNode }) {
+export function Room({ user, members, status, children }: { user: string; members: readonly Member[]; status: Status; children: ReactNode }) {
   // Each tab is a member.
   const people = [...new Set(members.map((member) => member.userId ?? ""))].sort();
   return (
