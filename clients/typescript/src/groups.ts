@@ -14,16 +14,12 @@ import type { Request, Requests } from "./requests.js";
 const KEY_PREFIX = "membership/";
 const PLACE_KEY_PREFIX = "place/";
 const EPOCH_KEY = "epoch";
-const HEARD_AT_KEY = "heardAt";
 
 /** The start of a handle whose join has no ack yet. It gets no message that history keeps. */
 const NOT_STARTED = Infinity;
 
 /** The largest count of a rewind. */
 const REWIND_ALL = "1000";
-
-/** How long a message may have been on its way. A rewind by time reaches back this much further. */
-const TRANSIT_MS_MAX = 60_000;
 
 export interface Rejoined {
   group: string;
@@ -72,14 +68,17 @@ export interface InboxNews {
   onPassed?(): void;
 }
 
+/** One consumer of a group: a handle, or the inbox. */
 interface Reader {
-  /** The inbox has none. */
+  /** Absent if the reader is the inbox. */
   readonly sink?: Sink;
   readonly cursor: Cursor;
   /** True once a join has succeeded. Otherwise the reader is in the group by the token or the server, or its join is under way. */
   isJoined: boolean;
   /** The rewind that the application has asked for. */
   rewind?: string;
+  /** The revision of its first join. */
+  joinedAt?: number;
   /** Of the messages that history keeps, it gets only those after this sequence id and revision. */
   start: { sequenceId: number; revision: number };
   /** The number of messages that its last rewind has yet to bring. */
@@ -93,6 +92,7 @@ interface Replay {
   reader?: Reader;
 }
 
+/** What the session has to do with one group. */
 interface Membership {
   readonly name: string;
   readonly handles: Set<Reader>;
@@ -128,9 +128,6 @@ export class Groups {
   #latest = { sequenceId: 0, revision: 0 };
   /** The rewind of the token's groups, until all its messages have arrived. */
   #opening: { awaited: number; revision: number } | undefined;
-  /** A time, by `Date.now()`, up to which all messages of the token's groups have arrived. */
-  #heardAt = 0;
-  #dialedAt = 0;
   #sweepTimer: ReturnType<typeof setTimeout> | undefined;
   /** The joins of handles that wait until the store has been read, which tells whether the session is a member. */
   #earlyJoins: (() => unknown)[] | undefined = [];
@@ -144,7 +141,8 @@ export class Groups {
 
   /** The groups that a new session would continue. */
   get names(): string[] {
-    const continues = ({ inbox, isInToken, handles }: Membership) => isInToken || inbox?.isJoined || [...handles].some(({ sink }) => !sink?.isInternal);
+    const continues = ({ inbox, isInToken, handles }: Membership) =>
+      isInToken || inbox?.isJoined || [...handles].some(({ sink }) => !sink?.isInternal);
     return [...this.#memberships.values()].filter(continues).map(({ name }) => name);
   }
 
@@ -168,7 +166,6 @@ export class Groups {
       if (request.isRejoin) membership.rejoined = { group: membership.name, complete: false };
     }
     this.#epoch = stored.get(EPOCH_KEY);
-    this.#heardAt = stored.get(HEARD_AT_KEY) ?? 0;
     this.#runEarlyJoins();
   }
 
@@ -251,7 +248,9 @@ export class Groups {
 
   /** Learns the epoch from a position in any response. */
   onPosition(position: string | undefined): void {
-    if (position && epochOf(position) !== this.#epoch) this.#journal.set(EPOCH_KEY, (this.#epoch = epochOf(position)));
+    if (!position || epochOf(position) === this.#epoch) return;
+    this.#epoch = epochOf(position);
+    this.#journal.set(EPOCH_KEY, this.#epoch);
   }
 
   /** `receivedId` is the sequence id of the last message that has preceded the response. */
@@ -293,7 +292,8 @@ export class Groups {
     }
     this.#latest = { sequenceId: 0, revision: 0 };
     this.#opening = undefined;
-    this.#journal.set(EPOCH_KEY, (this.#epoch = undefined));
+    this.#epoch = undefined;
+    this.#journal.set(EPOCH_KEY, undefined);
   }
 
   /**
@@ -301,17 +301,17 @@ export class Groups {
    * the attempts take turns in asking for the gap, for all that is kept, and for nothing.
    */
   rewindOfToken(groups: string[], attempt: number): string | undefined {
-    this.#dialedAt = Date.now();
     const cursors = [];
     for (const name of groups) {
       const membership = this.#memberships.get(name);
-      if (membership?.isInToken) cursors.push(...readersOf(membership).flatMap(({ isJoined, cursor }) => (!isJoined && cursor.place ? cursor : [])));
+      if (!membership?.isInToken) continue;
+      for (const { isJoined, cursor } of readersOf(membership)) {
+        if (!isJoined && cursor.place) cursors.push(cursor);
+      }
     }
-    if (cursors.length === 0 || attempt % 3 === 2) return undefined;
-    const epoch = cursors[0]!.epoch;
+    const epoch = cursors[0]?.epoch;
+    if (epoch === undefined || attempt % 3 === 2) return undefined;
     const base = Math.min(...cursors.map(({ place }) => place!.base));
-    // A session learns the epoch only from a rewind or a request.
-    if (epoch === undefined || base === 0) return `${Math.ceil(Math.max(Date.now() - this.#heardAt, 0) / 1_000) + 1}s`;
     return attempt % 3 === 0 ? rewindAfter(epoch, base) : REWIND_ALL;
   }
 
@@ -337,7 +337,7 @@ export class Groups {
       this.#storePlace(membership);
     }
     this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position) };
-    if (!this.#opening || rewound === 0) this.#onOpened();
+    if (rewound === 0) this.#onOpened();
   }
 
   /** Reports what a new session has decided without a request. With `hasGap`, the previous client has ended with unprocessed messages. */
@@ -370,7 +370,7 @@ export class Groups {
     this.#runEarlyJoins();
     if (keep) return;
     this.clear();
-    for (const key of [EPOCH_KEY, HEARD_AT_KEY]) this.#journal.set(key, undefined);
+    this.#journal.set(EPOCH_KEY, undefined);
   }
 
   #runEarlyJoins(): void {
@@ -378,13 +378,19 @@ export class Groups {
     this.#earlyJoins = undefined;
   }
 
+  /** Returns what is new to a reader in a message. That is nothing if the message precedes its start, or is in another's rewind. */
   #accept({ replays }: Membership, reader: Reader, frame: MessageFrame, revision: number): MessageFrame | undefined {
     if (frame.sequenceId <= reader.start.sequenceId || revision <= reader.start.revision) return undefined;
     const latest = replays.filter(({ after }) => after < frame.sequenceId).pop();
     const replay = latest && revision <= latest.revision ? latest : undefined;
     if (replay && replay.reader !== reader) return undefined;
+    // A count or a time that is asked for again in a new session may no longer reach back to the first join.
+    if (!reader.cursor.place && revision > (reader.joinedAt ?? Infinity)) reader.sink?.onGap();
     const news = reader.cursor.accept(frame, revision);
-    if (replay && --reader.awaited === 0) reader.cursor.advanceTo(replay.revision);
+    if (replay) {
+      reader.awaited--;
+      if (reader.awaited === 0) reader.cursor.advanceTo(replay.revision);
+    }
     return news;
   }
 
@@ -401,6 +407,7 @@ export class Groups {
     if (!isStarted) reader.start = { sequenceId: 0, revision: 0 };
     if (position !== undefined) {
       const revision = revisionOf(position);
+      if (isFirst) reader.joinedAt = revision;
       // An ack precedes its rewind, unless it is the answer to a repeated request.
       const after = rewoundAfter ?? (response.duplicate ? 0 : receivedId);
       if (request.isRejoin && !cursor.isContinuedAt(position)) cursor.reset();
@@ -473,6 +480,7 @@ export class Groups {
     this.#store(membership);
   }
 
+  /** Joins again in a new session, with the rewind that continues the reader's cursor. */
   #rejoin(membership: Membership, reader: Reader): void {
     const { epoch, place } = reader.cursor;
     membership.rejoined ??= { group: membership.name, complete: true };
@@ -495,8 +503,10 @@ export class Groups {
   /** Continues a reader that is in its group by the token or the server. */
   #continueUnjoined(membership: Membership, reader: Reader, { position, complete }: Response, rewind: string | undefined, wasInToken: boolean): void {
     const { cursor } = reader;
-    const isContinued = position !== undefined && (cursor.epoch ?? rewind) !== undefined && cursor.isContinuedAt(position);
-    if (wasInToken && membership.isInToken) {
+    const isContinued = position !== undefined && cursor.epoch !== undefined && cursor.isContinuedAt(position);
+    // A handle that was opened since the last session has nothing to continue.
+    const isNew = [...membership.joins.values()].includes(reader) && reader.sink !== undefined && !cursor.place;
+    if (wasInToken && membership.isInToken && !isNew) {
       membership.rejoined ??= { group: membership.name, complete: true };
       if (!isContinued || rewind === undefined || !complete || !cursor.place?.isExact) this.#noteGap(membership, reader);
     }
@@ -504,25 +514,26 @@ export class Groups {
     cursor.epoch = this.#epoch;
     // The rewind that this client has asked for may be that of a restored copy.
     if (!isContinued && wasInToken && rewind === REWIND_ALL && position) reader.start = { sequenceId: 0, revision: revisionOf(position) };
-    if (membership.isInToken && !cursor.place) cursor.advanceTo(0);
+    if (membership.isInToken && position !== undefined && !cursor.place) cursor.advanceTo(0);
     if (!membership.isInToken && !cursor.place && !reader.sink) this.#removeIdleInbox(membership);
   }
 
   #onTokenMessage(revision: number): void {
-    if (!this.#opening) this.#heardAt = Math.max(this.#heardAt, Date.now() - TRANSIT_MS_MAX);
-    else if (--this.#opening.awaited <= 0 || revision > this.#opening.revision) this.#onOpened();
+    if (!this.#opening) return;
+    if (--this.#opening.awaited <= 0 || revision > this.#opening.revision) this.#onOpened();
   }
 
   /** The token's groups have caught up with the start of the session. */
   #onOpened(): void {
     const opening = this.#opening;
+    if (!opening) return;
     this.#opening = undefined;
     for (const membership of this.#memberships.values()) {
       if (!membership.isInToken) continue;
-      this.#journal.set(HEARD_AT_KEY, (this.#heardAt = this.#dialedAt));
-      if (!opening) continue;
+      // Any other place is stored only when the application has processed the messages before it.
+      const hasNoMessages = this.#latest.sequenceId === 0 || membership.inbox?.cursor.place?.revision === 0;
       for (const { isJoined, cursor } of readersOf(membership)) if (!isJoined && cursor.place) cursor.advanceTo(opening.revision);
-      if (opening.awaited === 0 && this.#latest.sequenceId === 0) this.#storePlace(membership);
+      if (hasNoMessages) this.#storePlace(membership);
     }
   }
 
@@ -541,11 +552,11 @@ export class Groups {
   /** Only a new member gets the list of a presence, or `rewind_on_join`. So a handle that wants either may have to leave first. */
   #submitFirstJoin(membership: Membership, reader: Reader, frame: Upstream): void {
     const { name, isHeld, hasHistory, handles } = membership;
-    const wantsNewness = reader.sink?.isInternal || (isHeld && reader.rewind === undefined && hasHistory !== false);
+    const mustJoinAnew = reader.sink?.isInternal || (isHeld && reader.rewind === undefined && hasHistory !== false);
     membership.isHeld = true;
     if (reader.sink?.isInternal) this.#removeInbox(membership);
     const isFirst = handles.values().next().value === reader && !this.#isKeptByInbox(membership);
-    if (wantsNewness && isFirst) this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
+    if (mustJoinAnew && isFirst) this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
     this.#store(membership);
     membership.joins.set(this.#requests.submit(frame, { scope: "process" }), reader);
   }

@@ -1,11 +1,13 @@
 /** Group handles, several readers, and the stream reader. What needs a page is in tests/browser/test/client_in_page.test.js. */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 
 import { memoryStore, StreamReader } from "oncewire-client";
+import { WebSocket, WebSocketServer } from "ws";
 
 import { fetchRest } from "../../../tests/sdk/js/support/service.js";
-import { clientOf, collect, CONFIG, connect, Deployment, DOWN, next, numbers, PROTOCOLS, publishAll, serviceOf, unplug, until, within } from "./support/scene.js";
+import { clientOf, collect, CONFIG, connect, Deployment, DOWN, next, numbers, PROTOCOLS, publishAll, serviceOf, unplug, until, urlOf, within } from "./support/scene.js";
 
 const read = (handle) => collect({ messages: () => handle });
 
@@ -13,6 +15,26 @@ const read = (handle) => collect({ messages: () => handle });
 async function assertValues(messages, expected) {
   await until(`the message ${expected.at(-1)}`, () => messages.at(-1)?.data.json === expected.at(-1));
   assert.deepEqual(messages.map(({ data }) => data.json), expected);
+}
+
+/** A way to the gateway that drops the messages of its first socket, and passes everything else. */
+async function withoutMessagesAtFirst(t, route) {
+  const server = new WebSocketServer({ host: "127.0.0.1", port: 0 });
+  t.after(() => server.close());
+  let count = 0;
+  server.on("connection", (client, { url }) => {
+    const isFirst = count++ === 0;
+    const gateway = new WebSocket(route.endpoint + url, client.protocol, { headers: { host: `127.0.0.1:${server.address().port}` } });
+    client.pause();
+    gateway.on("open", () => client.resume());
+    client.on("message", (data) => gateway.send(String(data)));
+    gateway.on("message", (data) => (isFirst && JSON.parse(data).type === "message") || client.send(String(data)));
+    gateway.on("error", () => client.terminate());
+    gateway.on("close", (code) => (code === 1006 ? client.terminate() : client.close(code)));
+    client.on("close", () => gateway.terminate());
+  });
+  await once(server, "listening");
+  return { endpoint: `http://127.0.0.1:${server.address().port}` };
 }
 
 test("group handles", async (t) => {
@@ -103,6 +125,73 @@ test("group handles", async (t) => {
       await until("the end", () => states.at(-1).status === "complete");
       const { text, truncated, attempt } = states.at(-1);
       assert.deepEqual([text, truncated, attempt, handle.complete], ["abcdef", false, 1, true]);
+    }
+  });
+
+  await t.test("after a restart, a token's group that has had no message continues at the start of the session", async (t) => {
+    const [route, groups] = [await deployment.route(), ["kept.quiet", "lobby.busy"]];
+    await publishAll(producer, "kept.quiet", [1]);
+    await publishAll(producer, "lobby.busy", [2, 3]);
+    const options = { store: memoryStore(), claims: { groups, roles: [] } };
+    const first = await connect(t, route, options);
+    await assertValues(collect(first), [2, 3]);
+    await first.suspend();
+
+    const client = await connect(t, route, options);
+    const messages = collect(client);
+    await loseSession(route, client, () => publishAll(producer, "kept.quiet", [4]));
+    await assertValues(messages, [4]);
+    assert.deepEqual(client.events.rejoined, groups.map((group) => ({ group, complete: true })));
+  });
+
+  await t.test("a token's group without history costs no refused handshake, and its gap is reported", async (t) => {
+    const route = await deployment.route();
+    const getUrl = t.mock.fn(() => urlOf(route, { groups: ["plain"] }));
+    const client = await connect(t, route, { getUrl });
+    await serviceOf(gateway).closeConnection(client.connectionId);
+    await until("the rejoin", () => client.events.rejoined.length > 0);
+    assert.deepEqual([client.events.rejoined, getUrl.mock.callCount()], [[{ group: "plain", complete: false }], 2]);
+  });
+
+  await t.test("a handle whose session is lost before its rewind arrives does not skip messages in silence", async (t) => {
+    for (const [missed, complete] of [[1, true], [5, false]]) {
+      const [route, group] = [await deployment.route(), `kept.unrewound-${missed}`];
+      await publishAll(producer, group, [-1, 0]);
+      // The gateway sends the ack and the rewind together, so the network can't be cut between them.
+      const client = await connect(t, await withoutMessagesAtFirst(t, route));
+      const handle = client.group(group, { rewind: "2" });
+      await handle.ready;
+      await loseSession(route, client, () => publishAll(producer, group, numbers(missed)));
+      await assertValues(read(handle), [missed - 1, missed]);
+      assert.equal(handle.complete, complete);
+    }
+  });
+
+  await t.test("a handle that is opened between two sessions has no gap in a token's group", async (t) => {
+    const [route, group] = [await deployment.route(), "kept.between"];
+    const client = await connect(t, route, { claims: { groups: [group] } });
+    let handle;
+    await loseSession(route, client, () => (handle = client.group(group)));
+    await handle.ready;
+    assert.deepEqual([handle.complete, client.events.rejoined], [true, [{ group, complete: true }]]);
+  });
+
+  await t.test("two users' streams with one id are not mixed, live or in a rewind", async (t) => {
+    const [ada, eve] = [await connect(t, gateway, { claims: { userId: "ada" } }), await connect(t, gateway, { claims: { userId: "eve" } })];
+    const live = producer.group("kept.same-id");
+    await live.ready;
+    const writers = [await ada.openStream(live.name, { id: "s" }), await eve.openStream(live.name, { id: "s" })];
+    for (const texts of ["ax", "by", "cz"]) {
+      for (const [index, writer] of writers.entries()) await writer.write({ text: texts[index] });
+    }
+    await writers[0].end();
+    await eve.close();
+    for (const handle of [live, producer.group(live.name, { rewind: "2" })]) {
+      const states = read(handle.streams());
+      const ended = () => states.filter(({ status }) => status !== "open");
+      await until("both ends", () => ended().length === 2);
+      const results = ended().map(({ fromUserId, text, status, truncated, attempt }) => [fromUserId, text, status, truncated, attempt]);
+      assert.deepEqual(results, [["ada", "abc", "complete", false, 1], ["eve", "xyz", "failed", false, 2]]);
     }
   });
 

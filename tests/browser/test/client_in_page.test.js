@@ -225,7 +225,7 @@ test("the client in a page", async (t) => {
     await page.evaluate(() => connect({ groups: ["token"], roles: [] }).then(() => void (globalThis.got = collect(client.messages()))));
     await send("token", [1]);
     await waitForValue(page, "got", 1);
-    // The first session does not know the log's epoch, and the second does.
+    // The first session has begun without a rewind, and the second with one.
     for (const last of [3, 5]) {
       await page.evaluate(() => (events.rejoined.length = events.disconnected.length = 0));
       await sleep(page, () => send("token", [last - 1, last]));
