@@ -1,6 +1,6 @@
 /** The client: it owns the session, and routes frames between the connection and the features. */
 import { backoff, cancellable, deferred, ignore, optional, randomId, within } from "./async.js";
-import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
+import { type ClientUrl, isPage, parseClientUrl, urlTextOf } from "./client_url.js";
 import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target } from "./connection.js";
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
@@ -72,6 +72,7 @@ export class OncewireClient {
   #session: Session | undefined;
   /** Set while a new session is being written to the store. */
   #sessionStored: Promise<void> | undefined;
+  #userId: string | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
   /** The latest result of `getUrl`. */
@@ -139,6 +140,11 @@ export class OncewireClient {
   /** The session's id, also while it has no socket. */
   get connectionId(): string | undefined {
     return this.#session?.connectionId;
+  }
+
+  /** The user of the session, or of the last one while there is none. Absent before the client has connected, and if it is anonymous. */
+  get userId(): string | undefined {
+    return this.#userId;
   }
 
   /** The number of requests that are stored or sent, and have no outcome. */
@@ -522,7 +528,7 @@ export class OncewireClient {
   }
 
   async #freshUrl(): Promise<ClientUrl> {
-    const text = await this.#settings.getUrl();
+    const text = await urlTextOf(await this.#settings.getUrl());
     try {
       return (this.#url = parseClientUrl(text));
     } catch (error) {
@@ -623,6 +629,7 @@ export class OncewireClient {
     }
     if (this.#isOver || !this.#session) return;
     const { connectionId, userId } = this.#session;
+    this.#userId = userId;
     const event = { ...this.#greeting, connectionId, userId, resumed: !this.#greeting };
     this.#greeting = undefined;
     this.#isAttached = this.#hasStarted = true;

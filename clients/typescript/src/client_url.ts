@@ -19,6 +19,15 @@ export function isPage(): boolean {
   return "document" in globalThis;
 }
 
+/** Returns the text of a result of `getUrl`. An error status throws, since the next call may succeed. */
+export async function urlTextOf(result: string | Response): Promise<string> {
+  if (typeof result !== "object" || !(result instanceof Response)) return result;
+  const body = (await result.text()).trim();
+  if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
+  // Some frameworks send a route's string as JSON.
+  return /^".*"$/.test(body) ? JSON.parse(body) : body;
+}
+
 /** Throws a `TypeError` if `text` is not a client URL. */
 export function parseClientUrl(text: string): ClientUrl {
   const url = toWebSocketUrl(text);

@@ -8,8 +8,11 @@ import type { StreamWriter } from "./streams.js";
 import type { AbandonOptions, DeadLetterOptions, Job } from "./subscriptions.js";
 
 export interface ClientOptions {
-  /** Returns a client URL with a valid access token. It is called by `start`, for a new session, and when resuming keeps failing. */
-  getUrl(): string | Promise<string>;
+  /**
+   * Returns a client URL with a valid access token, or a response whose body is that URL, as text or as a JSON string. It is called
+   * by `start`, for a new session, and when resuming keeps failing. After an exception or an error status, it is called again.
+   */
+  getUrl(): string | Response | Promise<string | Response>;
   /** Where the session is kept. Its content is dropped if `getUrl` names another hub or user. Default: `memoryStore()`. */
   store?: Store;
   /**

@@ -2,7 +2,7 @@
 import { useChat } from "@ai-sdk/react";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import { OncewireProvider, useConnection, useMessages, usePresence, useStream } from "oncewire-client/react";
-import { StrictMode, useEffect, useMemo } from "react";
+import { StrictMode, useEffect, useMemo, useRef } from "react";
 import { createRoot } from "react-dom/client";
 
 const fetchHistory = (before) => fetch(`/api/history?before=${before}`);
@@ -15,14 +15,22 @@ const HOOKS = {
   messages: (group, options) => useMessages(group, { fetchHistory, ...options }),
   stream: useStream,
   presence: usePresence,
-  chat(id) {
-    const { userId } = useConnection();
-    return useOncewireChat({ id, body: { userId }, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) });
-  },
+  chat: (id) => useOncewireChat({ id, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) }),
   plainChat(id) {
     const { client } = useConnection();
     const transport = useMemo(() => new OncewireChatTransport({ client }), [client]);
     return { ...useChat({ id, transport, resume: true }), transport };
+  },
+  /** Asks as soon as it is mounted, like a page to which another has passed the first question. */
+  eager(hook, id, text) {
+    const chat = HOOKS[hook](id);
+    const hasAsked = useRef(false);
+    useEffect(() => {
+      // Version 7 of `useChat` drops a message that precedes StrictMode's trial unmount, before any transport sees it.
+      if (!hasAsked.current) queueMicrotask(() => void chat.sendMessage({ text }));
+      hasAsked.current = true;
+    });
+    return chat;
   },
 };
 
@@ -38,7 +46,7 @@ function Probe({ name, user, call: [hook, ...args] }) {
 
 function Probes({ user, calls }) {
   const { client } = useConnection();
-  const possible = Object.entries(calls).filter(([, [hook]]) => client || hook !== "plainChat");
+  const possible = Object.entries(calls).filter(([, call]) => client || !call.includes("plainChat"));
   return possible.map(([name, call]) => <Probe key={name} name={name} user={user} call={call} />);
 }
 
@@ -46,7 +54,7 @@ const root = createRoot(document.getElementById("root"));
 
 /** `calls` has a hook's name and its arguments for each name in `results`. */
 globalThis.show = (user, calls) => {
-  const getUrl = async () => (await fetch(`/api/url?user=${user}`)).text();
+  const getUrl = () => fetch(`/api/url?user=${user}`);
   root.render(
     <StrictMode>
       <OncewireProvider user={user} getUrl={getUrl}>

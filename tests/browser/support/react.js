@@ -58,6 +58,8 @@ export class Scene {
   stops = [];
   /** A path that is in here gets 503. */
   broken = new Set();
+  /** While this is true, pages wait for their client URLs. */
+  holdsUrls = false;
 
   static async start(t, { aiVersion = 7 } = {}) {
     const scene = new Scene();
@@ -135,10 +137,14 @@ export class Scene {
     app.use((request, response, next) => (this.broken.has(request.path) ? response.sendStatus(503) : next()));
     app.get("/", (_, response) => response.send('<!doctype html><link rel="icon" href="data:,"><div id="root"></div><script src="page.js"></script>'));
     app.get("/page.js", (_, response) => response.type("js").send(script));
-    app.get("/api/url", async ({ query }, response) => response.send(await this.clientUrl(query.user)));
+    app.get("/api/url", async ({ query }, response) => {
+      await until("the release of the URLs", () => !this.holdsUrls);
+      response.send(await this.clientUrl(query.user));
+    });
     app.get("/api/history", async ({ query }, response) => response.json(await this.rest("GET", `groups/${ROOM}/messages?last=4&before=${query.before}`)));
     app.post("/api/chat", async ({ body }, response) => {
-      const { chatId, answerId, userId, message } = body;
+      const { chatId, answerId, message } = body;
+      const [userId] = answerId.split(":");
       const question = { group: chatId, dataType: "json", data: { type: "question", answerId, userId, message } };
       await this.rest("POST", ":transaction", { messages: [question, { group: "questions", dataType: "json", data: body }] });
       response.end();

@@ -125,8 +125,56 @@ for (const aiVersion of [6, 7]) {
     await page.evaluate(ask, "And?");
     await (await scene.job()).write(["So"]);
     await page.expect(chat, ["streaming", "It is.", "And?", "So"]);
-    await page.evaluate((id) => results.chat.transport.stop(id), ROOM);
+    await scene.publish({ type: "question", answerId: "bob:1", userId: "bob", message: { id: "q", parts: [] } });
+    const stop = () => page.evaluate((id) => results.chat.transport.stop(id), ROOM);
+    await stop();
     await page.expect(chat, ["ready", "It is.", "And?", "So"]);
     await scene.completed(2);
+
+    await page.evaluate(ask, "Between?");
+    const lost = await scene.job();
+    await lost.write(["No"]);
+    await page.expect(() => textOf(results.chat.messages.at(-1)), "No");
+    await lost.lose();
+    await page.expect(() => results.chat.status, "error");
+    await stop();
+    await (await scene.job()).write(["Yes"]);
+    await scene.completed(3);
+    assert.deepEqual(scene.stops.filter(({ answerId }) => !answerId.startsWith("ada:")), []);
+  });
+
+  test(`ai ${aiVersion}: a question that precedes the connection waits for it, unless it is stopped or its user signs out`, async (t) => {
+    const scene = await Scene.start(t, { aiVersion });
+    const textsOf = ({ data }) => [data.answerId.split(":")[0], ...data.messages.map(({ parts }) => parts[0].text)];
+    const page = await scene.open("ada", { chat: ["eager", "plainChat", ROOM, "First?"] });
+    const first = await scene.job();
+    assert.deepEqual(textsOf(first), ["ada", "First?"]);
+    await first.write(["Yes."], { end: true });
+    await page.expect(chat, ["ready", "First?", "Yes."]);
+
+    await scene.open("bob", { chat: ["eager", "chat", ROOM, "Second?"] });
+    assert.deepEqual(textsOf(await scene.job()), ["bob", "First?", "Yes.", "Second?"]);
+
+    const calls = { early: ["chat", ROOM], connection: ["connection"] };
+    const askEarly = async (user, text) => {
+      scene.holdsUrls = true;
+      await page.show(user, calls);
+      await page.expect(() => [results.connection?.status, results.early?.isLoading], ["connecting", true]);
+      await page.evaluate((text) => void results.early.sendMessage({ text }), text);
+      await page.expect(() => results.early.status, "submitted");
+    };
+    const assertOnlyAsks = async (user, text) => {
+      scene.holdsUrls = false;
+      await page.expect(() => [results.connection.userId, results.early.isLoading], [user, false]);
+      await page.evaluate((text) => void results.early.sendMessage({ text }), text);
+      assert.equal(textsOf(await scene.job()).at(-1), text);
+    };
+    await askEarly("cy", "Stopped");
+    await page.evaluate(() => void results.early.stop());
+    await page.expect(() => results.early.status, "ready");
+    await assertOnlyAsks("cy", "Third?");
+    await askEarly("di", "Private");
+    await page.show("eve", calls);
+    await assertOnlyAsks("eve", "Fourth?");
   });
 }

@@ -73,7 +73,16 @@ test("Next.js renders the guide's provider and chat on the server, and they work
     "app/layout.jsx": `import { Realtime } from "./realtime";
       export const metadata = { icons: "data:," };
       export default ({ children }) => <html><body><Realtime user="ada">{children}</Realtime></body></html>;`,
-    "app/page.jsx": `export { Chat as default } from "./chat";`,
+    "app/others.jsx": `"use client";
+      import { useConnection, useMessages, usePresence, useStream } from "oncewire-client/react";
+      export function Others() {
+        const { members } = usePresence("room.1", { metadata: {} });
+        const { stream } = useStream("room.1", "a");
+        return <h1>{[useConnection().status, members.length, useMessages("room.1").messages.length, stream?.status ?? "none"].join()}</h1>;
+      }`,
+    "app/page.jsx": `import { Chat } from "./chat";
+      import { Others } from "./others";
+      export default () => <><Others /><Chat /></>;`,
   };
   await mkdir(path.join(folder, "app"));
   for (const [name, text] of Object.entries(files)) await writeFile(path.join(folder, name), text);
@@ -83,9 +92,11 @@ test("Next.js renders the guide's provider and chat on the server, and they work
   await next(`start --hostname 127.0.0.1 --port ${port}`).printed(/Ready/);
 
   await scene.publish({ type: "question", answerId: "a", userId: "bob", message: { id: "q", parts: [{ type: "text", text: "Earlier" }] } });
+  await scene.writer("a")(["Long ago"], { end: true });
   const page = await scene.browser.page();
   const response = await page.goto(`http://127.0.0.1:${port}`);
-  assert.match(await response.text(), /<input name="text"/);
+  assert.match(await response.text(), /<h1>idle,0,0,none<.*<input name="text"/s);
+  await page.getByText("connected,1,2,complete").waitFor();
   await page.getByText("Earlier").waitFor();
   await page.locator("input").fill("Why?");
   await page.keyboard.press("Enter");

@@ -6,6 +6,7 @@ import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore
 import { type MessagesOptions, type MessagesResult, useMessages } from "../react/hooks.js";
 import { useConnection, useLatest } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
+import { useGate } from "./gate.js";
 import { type RequestOptions, Room } from "./room.js";
 import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./turns.js";
 
@@ -29,9 +30,9 @@ export interface ChatResult
 
 /** `useChat` for a group. It resumes after a reload, and a worker's retry replaces the half answer. */
 export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onFinish, onError, ...request }: ChatOptions): ChatResult {
-  const { client, userId } = useConnection();
+  const { client } = useConnection();
   const { messages: _, error: groupError, ...group } = useMessages(id, { rewind, fetchHistory });
-  const options = useLatest({ ...request, userId, replacesAttempts: true });
+  const options = useLatest({ ...request, replacesAttempts: true });
   const { room, transport, key } = useMemo(() => {
     const room = new Room(client, id, rewind, () => options.current);
     // `useChat` starts empty when its id changes. Each client gets a new id, so that no user sees the previous one's chat.
@@ -56,7 +57,7 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   });
 
   // The question may be from before a reload or from another tab, or a new attempt may have followed a failed one.
-  const last = room.own(userId).at(-1);
+  const last = room.own().at(-1);
   const awaited = last && isAwaited(last) ? last.answerId : undefined;
   const isIdle = chat.status === "ready" || chat.status === "error";
   const needsResume = awaited !== undefined && isIdle && !room.failure();
@@ -70,39 +71,45 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   }, [room, group.isLoading]);
 
   const [stopFailure, setStopFailure] = useState<{ room: Room; error: Error }>();
-  const latest = useLatest(chat);
+  const latest = useLatest({ chat, room, client, id });
+  const { isWaiting, wait, cancel } = useGate(!group.isLoading);
   const actions = useMemo((): Pick<ChatResult, "sendMessage" | "regenerate" | "clearError"> => {
-    const current = () => toMessages(room.turns(), previous.current);
+    const current = () => toMessages(latest.current.room.turns(), previous.current);
+    // A question that has waited must not go to another chat, or in another user's name.
+    const waitForChat = async () => (await wait()) && latest.current.id === id && (!client || latest.current.client === client);
     return {
-      sendMessage(message, requestOptions) {
+      async sendMessage(message, requestOptions) {
         setStopFailure(undefined);
+        if (room.isLoading() && !(await waitForChat())) return;
         // A request carries the messages that `useChat` has.
-        latest.current.setMessages(current());
-        return latest.current.sendMessage(message, requestOptions);
+        latest.current.chat.setMessages(current());
+        return latest.current.chat.sendMessage(message, requestOptions);
       },
       regenerate({ messageId, ...requestOptions } = {}) {
         const known = current();
-        const newest = latest.current.messages.at(-1);
+        const { chat, room } = latest.current;
+        const newest = chat.messages.at(-1);
         // A question whose request has failed is known only to `useChat`.
         const unsent = newest?.role === "user" && !known.some(({ id }) => id === newest.id) ? [newest] : [];
-        latest.current.setMessages([...known, ...unsent]);
+        chat.setMessages([...known, ...unsent]);
         const lastId = unsent[0]?.id ?? room.own().at(-1)?.answerId;
-        return latest.current.regenerate({ ...requestOptions, messageId: messageId ?? lastId });
+        return chat.regenerate({ ...requestOptions, messageId: messageId ?? lastId });
       },
       clearError() {
         setStopFailure(undefined);
-        latest.current.clearError();
+        latest.current.chat.clearError();
       },
     };
-  }, [room, latest]);
+  }, [room, client, id, latest, wait]);
   const stop = useCallback(async () => {
     setStopFailure(undefined);
+    cancel();
     await room.stop().catch((error) => setStopFailure({ room, error }));
-  }, [room]);
+  }, [room, cancel]);
 
   const error = chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
   // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
-  let status = chat.status;
+  let status = isWaiting ? "submitted" : chat.status;
   if (last && awaited) status = last.status === "waiting" ? "submitted" : "streaming";
   return { ...group, ...actions, id, messages, status, error, stop };
 }

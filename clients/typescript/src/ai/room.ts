@@ -1,6 +1,7 @@
 /** One chat: questions and Stops go to the application's server, and everything comes back through the chat's group. */
 import { type ChatRequestOptions, generateId, type UIMessage, type UIMessageChunk } from "ai";
 
+import { deferred } from "../async.js";
 import { ClosedError, type OncewireClient } from "../index.js";
 import { type Entry, isFinal } from "../react/entries.js";
 import { Source } from "../react/timeline.js";
@@ -27,8 +28,6 @@ export interface RequestOptions {
 }
 
 export interface RoomOptions extends RequestOptions {
-  /** Only this user's questions are resumed and stopped, and those without a `userId`. Default: everybody's. */
-  userId?: string;
   /** True if the caller shows the room's text instead of the chunks, so that a response can outlast a failed attempt. */
   replacesAttempts?: boolean;
 }
@@ -74,6 +73,11 @@ export class Room {
     return this.#cache.turns;
   };
 
+  /** True until the rewind has arrived, or has failed. */
+  isLoading(): boolean {
+    return this.#source.snapshot().isLoading;
+  }
+
   /** Why the group gives no more messages. */
   failure(): Error | undefined {
     return this.#source.snapshot().failure;
@@ -83,8 +87,9 @@ export class Room {
     return this.turns().find((turn) => turn.answerId === answerId);
   }
 
-  /** The user's turns, oldest first. */
-  own(userId = this.#options().userId): Turn[] {
+  /** The turns of the client's user, and those without a user, oldest first. An anonymous client takes all for its own. */
+  own(): Turn[] {
+    const userId = this.#client?.userId;
     const isOwn = (question: Question) => !userId || !question.userId || question.userId === userId;
     return this.turns().filter(({ question }) => question && isOwn(question));
   }
@@ -99,53 +104,29 @@ export class Room {
     if (!this.#client) throw new ClosedError("nobody is signed in");
     const message = messages.at(-1) as ChatMessage | undefined;
     if (message?.role !== "user") throw new TypeError("the last message must be a user's question");
-    const { userId } = this.#options();
-    // The prefix lets a server without a database check whose answer it is asked to write or to stop.
-    const answerId = userId ? `${userId}:${generateId()}` : generateId();
-    const question: Question = { type: "question", answerId, userId, message };
-    this.#asked = [...this.#asked, question].slice(-SENT_MAX);
-    this.#followed.add(answerId);
-    this.#changed();
-    // A listener keeps the session in the group while the request is under way.
-    const unsubscribe = this.subscribe(() => {});
-    try {
-      await this.#post("", { answerId, message, messages: messages.filter(({ parts }) => parts.length > 0) }, request);
-      return this.#follow(answerId, signal);
-    } catch (error) {
-      this.#asked = this.#asked.filter((one) => one !== question);
-      this.#followed.delete(answerId);
-      this.#changed();
-      throw error;
-    } finally {
-      unsubscribe();
-    }
+    const context = messages.filter(({ parts }) => parts.length > 0);
+    // The user is known only once the client has connected.
+    return this.#whenLoaded(() => this.#ask(message, context, signal, request));
   }
 
   /** Returns the whole answer to the user's last question, or `null` if there is none or `wants` declines it. */
   async resume(signal: AbortSignal | undefined, wants: (turn: Turn) => boolean): Promise<ReadableStream<UIMessageChunk> | null> {
-    let unsubscribe = () => {};
-    try {
-      await new Promise<void>((resolve) => {
-        const check = () => {
-          if (!this.#source.snapshot().isLoading) resolve();
-        };
-        unsubscribe = this.subscribe(check);
-        check();
-      });
+    return this.#whenLoaded(async () => {
       this.#throwIfFailed();
       this.enforceStops();
       if (signal?.aborted) return null;
       const turn = this.own().at(-1);
       return turn && wants(turn) ? this.#follow(turn.answerId, signal) : null;
-    } finally {
-      unsubscribe();
-    }
+    });
   }
 
   /** Stops the user's answers that have not ended for good. If that fails, they go on. */
   async stop(): Promise<void> {
-    const open = this.own().filter(({ status }) => status !== "complete" && status !== "stopped");
-    await Promise.all(open.map(({ answerId }) => this.#stop(answerId)));
+    if (!this.#client) return;
+    await this.#whenLoaded(() => {
+      const open = this.own().filter(({ status }) => status !== "complete" && status !== "stopped");
+      return Promise.all(open.map(({ answerId }) => this.#stop(answerId)));
+    });
   }
 
   /** Takes over the Stops of an earlier page. */
@@ -155,9 +136,47 @@ export class Room {
     }
   }
 
+  /** Runs `action` once the rewind has arrived or failed, and keeps the session in the group until it has ended. */
+  async #whenLoaded<T>(action: () => Promise<T>): Promise<T> {
+    const loaded = deferred();
+    const check = () => {
+      if (!this.isLoading()) loaded.resolve();
+    };
+    const unsubscribe = this.subscribe(check);
+    try {
+      check();
+      await loaded.promise;
+      return await action();
+    } finally {
+      unsubscribe();
+    }
+  }
+
+  async #ask(
+    message: ChatMessage,
+    messages: UIMessage[],
+    signal: AbortSignal | undefined,
+    request: ChatRequestOptions,
+  ): Promise<ReadableStream<UIMessageChunk>> {
+    const userId = this.#client?.userId;
+    // The prefix lets a server without a database check whose answer it is asked to write or to stop.
+    const answerId = userId ? `${userId}:${generateId()}` : generateId();
+    const question: Question = { type: "question", answerId, userId, message };
+    this.#asked = [...this.#asked, question].slice(-SENT_MAX);
+    this.#followed.add(answerId);
+    this.#changed();
+    try {
+      await this.#post("", { answerId, message, messages }, request);
+      return this.#follow(answerId, signal);
+    } catch (error) {
+      this.#asked = this.#asked.filter((one) => one !== question);
+      this.#followed.delete(answerId);
+      this.#changed();
+      throw error;
+    }
+  }
+
   async #stop(answerId: string): Promise<void> {
-    // Without a listener, the group would be left as soon as the answer counts as stopped.
-    const unsubscribe = this.subscribe(() => {});
     this.#stopped = [...this.#stopped, answerId].slice(-SENT_MAX);
     this.#changed();
     try {
@@ -167,8 +186,6 @@ export class Room {
       this.#stopped = this.#stopped.filter((id) => id !== answerId);
       this.#changed();
       throw error;
-    } finally {
-      unsubscribe();
     }
   }
 
