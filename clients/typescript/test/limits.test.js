@@ -155,6 +155,16 @@ test("a malformed frame, a failing listener and a failing getUrl cost no message
   await Promise.all([other.close(), started]);
 });
 
+test("getUrl can return a response, with text or a JSON string, and an error status is retried", async (t) => {
+  const url = (await setUp(t)).getUrl();
+  for (const good of [new Response(`${url}\n`), Response.json(url)]) {
+    const responses = [new Response("<h1>Bad Gateway</h1>", { status: 502 }), good];
+    const client = clientOf(t, undefined, { getUrl: async () => responses.shift() });
+    await client.start();
+    assert.match(client.events.error[0].message, /^getUrl.*502$/);
+  }
+});
+
 test("mistakes that no retry can cure are reported at once", async (t) => {
   for (const url of [undefined, "Endpoint=http://gateway;AccessKey=secret", "ws://[?access_token=secret"]) {
     await assert.rejects(clientOf(t, undefined, { getUrl: () => url }).start(), { name: "TypeError", message: /^getUrl must(?!.*secret)/ });
