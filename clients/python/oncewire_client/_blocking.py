@@ -18,6 +18,8 @@ WRONG_HANDLER = "Hub.work needs a plain `def` handler without `yield`. For an `a
 
 
 def _direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Forwards a method that does no I/O."""
+
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return method(self._async, *args, **kwargs)
@@ -26,6 +28,8 @@ def _direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+    """Turns an `async` method into one that waits for the result."""
+
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return block_on(lambda: method(self._async, *args, **kwargs))
@@ -34,6 +38,8 @@ def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[C
 
 
 def _iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
+    """Turns an `async` generator method into a plain one."""
+
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         items = method(self._async, *args, **kwargs)
@@ -52,8 +58,8 @@ class Job(JobFields):
     def __init__(self, job: AsyncJob) -> None:
         super().__init__(job._message)
         self._async = job
-        self.cancelled = job._lease.lost
-        """A `threading.Event`. It is set when the lease is lost or the worker stops, and the handler should then return."""
+        self.cancelled = job._lease.cancelled
+        """A `threading.Event`. It is set when the lease is lost, the worker stops or the job's stream is cancelled."""
 
     complete = _blocking(AsyncJob.complete)
     abandon = _blocking(AsyncJob.abandon)
@@ -89,7 +95,7 @@ class Hub:
         """Works as `AsyncHub.work` does, with a new thread for each job. Ctrl-C, SIGTERM or `close` stops it.
 
         A thread can't be cancelled. Instead, `job.cancelled` is set, and the job's methods raise LeaseLost. The handler counts
-        towards `concurrency` until it returns. A worker that stops waits for it for 5 seconds.
+        towards `concurrency` until it returns. A worker that stops waits up to 5 seconds for it.
         """
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError(WRONG_HANDLER)

@@ -10,7 +10,7 @@ from typing import Any, Literal, Self, TypedDict, Unpack
 
 from ._errors import NotFound
 from ._job import AsyncJob
-from ._message import Message, encode_message, encode_send
+from ._message import Message, encode_message, encode_send, from_json
 from ._rest import Rest, parse_endpoint, request_identity, segment
 from ._stream import Chunks, StreamWriter, stream_path
 from ._worker import Worker, exit_on_sigterm
@@ -194,7 +194,7 @@ class AsyncHub:
     async def request(self, method: str, path: str, body: Any = None) -> Any:
         """Calls any REST operation except `:pull`, and returns its JSON or None. `path` is below the hub, and percent-encoded."""
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
-        return response.json() if response.content else None
+        return from_json(response.content) if response.content else None
 
     async def work(
         self, subscription: str, handler: Callable[[AsyncJob], Awaitable[object]], *, concurrency: int = 1, name: str | None = None

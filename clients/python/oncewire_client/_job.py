@@ -19,7 +19,8 @@ RENEWALS_PER_LEASE = 3
 
 
 class State(enum.Enum):
-    """
+    """The state of a lease.
+
     HELD <--> SETTLING --> SETTLED
       |          |
       `--> LOST <'
@@ -34,27 +35,29 @@ class State(enum.Enum):
 
 
 class Lease:
-    """All that is sent about one delivery. It retries without a limit, because a lease outlasts an outage of the gateway."""
+    """Renews and settles one delivery. It retries without a limit, because a lease outlasts an outage of the gateway."""
 
     def __init__(self, rest: Rest, delivery: Mapping[str, Any]) -> None:
         self.rest = rest
         self.fields = {"subscription": delivery["subscription"], "delivery": delivery["id"]}
         self.state = State.HELD
-        self.lost = threading.Event()
+        self.cancelled = threading.Event()
+        # True if the failure of the job's stream has abandoned it.
+        self.is_aborted = False
         self._seconds: int = delivery["waitSeconds"]
         self._path = f"subscriptions/{segment(delivery['subscription'])}/:settle"
 
     async def renew_until_lost(self) -> None:
         interval = self._seconds / RENEWALS_PER_LEASE
         # A renewal that gets no response must be repeated while the lease lasts.
-        patience = min(max(interval, 1), RESPONSE_SECONDS_MAX)
+        timeout = min(max(interval, 1), RESPONSE_SECONDS_MAX)
         body = {**self.fields, "outcome": "renew"}
         while self.state is not State.LOST:
             await asyncio.sleep(interval)
             if self.state is State.SETTLED:
                 continue
             try:
-                await self.rest.send("POST", self._path, body, may_repeat=True, retry_seconds=math.inf, response_seconds=patience)
+                await self.rest.send("POST", self._path, body, may_repeat=True, retry_seconds=math.inf, response_seconds=timeout)
             except Refused as error:
                 # During a settlement, the lease may have ended by that very settlement. Only its response can tell.
                 if error.code is not None and self.state is State.HELD:
@@ -62,10 +65,10 @@ class Lease:
 
     @contextlib.contextmanager
     def settling(self) -> Iterator[None]:
-        if self.state is State.LOST:
-            raise LeaseLost(409, {"code": STALE_CODE, "message": "The lease has ended."})
+        """Wraps the requests that settle the job. The job is settled if the block ends without an exception."""
+        self.raise_if_lost()
         if self.state is not State.HELD:
-            raise RuntimeError("a job is settled once, and its stream settles it too")
+            raise RuntimeError("a job is settled once, and its stream settles it too: publish a result before the iterator ends")
         self.state = State.SETTLING
         try:
             yield
@@ -86,13 +89,17 @@ class Lease:
             body["delaySeconds"] = delay_seconds
         await self.rest.send("POST", self._path, body, retry_seconds=math.inf)
 
+    def raise_if_lost(self) -> None:
+        if self.state is State.LOST:
+            raise LeaseLost(409, {"code": STALE_CODE, "message": "The lease has ended."})
+
     def lose(self) -> None:
         self.state = State.LOST
-        self.lost.set()
+        self.cancelled.set()
 
 
 class JobFields:
-    """What `Job` and `AsyncJob` say about their message."""
+    """The attributes that `Job` and `AsyncJob` share."""
 
     def __init__(self, message: Mapping[str, Any]) -> None:
         self.data: Any = decode_data(message)
@@ -103,7 +110,7 @@ class JobFields:
         self.metadata: dict[str, str] = message.get("metadata", {})
         self.message_id: str | None = self.metadata.get(MESSAGE_ID_KEY)
         self.attempt: int = message["delivery"]["attempt"]
-        """It starts at 1."""
+        """The number of this attempt, from 1."""
         self.key: str = message["delivery"]["id"].rpartition(".")[0]
         """The idempotency key, `EPOCH.SERIAL.PART`. It is the same in each attempt, and no other message has it."""
 
@@ -146,10 +153,10 @@ class AsyncJob(JobFields):
         The job is completed if this returns: with True for a complete stream, or with False for a cancelled one. If the
         iterator raises, the job is abandoned. The default `stream_id` is the job's `key`.
         """
-        writer = StreamWriter(self._lease.rest, group, self.key if stream_id is None else stream_id, self._lease.fields)
+        writer = StreamWriter(self._lease.rest, group, self.key if stream_id is None else stream_id, self._lease)
         try:
             with self._lease.settling():
                 return await writer.write(chunks, metadata)
         finally:
-            if writer.is_aborted:
+            if self._lease.is_aborted:
                 self._lease.state = State.SETTLED

@@ -33,6 +33,7 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     whose beginning is missing, is left out.
     """
     texts: dict[str, list[str]] = {}
+    writers: dict[str, str | None] = {}
     for entry in entries:
         stream = entry.get("stream")
         if stream is None:
@@ -40,6 +41,10 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
         stream_id = stream["streamId"]
         if stream["streamSequenceId"] == 1:
             texts[stream_id] = []
+            writers[stream_id] = entry.get("fromUserId")
+        # Another user can write a stream with the same id at the same time.
+        if entry.get("fromUserId") != writers.get(stream_id):
+            continue
         if "error" in stream and stream["error"]["name"] != "Cancelled":
             texts.pop(stream_id, None)
         elif stream_id in texts and entry["dataType"] == "text":
@@ -90,7 +95,21 @@ def decode_data(message: Mapping[str, Any]) -> Any:
 
 def to_json(value: Any) -> bytes:
     """Raises TypeError or ValueError for what JSON can't express."""
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    # A page can send half of a surrogate pair, which has no UTF-8. This error handler writes it as JSON's escape.
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode(errors="backslashreplace")
+
+
+def from_json(content: bytes) -> Any:
+    """Parses a response that has other people's messages, none of which may make it fail."""
+    return json.loads(content, parse_int=_parse_integer)
+
+
+def _parse_integer(digits: str) -> int | float:
+    """Python refuses an integer with thousands of digits. Such a one becomes infinite, as in JavaScript."""
+    try:
+        return int(digits)
+    except ValueError:
+        return float(digits)
 
 
 def _metadata(message: Message) -> dict[str, str]:

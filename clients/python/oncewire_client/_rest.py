@@ -15,7 +15,7 @@ import httpx
 import jwt
 
 from ._errors import OutcomeUnknown, Refused, Unavailable, refusal
-from ._message import to_json
+from ._message import from_json, to_json
 
 # Longer than a pull, which waits for up to 20 seconds.
 RESPONSE_SECONDS_MAX = 30.0
@@ -104,7 +104,7 @@ class Rest:
     async def pages(self, path: str, query: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Yields the pages of a listing, without their `nextLink`."""
         while True:
-            page = (await self.send("GET", path, query=query)).json()
+            page = from_json((await self.send("GET", path, query=query)).content)
             link = page.pop("nextLink", None)
             yield page
             if link is None:

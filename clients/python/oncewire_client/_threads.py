@@ -6,6 +6,7 @@ keeps leases and streams alive while the application's threads are blocked.
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import os
 import queue
@@ -89,19 +90,19 @@ def _with_future(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio
         try:
             future.set_result(function())
         except StopIteration as error:
-            future.set_exception(_wrapped(error))
+            future.set_exception(as_ordinary_error(error))
         except Exception as error:
             future.set_exception(error)
         except BaseException as error:
-            future.set_exception(_wrapped(error))
+            future.set_exception(as_ordinary_error(error))
             raise
 
     return callback, asyncio.wrap_future(future)
 
 
-def _wrapped(error: BaseException) -> RuntimeError:
+def as_ordinary_error(error: BaseException) -> RuntimeError:
     """An asyncio future refuses StopIteration, and SystemExit would stop the event loop."""
-    wrapper = RuntimeError(f"the thread raised {type(error).__name__}")
+    wrapper = RuntimeError(f"the application raised {type(error).__name__}")
     wrapper.__cause__ = error
     return wrapper
 
@@ -111,9 +112,16 @@ def _background_loop() -> asyncio.AbstractEventLoop:
     with _lock:
         if _loop is None:
             _loop = asyncio.new_event_loop()
-            _loop_thread = threading.Thread(target=_loop.run_forever, name="oncewire-loop", daemon=True)
+            _loop_thread = threading.Thread(target=_keep_running, args=[_loop], name="oncewire-loop", daemon=True)
             _loop_thread.start()
         return _loop
+
+
+def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
+    """An async iterator that calls `sys.exit` stops the loop, for which all blocking calls wait."""
+    while True:
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
 
 
 def _forget_parents_loop() -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable
 from ._job import AsyncJob, Lease, State
+from ._message import from_json
 from ._rest import Rest, segment
 
 # The gateway's limits.
@@ -106,7 +107,7 @@ class Worker:
             log.warning("The worker of %s waits for the gateway: %s", self._subscription, error)
             await asyncio.sleep(OUTAGE_WARNING_SECONDS)
             return []
-        messages: list[dict[str, Any]] = response.json()["value"]
+        messages: list[dict[str, Any]] = from_json(response.content)["value"]
         return messages
 
     def _start(self, message: dict[str, Any]) -> None:
@@ -148,7 +149,9 @@ class Worker:
         """Settles a job that its handler has left unsettled, and logs what went wrong."""
         attempt = f"Attempt {job.attempt} of job {job.key} in {self._subscription}"
         is_due_to_loss = lease.state is State.LOST and isinstance(error, LeaseLost | asyncio.CancelledError)
-        if error is not None and not is_due_to_loss:
+        if error is not None and lease.state is State.SETTLED and not lease.is_aborted:
+            log.error("%s was already settled when its handler failed", attempt, exc_info=error)
+        elif error is not None and not is_due_to_loss:
             log.error("%s failed", attempt, exc_info=error)
         try:
             if lease.state is State.HELD and error is None:
@@ -178,7 +181,8 @@ class Worker:
             if lease.state is State.SETTLED:
                 continue
             if lease.state is not State.LOST:
-                is_done = handler.done() and _error_of(handler) is None
+                # A handler that was cancelled may have returned with its work undone.
+                is_done = handler.done() and not handler.cancelling() and _error_of(handler) is None
                 tasks.append(asyncio.create_task(_release(lease, is_done)))
                 lease.lose()
             # When asyncio.run ends, it cancels every task. A second cancellation would interrupt the handler's cleanup.

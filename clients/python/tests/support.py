@@ -85,10 +85,14 @@ class Program:
 
 
 class Proxy:
-    """Passes bytes to a gateway. When a response comes, it calls `loses(request_line)`, and if that is true, drops the connection."""
+    """Passes bytes to a gateway. When a response comes, it calls `loses(request_line)`, and if that is true, drops the connection.
+
+    `blocks(request_line)` does the same before the gateway gets the request.
+    """
 
     def __init__(self, gateway):
         self.loses = lambda request_line: False
+        self.blocks = lambda request_line: False
         self.requests = []
         self.lost = 0
         self._gateway_port = int(gateway.endpoint.rpartition(":")[2])
@@ -127,6 +131,8 @@ class Proxy:
                 while data := client.recv(65536):
                     line = data.partition(b"\r\n")[0]
                     if line.endswith(b" HTTP/1.1"):
+                        if self.blocks(line.decode()):
+                            break
                         unanswered.append(line.decode())
                         self.requests.append(line.decode())
                     server.sendall(data)

@@ -8,7 +8,7 @@ import threading
 import pytest
 from support import PATIENCE_SECONDS, attempts_in, until
 
-from oncewire_client import AsyncHub, StreamEnded, stream_texts
+from oncewire_client import AsyncHub, Refused, StreamEnded, stream_texts
 from oncewire_client._stream import BUFFER_BYTES_MAX
 
 
@@ -54,7 +54,9 @@ def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(connect
             closed.set()
 
     def stall(_):
-        """No response arrives, until Stop is pressed."""
+        """After the opening, no response arrives until Stop is pressed."""
+        if len(proxy.requests) == 1:
+            return False
         if proxy.lost < 4:
             return True
         admin.cancel_stream("answers", "a")
@@ -66,7 +68,7 @@ def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(connect
     assert closed.wait(PATIENCE_SECONDS)
     # One batch is under way, and the next one waits.
     assert len(yielded) <= 2 * BUFFER_BYTES_MAX / chunk_bytes + 2
-    assert attempts_in(admin, "answers") == [("", "Cancelled")]
+    assert [end for _, end in attempts_in(admin, "answers")] == ["Cancelled"]
     assert admin.cancel_stream("answers", "a") is False
 
 
@@ -83,11 +85,62 @@ def test_an_iterators_exception_aborts_the_stream_without_showing_its_text(hub, 
     assert "secret" not in str(hub.history("answers"))
 
 
+def test_halves_of_a_character_are_joined_in_text_and_kept_in_json(hub):
+    hub.stream("answers", ["a\ud83d", "\ude00", "\ud83d", "\ude00b\ude00", "\ud83d"])
+    assert attempts_in(hub, "answers") == [("a😀😀b\ufffd\ufffd", "complete")]
+    hub.publish("room.1", {"cut": "\\\ud83d"})
+    assert hub.history("room.1")["value"][0]["data"] == {"cut": "\\\ud83d"}
+
+
+@pytest.mark.parametrize("failure", [SystemExit, BaseException])
+def test_an_async_iterator_that_raises_no_ordinary_exception_hangs_nothing(admin, failure):
+    async def chunks():
+        yield "half"
+        raise failure
+
+    with pytest.raises(RuntimeError, match=failure.__name__):
+        admin.stream("answers", chunks())
+    assert attempts_in(admin, "answers") == [("half", "UserError")]
+
+
 def test_a_used_id_is_refused(hub):
     hub.stream("answers", ["one"], stream_id="a")
     with pytest.raises(StreamEnded):
         hub.stream("answers", ["two"], stream_id="a")
     assert attempts_in(hub, "answers") == [("one", "complete")]
+
+
+def test_a_stream_is_open_when_its_iterator_begins(connect, proxy, admin):
+    def chunks():
+        admin.cancel_stream("answers", "a")
+        yield "too late"
+
+    blocked = iter([True, True])
+    proxy.blocks = lambda _: next(blocked, False)
+    assert connect(proxy.connection_string).stream("answers", chunks(), stream_id="a") is False
+    assert attempts_in(admin, "answers") == [("", "Cancelled")]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_iterator_of_a_refused_stream_is_closed_unread(hub, is_async):
+    calls = []
+
+    class Response:
+        def __iter__(self):
+            calls.append("read")
+            yield "two"
+
+        def close(self):
+            calls.append("close")
+
+    class AsyncResponse(Response):
+        async def __aiter__(self):
+            for chunk in self:
+                yield chunk
+
+    with pytest.raises(Refused):
+        hub.stream("answers", AsyncResponse() if is_async else Response(), stream_id="too long" * 100)
+    assert until(lambda: calls) == ["close"]
 
 
 def test_a_blocking_iterator_runs_in_the_callers_thread(admin):
@@ -134,3 +187,10 @@ def test_stream_texts_leaves_out_failed_and_headless_streams(admin):
     entries = admin.history("answers")["value"]
     assert stream_texts(entries) == {"whole": "half more", "stopped": "half"}
     assert stream_texts(entries[1:]) == {"stopped": "half"}
+
+
+def test_stream_texts_never_adds_one_users_parts_to_anothers_text():
+    def part(user, number, text):
+        return {"fromUserId": user, "dataType": "text", "data": text, "stream": {"streamId": "a", "streamSequenceId": number}}
+
+    assert stream_texts([part("eve", 1, "x"), part("ada", 1, "a"), part("eve", 2, "y"), part("ada", 2, "b")]) == {"a": "ab"}

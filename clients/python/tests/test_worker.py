@@ -1,6 +1,7 @@
 """Workers in processes of their own, which are killed, frozen and stopped."""
 
 import asyncio
+import math
 import signal
 import sys
 import threading
@@ -95,6 +96,23 @@ def test_a_worker_that_stops_abandons_its_jobs_at_once(admin, start, number):
     assert attempts_in(admin, "answers") == [(HALF, "Stale"), (WHOLE, "complete")]
 
 
+def test_a_handler_that_returns_because_it_is_stopped_completes_nothing(admin, start):
+    admin.publish("jobs", "quit")
+    worker = start()
+    worker.printed("quit 1: started")
+    worker.signal(signal.SIGTERM)
+    assert worker.wait() == 0
+    status = admin.get_subscription("jobs")
+    assert (status["leased"], status["completed"]) == (0, 0)
+
+
+def test_a_number_that_python_refuses_to_parse_stops_no_worker_and_no_listing(admin, start):
+    admin.request("POST", "groups/jobs/:send", b"9" * 5000)
+    admin.request("POST", "groups/room.1/:send", b"9" * 5000)
+    start().printed("inf 1: returned")
+    assert data_in(admin, "room.1") == [math.inf]
+
+
 def test_a_handler_can_exit_the_program(admin, start):
     admin.publish("jobs", "exit")
     assert start().wait() == 3
@@ -176,6 +194,57 @@ def test_closing_a_hub_stops_its_worker(admin, gateway):
     assert working.result() is None
     status = admin.get_subscription("jobs")
     assert (status["leased"], status["completed"]) == (0, 0)
+
+
+def log_until_cancelled(job):
+    yield "half"
+    job.cancelled.wait()
+
+
+def test_an_iterator_that_returns_because_its_worker_stops_completes_nothing(admin, proxy):
+    has_ended = threading.Event()
+
+    def handle(job):
+        try:
+            job.stream("answers", log_until_cancelled(job))
+        finally:
+            has_ended.set()
+
+    # The end of the stream would reach the gateway before the job is abandoned.
+    proxy.blocks = lambda request_line: ":settle" in request_line and not has_ended.is_set()
+    admin.publish("jobs", 1)
+    with ThreadPoolExecutor() as threads, Hub("chat", proxy.connection_string) as hub:
+        threads.submit(hub.work, "jobs", handle)
+        until(lambda: attempts_in(admin, "answers") == [("half", None)])
+    assert admin.get_subscription("jobs")["completed"] == 0
+    assert ("half", "complete") not in attempts_in(admin, "answers")
+
+
+def test_stop_wakes_a_blocking_iterator_that_waits_for_cancelled(admin, gateway):
+    results = []
+
+    def handle(job):
+        results.append(job.stream("answers", log_until_cancelled(job), stream_id="a"))
+
+    admin.publish("jobs", 1)
+    with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
+        threads.submit(hub.work, "jobs", handle)
+        until(lambda: attempts_in(admin, "answers") == [("half", None)])
+        admin.cancel_stream("answers", "a")
+        assert until(lambda: results) == [False]
+
+
+def test_an_exception_after_the_stream_is_not_logged_as_a_failed_attempt(admin, gateway, caplog):
+    def handle(job):
+        job.stream("answers", ["log"])
+        job.complete(Message("room.out", "result"))
+
+    admin.publish("jobs", 1)
+    with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
+        threads.submit(hub.work, "jobs", handle)
+        until(lambda: "RuntimeError" in caplog.text)
+    assert "was already settled" in caplog.text
+    assert admin.get_subscription("jobs")["completed"] == 1
 
 
 def test_a_handler_whose_body_would_not_run_completes_nothing(admin, gateway):

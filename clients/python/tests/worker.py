@@ -4,6 +4,7 @@ A handler that is *held* waits in its first attempt until the file `go` exists.
 """
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
@@ -43,7 +44,11 @@ def handle(job):
     match job.data:
         case "answer" | "broken":
             say(job, f"stream returned {job.stream('answers', chunks(), stream_id='a')}")
-            hold()
+            # Stop has set `cancelled`, and the handler may still go on.
+            while is_held(job):
+                time.sleep(0.02)
+            say(job, "returned")
+            return
         case "fail":
             raise ValueError("é" * 1000)
         case "reject":
@@ -54,7 +59,7 @@ def handle(job):
             job.complete(Message("room.out", [job.key, job.group, job.message_id]))
         case "exit":
             sys.exit(3)
-        case "hold":
+        case "hold" | "quit":
             hold()
     say(job, "cancelled" if job.cancelled.is_set() else "returned")
 
@@ -96,6 +101,9 @@ async def handle_async(job):
                 sys.exit(3)
             case "hold":
                 await hold()
+            case "quit":
+                with contextlib.suppress(asyncio.CancelledError):
+                    await hold()
     except asyncio.CancelledError:
         say(job, "cancelled")
         raise
