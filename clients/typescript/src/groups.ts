@@ -127,7 +127,7 @@ export class Groups {
   /** The last message of this session that history keeps. */
   #latest = { sequenceId: 0, revision: 0 };
   /** The rewind of the token's groups, until all its messages have arrived. */
-  #opening: { awaited: number; revision: number } | undefined;
+  #opening: { awaited: number; revision: number; groupCount: number } | undefined;
   #sweepTimer: ReturnType<typeof setTimeout> | undefined;
   /** The joins of handles that wait until the store has been read, which tells whether the session is a member. */
   #earlyJoins: (() => unknown)[] | undefined = [];
@@ -233,6 +233,10 @@ export class Groups {
       return inbox ? { frame } : {};
     }
 
+    if (!membership.hasHistory) {
+      membership.hasHistory = true;
+      this.#store(membership);
+    }
     for (const reader of handles) {
       const news = this.#accept(membership, reader, frame, revision);
       if (news) reader.sink?.onMessage(news, bytes);
@@ -336,7 +340,7 @@ export class Groups {
       this.#store(membership);
       this.#storePlace(membership);
     }
-    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position) };
+    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position), groupCount: inToken.size };
     if (rewound === 0) this.#onOpened();
   }
 
@@ -520,13 +524,25 @@ export class Groups {
 
   #onTokenMessage(revision: number): void {
     if (!this.#opening) return;
-    if (--this.#opening.awaited <= 0 || revision > this.#opening.revision) this.#onOpened();
+    this.#opening.awaited--;
+    if (this.#opening.awaited > 0 && revision <= this.#opening.revision) return;
+    this.#onOpened();
+    for (const membership of [...this.#memberships.values()]) this.#reportRejoin(membership);
+  }
+
+  /** `connected` speaks for those of the token's groups that have history, but does not name them. Only a message or a join tells. */
+  #mayLackHistory({ isInToken, hasHistory }: Membership): boolean {
+    return this.#opening !== undefined && this.#opening.groupCount > 1 && isInToken && !hasHistory;
   }
 
   /** The token's groups have caught up with the start of the session. */
   #onOpened(): void {
     const opening = this.#opening;
     if (!opening) return;
+    for (const membership of this.#memberships.values()) {
+      if (!membership.rejoined || !this.#mayLackHistory(membership)) continue;
+      for (const reader of readersOf(membership)) if (!reader.isJoined) this.#noteGap(membership, reader);
+    }
     this.#opening = undefined;
     for (const membership of this.#memberships.values()) {
       if (!membership.isInToken) continue;
@@ -545,6 +561,7 @@ export class Groups {
   #reportRejoin(membership: Membership): void {
     const { rejoined, joins, handles } = membership;
     if (!rejoined || [...joins.keys()].some(({ isRejoin }) => isRejoin)) return;
+    if (this.#mayLackHistory(membership)) return;
     membership.rejoined = undefined;
     this.#owner.onRejoined(rejoined, [...handles].some(({ sink }) => sink?.isInternal));
   }

@@ -141,7 +141,7 @@ test("group handles", async (t) => {
     const messages = collect(client);
     await loseSession(route, client, () => publishAll(producer, "kept.quiet", [4]));
     await assertValues(messages, [4]);
-    assert.deepEqual(client.events.rejoined, groups.map((group) => ({ group, complete: true })));
+    assert.deepEqual(new Set(client.events.rejoined), new Set(groups.map((group) => ({ group, complete: true }))));
   });
 
   await t.test("a token's group without history costs no refused handshake, and its gap is reported", async (t) => {
@@ -151,6 +151,16 @@ test("group handles", async (t) => {
     await serviceOf(gateway).closeConnection(client.connectionId);
     await until("the rejoin", () => client.events.rejoined.length > 0);
     assert.deepEqual([client.events.rejoined, getUrl.mock.callCount()], [[{ group: "plain", complete: false }], 2]);
+  });
+
+  await t.test("a token's group without history has a gap, even if another one of its groups is complete", async (t) => {
+    const route = await deployment.route();
+    const client = await connect(t, route, { getUrl: () => urlOf(route, { groups: ["kept.mixed", "mixed"] }) });
+    const messages = collect(client);
+    await publishAll(producer, "kept.mixed", [1]);
+    await assertValues(messages, [1]);
+    await loseSession(route, client, () => publishAll(producer, "mixed", [2]));
+    assert.deepEqual(client.events.rejoined, [{ group: "kept.mixed", complete: true }, { group: "mixed", complete: false }]);
   });
 
   await t.test("a handle whose session is lost before its rewind arrives does not skip messages in silence", async (t) => {
