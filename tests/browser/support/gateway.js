@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { createHash, X509Certificate } from "node:crypto";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import http from "node:http";
 import https from "node:https";
 import os from "node:os";
 import path from "node:path";
@@ -13,7 +14,7 @@ import { until, within } from "../../sdk/js/support/waiting.js";
 
 export class DevGateway {
   /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if an error was logged. */
-  static async start(t, { store = "disk", durability = "sync", args: more = [] } = {}) {
+  static async start(t, { store = "disk", durability = "sync", scheme = "https", args: more = [] } = {}) {
     const gateway = new DevGateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-browser-"));
     gateway.lines = [];
@@ -27,13 +28,15 @@ export class DevGateway {
         await rm(gateway.folder, { recursive: true, force: true });
       }
     });
-    gateway.port = await freePort();
-    const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${gateway.port}`, "--listen", `127.0.0.1:${await freePort()}`];
+    const ports = { http: await freePort(), https: await freePort() };
+    gateway.scheme = scheme;
+    gateway.port = ports[scheme];
+    const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${ports.https}`, "--listen", `127.0.0.1:${ports.http}`];
     args.push("--store", store, "--log-format", "json", ...more);
     if (store === "disk") args.push("--data-dir", path.join(gateway.folder, "data"), "--durability", durability);
     gateway.process = start("oncewire", args, { onLine: (stream, line) => gateway.#hear(stream, line) });
     gateway.process.ended.then(() => (gateway.hasEnded = true), () => (gateway.hasEnded = true));
-    await gateway.#readCertificate();
+    await gateway.#readCertificate(ports.https);
     return gateway;
   }
 
@@ -44,7 +47,7 @@ export class DevGateway {
 
   /** The origin of the demo page. */
   get origin() {
-    return `https://127.0.0.1:${this.port}`;
+    return `${this.scheme}://127.0.0.1:${this.port}`;
   }
 
   /** `host:port`, for use as a proxy target. */
@@ -96,7 +99,7 @@ export class DevGateway {
     const headers = { "content-type": "application/json", origin: this.origin };
     const options = { method, headers, ca: this.certificate, agent: false };
     return new Promise((resolve, reject) => {
-      const request = https.request(`${this.origin}${where}`, options, async (response) => {
+      const request = { http, https }[this.scheme].request(`${this.origin}${where}`, options, async (response) => {
         try {
           assert.ok(response.statusCode < 300, `${where} was answered with ${response.statusCode}`);
           resolve((await response.toArray()).join(""));
@@ -109,10 +112,10 @@ export class DevGateway {
   }
 
   /** Waits until it serves, and keeps the certificate that it shows: its file, and the hash of its key. */
-  async #readCertificate() {
+  async #readCertificate(port) {
     const raw = await until("the gateway's certificate", async () => {
       assert.ok(!this.hasEnded, `the gateway ended before it served\n${this.lines.join("\n")}`);
-      return peerCertificate(this.port).catch(() => undefined);
+      return peerCertificate(port).catch(() => undefined);
     });
     const certificate = new X509Certificate(raw);
     const key = certificate.publicKey.export({ type: "spki", format: "der" });

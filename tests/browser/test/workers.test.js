@@ -50,7 +50,8 @@ test("one answer arrives after a kill and after a freeze, and two visitors don't
 });
 
 test("a gateway that has lost the queue is reported, and the next question is answered", async (t) => {
-  const gateway = await DevGateway.start(t, { store: "memory" });
+  // Without a data directory, the next process has another certificate.
+  const gateway = await DevGateway.start(t, { store: "memory", scheme: "http" });
   const page = await visit(await Browser.launch(gateway, { breaksConnections: true }), gateway);
   await page.click("#workers-ask");
   await page.waitForSelector('.reply[data-status="open"]');
