@@ -26,12 +26,15 @@ use crate::procfs::Machine;
 /// results.json in --directory. If a server fails, the run goes on, and exits with an error at the end.
 #[derive(clap::Args)]
 #[command(
-    mut_arg("rounds", |rounds| rounds.default_value("5")),
+    mut_arg("rounds", |rounds| rounds.default_value("7")),
     mut_arg("measured", |measured| measured.default_value("1.2"))
 )]
 pub struct PeersArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
+    /// A second build of the gateway, to measure in the same rounds.
+    #[arg(long, value_name = "BINARY", conflicts_with = "write_docs")]
+    other_gateway: Option<PathBuf>,
     #[command(flatten)]
     schedule: RoundsArgs,
     /// The servers to run, separated by commas [default: all].
@@ -94,7 +97,14 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
         writeln!(io::stderr(), "{failure}")
     };
     for server in chosen(&args.servers) {
-        match server.install(&directory, &args.gateway) {
+        let mut gateway = args.gateway.clone();
+        if server.is_other_build() {
+            let Some(other) = &args.other_gateway else {
+                continue;
+            };
+            gateway.gateway.clone_from(other);
+        }
+        match server.install(&directory, &gateway) {
             Ok(installed) => servers.push(installed),
             Err(error) if server.is_oncewire() => return Err(error),
             Err(error) => fail(format!("{} is left out: {error:#}", server.name()))?,

@@ -9,6 +9,7 @@ use super::ledger::{Counts, Ledger};
 use super::server::Server;
 use crate::endpoint::Endpoint;
 use crate::generator::clients::{Clients, HANDSHAKES_IN_FLIGHT_MAX, Incoming};
+use crate::message::HUB;
 use crate::tls::Connector;
 
 /// A scenario fails if nothing that it waits for arrives for this long. The missing deliveries count as lost.
@@ -19,6 +20,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(5);
 /// The size of a fleet and of its messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
+    /// The number of hubs that the groups are spread over.
+    pub hubs: usize,
     pub groups: u16,
     pub group_size: usize,
     pub payload_bytes: usize,
@@ -64,6 +67,7 @@ impl Fleet {
             (0..groups * shape.group_size).map(|index| (index / shape.group_size, true));
         let roles = subscribers.chain((0..groups).map(|group| (group, false)));
         let roles = roles.map(|(group, is_subscriber)| Role {
+            hub: format!("{HUB}{}", group % shape.hubs),
             group: format!("g{group}"),
             is_subscriber,
         });

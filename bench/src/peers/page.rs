@@ -35,6 +35,7 @@ const SECTIONS: [(&str, &str, &[Column]); 4] = [
         "loads",
         &[
             ("500 pairs, µs", Scenario::Pairs, Figure::CpuUs),
+            ("Over 100 hubs, µs", Scenario::Hubs, Figure::CpuUs),
             ("2 KB payloads, µs", Scenario::Large, Figure::CpuUs),
             ("TLS, µs", Scenario::Tls, Figure::CpuUs),
         ],
@@ -165,6 +166,63 @@ pub fn markdown(results: &Results) -> String {
                 .collect()
         });
     }
+    text + "\n### Relative cost\n\n" + &relative_costs(results)
+}
+
+/// Returns a table that compares the gateway with uWebSockets and with itself, for each store.
+fn relative_costs(results: &Results) -> String {
+    let mut builds = Vec::new();
+    for server in results.versions.keys() {
+        if server.is_oncewire() {
+            builds.push(*server);
+        }
+    }
+    let names: Vec<_> = builds.iter().map(|server| server.name()).collect();
+    let mut text = format!(
+        "| Figure | {} |\n|---|{}\n",
+        names.join(" | "),
+        "---|".repeat(names.len())
+    );
+    let mut add_row = |label: &str, summarize: &dyn Fn(Server) -> Option<Summary>| {
+        text += &format!("| {label} |");
+        for server in &builds {
+            match summarize(*server) {
+                Some(summary) => text += &format!(" {} |", with_range(summary, "")),
+                None => text += " |",
+            }
+        }
+        text += "\n";
+    };
+    for (label, scenario) in [
+        (
+            "CPU, divided by uWebSockets' with the same bytes: bursts of 1",
+            Scenario::Burst1,
+        ),
+        ("The same: bursts of 8", Scenario::Burst8),
+        ("The same: bursts of 64", Scenario::Burst64),
+        ("The same: 500 pairs", Scenario::Pairs),
+    ] {
+        add_row(label, &|server| {
+            let runs = [(scenario, server), (scenario, Server::UwebsocketsSameBytes)];
+            results.compare(Figure::CpuUs, runs, |own, peer| own / peer)
+        });
+    }
+    add_row(
+        "CPU of 500 pairs over 100 hubs, divided by one hub's",
+        &|server| {
+            let runs = [(Scenario::Hubs, server), (Scenario::Pairs, server)];
+            results.compare(Figure::CpuUs, runs, |many, one| many / one)
+        },
+    );
+    add_row("Median latency that the disk adds, ms", &|server| {
+        let memory = match server {
+            Server::OncewireDisk => Server::OncewireMemory,
+            Server::OtherDisk => Server::OtherMemory,
+            _ => return None,
+        };
+        let runs = [(Scenario::Latency, server), (Scenario::Latency, memory)];
+        results.compare(Figure::P50Ms, runs, |disk, memory| disk - memory)
+    });
     text
 }
 
@@ -248,14 +306,6 @@ fn table(results: &Results, headings: &[&str], row: impl Fn(Server) -> Vec<Strin
 
 fn cell(results: &Results, column: Column, server: Server) -> String {
     let (_, scenario, figure) = column;
-    let with_range = |summary: Summary, unit: &str| {
-        format!(
-            "{}{unit} ({} to {})",
-            number(summary.median),
-            number(summary.minimum),
-            number(summary.maximum)
-        )
-    };
     let mut lines = match value(results, column, server) {
         Ok(value) => vec![with_range(value, "")],
         Err(reason) => return reason.to_owned(),
@@ -276,6 +326,15 @@ fn cell(results: &Results, column: Column, server: Server) -> String {
         lines.push(format!("{failures} of {} rounds failed", rounds.len()));
     }
     lines.join("<br>")
+}
+
+fn with_range(summary: Summary, unit: &str) -> String {
+    format!(
+        "{}{unit} ({} to {})",
+        number(summary.median),
+        number(summary.minimum),
+        number(summary.maximum)
+    )
 }
 
 fn chart(results: &Results, title: &str, column: Column) -> BarChart {
@@ -301,6 +360,7 @@ fn value(
     results
         .summary(scenario, figure, server)
         .ok_or(match results.rounds(scenario, server) {
+            _ if scenario == Scenario::Hubs && !scenario.suits(server) => "has no hubs",
             _ if !scenario.suits(server) => "can't resume",
             [] => "not measured",
             _ => "failed",
@@ -329,13 +389,17 @@ mod tests {
         let results = json!({
             "machine": { "cpu_model": "Fast One", "cores": 2, "kernel": "6", "load_average": "0" },
             "commit": "abc", "warmup_seconds": 1, "measured_seconds": 1, "subscribers_max": CLIENTS_MAX,
-            "versions": { "oncewire-memory": "1", "uwebsockets-bare": "2", "centrifugo": "3", "socket-io": "4" },
+            "versions": { "oncewire-memory": "1", "uwebsockets-bare": "2", "uwebsockets-same-bytes": "2",
+                "centrifugo": "3", "socket-io": "4" },
             "outcomes": { "burst-1": {
                 "oncewire-memory": [round(2.0), round(4.0)],
                 "uwebsockets-bare": [round(1.0), round(3.0)],
+                "uwebsockets-same-bytes": [round(1.0), round(4.0)],
                 "centrifugo": [failed, round(8.0)],
                 "socket-io": [failed, failed],
-            }},
+            },
+            "pairs": { "oncewire-memory": [round(10.0), round(20.0)] },
+            "hubs": { "oncewire-memory": [round(30.0), round(40.0)] }},
         });
         serde_json::from_value(results).unwrap()
     }
@@ -350,6 +414,9 @@ mod tests {
             "| Socket.IO | failed |",
             "| uWebSockets, bare | not measured | can't resume |",
             "| 2,000 | 14 | 0 | 0 |",
+            "| Centrifugo | not measured | has no hubs |",
+            "bursts of 1 | 1.50 (1.00 to 2.00) |",
+            "divided by one hub's | 2.50 (2.00 to 3.00) |",
         ] {
             assert!(page.contains(part), "{part} is not in {page}");
         }

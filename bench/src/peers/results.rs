@@ -73,12 +73,23 @@ impl Results {
 
     /// Summarizes a figure divided by that of [`REFERENCE`] in the same round.
     pub fn ratio(&self, scenario: Scenario, figure: Figure, server: Server) -> Option<Summary> {
-        let rounds = self
-            .rounds(scenario, server)
-            .iter()
-            .zip(self.rounds(scenario, REFERENCE));
-        Summary::of(rounds.filter_map(|(own, reference)| {
-            Some(own.figures.get(&figure)? / reference.figures.get(&figure)?)
+        let runs = [(scenario, server), (scenario, REFERENCE)];
+        self.compare(figure, runs, |own, reference| own / reference)
+    }
+
+    /// Summarizes the result of `combine` for the figures of two runs in the same round.
+    pub fn compare(
+        &self,
+        figure: Figure,
+        runs: [(Scenario, Server); 2],
+        combine: fn(f64, f64) -> f64,
+    ) -> Option<Summary> {
+        let [first, second] = runs.map(|(scenario, server)| self.rounds(scenario, server));
+        Summary::of(first.iter().zip(second).filter_map(|(first, second)| {
+            Some(combine(
+                *first.figures.get(&figure)?,
+                *second.figures.get(&figure)?,
+            ))
         }))
         .ok()
     }

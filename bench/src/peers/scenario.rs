@@ -43,6 +43,8 @@ pub enum Scenario {
     Burst64,
     /// 500 publishers with one subscriber each.
     Pairs,
+    /// The same pairs, spread over 100 hubs.
+    Hubs,
     /// Fan-out in bursts of 8, with payloads of 2 KB instead of 128 bytes.
     Large,
     /// Fan-out in bursts of 8, over TLS.
@@ -67,7 +69,11 @@ pub struct Plan {
 impl Scenario {
     /// Returns false if the server lacks the feature that the scenario measures.
     pub fn suits(self, server: Server) -> bool {
-        self != Self::Resume || server.can_resume()
+        match self {
+            Self::Hubs => server.is_oncewire(),
+            Self::Resume => server.can_resume(),
+            _ => true,
+        }
     }
 
     /// Runs the scenario on a fresh process. A failure is part of the outcome.
@@ -81,13 +87,14 @@ impl Scenario {
 
     fn shape(self, subscribers_max: usize) -> Shape {
         let (groups, group_size) = match self {
-            Self::Pairs => (subscribers_max.min(500) as u16, 1),
+            Self::Pairs | Self::Hubs => (subscribers_max.min(500) as u16, 1),
             Self::Latency => (1, 200),
             Self::Memory => (1, CLIENTS_MAX),
             _ => (1, 1_000),
         };
         let payload_bytes = if self == Self::Large { 2048 } else { 128 };
         Shape {
+            hubs: if self == Self::Hubs { 100 } else { 1 },
             groups,
             group_size: group_size.min(subscribers_max),
             payload_bytes,
@@ -108,7 +115,7 @@ impl Scenario {
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
         let figures = match self {
-            Self::Burst1 | Self::Pairs => cpu(&mut fleet, subject, plan.window, 1),
+            Self::Burst1 | Self::Pairs | Self::Hubs => cpu(&mut fleet, subject, plan.window, 1),
             Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
             Self::Burst64 => cpu(&mut fleet, subject, plan.window, 64),
             Self::Latency => latency(&mut fleet, plan.window),

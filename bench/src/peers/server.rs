@@ -36,6 +36,10 @@ const HISTORY_MESSAGES: u32 = 300;
 pub enum Server {
     OncewireMemory,
     OncewireDisk,
+    /// The build in --other-gateway, with the memory store.
+    OtherMemory,
+    /// The same with the disk store.
+    OtherDisk,
     UwebsocketsBare,
     UwebsocketsSameBytes,
     Centrifugo,
@@ -70,6 +74,8 @@ impl Server {
         match self {
             Self::OncewireMemory => "Oncewire, memory",
             Self::OncewireDisk => "Oncewire, disk",
+            Self::OtherMemory => "Other build, memory",
+            Self::OtherDisk => "Other build, disk",
             Self::UwebsocketsBare => "uWebSockets, bare",
             Self::UwebsocketsSameBytes => "uWebSockets, same bytes",
             Self::Centrifugo => "Centrifugo",
@@ -82,8 +88,8 @@ impl Server {
     /// Returns the delivery guarantee in this configuration.
     pub fn guarantee(self) -> &'static str {
         match self {
-            Self::OncewireMemory => "exactly once, until a restart",
-            Self::OncewireDisk => "exactly once, survives a power failure",
+            Self::OncewireMemory | Self::OtherMemory => "exactly once, until a restart",
+            Self::OncewireDisk | Self::OtherDisk => "exactly once, survives a power failure",
             Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore => {
                 "at most once, no resume"
             }
@@ -94,9 +100,14 @@ impl Server {
         }
     }
 
-    /// Returns true for the gateway, with either store.
+    /// Returns true for any build of the gateway, with either store.
     pub fn is_oncewire(self) -> bool {
-        matches!(self, Self::OncewireMemory | Self::OncewireDisk)
+        matches!(self, Self::OncewireMemory | Self::OncewireDisk) || self.is_other_build()
+    }
+
+    /// Returns true for a second build of the gateway, with which the first is compared.
+    pub fn is_other_build(self) -> bool {
+        matches!(self, Self::OtherMemory | Self::OtherDisk)
     }
 
     /// Returns true if a client can get the messages that it missed while it had no socket.
@@ -113,7 +124,9 @@ impl Server {
     /// Fails if the system clock is before 1970.
     pub fn adapter(self, endpoint: &Endpoint, role: Role, id: usize) -> Result<Box<dyn Adapter>> {
         Ok(match self {
-            Self::OncewireMemory | Self::OncewireDisk => Box::new(Oncewire::new(endpoint, role)?),
+            Self::OncewireMemory | Self::OncewireDisk | Self::OtherMemory | Self::OtherDisk => {
+                Box::new(Oncewire::new(endpoint, role)?)
+            }
             Self::UwebsocketsBare => Box::new(UWebSockets {
                 role,
                 has_envelope: false,
@@ -140,7 +153,7 @@ impl Server {
             Ok(text.lines().next().unwrap_or_default().to_owned())
         };
         let (version, program) = match self {
-            Self::OncewireMemory | Self::OncewireDisk => {
+            Self::OncewireMemory | Self::OncewireDisk | Self::OtherMemory | Self::OtherDisk => {
                 (version_of(&gateway.gateway)?, gateway.gateway.clone())
             }
             Self::UwebsocketsBare | Self::UwebsocketsSameBytes => {
@@ -238,11 +251,13 @@ impl Installed {
         let config_file = scratch.join("config.json");
         let tls_files = tls.iter().flat_map(|tls| [&tls.certificate, &tls.key]);
         match self.server {
-            Server::OncewireMemory | Server::OncewireDisk => {
-                let store = if self.server == Server::OncewireDisk {
-                    "disk"
-                } else {
-                    "memory"
+            Server::OncewireMemory
+            | Server::OncewireDisk
+            | Server::OtherMemory
+            | Server::OtherDisk => {
+                let store = match self.server {
+                    Server::OncewireDisk | Server::OtherDisk => "disk",
+                    _ => "memory",
                 };
                 command.args([
                     "serve",

@@ -20,6 +20,8 @@ const USER: &str = "u";
 /// A client's group, and whether the client subscribes or publishes to it.
 #[derive(Clone, Debug)]
 pub struct Role {
+    /// Only Oncewire has hubs.
+    pub hub: String,
     pub group: String,
     pub is_subscriber: bool,
 }

@@ -4,13 +4,15 @@ use anyhow::{Result, ensure};
 
 use super::{Adapter, Event, Output, Role, USER, after, number_after, string_after};
 use crate::endpoint::Endpoint;
-use crate::message::{self, HUB, RELIABLE_JSON};
+use crate::message::{self, RELIABLE_JSON};
 
 /// The SDK acknowledges at once if a sequence id exceeds the previous one by more than this.
 const QUICK_ACK_DISTANCE: u64 = 300;
 
 /// A client of the gateway.
 pub struct Oncewire {
+    /// The path of the hub's endpoint for clients.
+    path: String,
     group: String,
     target: String,
     /// True from the opening of a socket until its first message.
@@ -25,14 +27,17 @@ impl Oncewire {
     /// # Errors
     /// Fails if the system clock is before 1970.
     pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
-        let target = if role.is_subscriber {
-            endpoint.target_as(Some(USER), &[], &[&role.group])
+        let path = format!("/client/hubs/{}", role.hub);
+        let token = if role.is_subscriber {
+            endpoint.token(&path, Some(USER), Vec::new(), vec![role.group.clone()])
         } else {
-            endpoint.target_as(Some(USER), &["webpubsub.sendToGroup"], &[])
+            let roles = vec!["webpubsub.sendToGroup".to_owned()];
+            endpoint.token(&path, Some(USER), roles, Vec::new())
         };
         Ok(Self {
+            target: format!("{path}?access_token={token}"),
+            path,
             group: role.group,
-            target,
             is_connecting: false,
             sequence_id: 0,
             owes_ack: false,
@@ -88,9 +93,9 @@ impl Adapter for Oncewire {
             _ => {
                 let id = string_after(message, r#""connectionId":""#)?;
                 let token = string_after(message, r#""reconnectionToken":""#)?;
-                self.target = format!(
-                    "/client/hubs/{HUB}?awps_connection_id={id}&awps_reconnection_token={token}"
-                );
+                let path = &self.path;
+                self.target =
+                    format!("{path}?awps_connection_id={id}&awps_reconnection_token={token}");
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ fn endpoint() -> Endpoint {
 
 fn role(is_subscriber: bool) -> Role {
     Role {
+        hub: crate::message::HUB.to_owned(),
         group: "g0".to_owned(),
         is_subscriber,
     }
