@@ -9,12 +9,12 @@
 //! 2. `routes` passes each HTTP request to the client endpoint or to one of the [`HttpRoutes`].
 //! 3. `upgrade` is the client endpoint. It validates the request, with `query` and `origin`, opens or resumes
 //!    a session in the engine, and responds with 101.
-//! 4. `socket` runs the WebSocket as two tasks:
+//! 4. `socket` runs the WebSocket as one task. The hub's write loops call its writer:
 //!
 //! ```text
-//!            read half ---frames---> reader task ---requests---> engine
-//!   client                               | pongs, the reason for closing, signs that the client is alive
-//!            write half <--frames--- writer task <--pulls-- outbox <--pushes-- engine
+//!            ---frames---> reader ---requests---> engine
+//!   client                   | pongs, the reason for closing, signs that the client is alive
+//!            <--frames---- writer <--pulls-- outbox <--pushes-- engine
 //! ```
 //!
 //! A session's outbox is the only queue of outgoing messages. The writer pulls from it whenever the socket

@@ -9,6 +9,7 @@
 //! * `hubs/` keeps the registry of hubs, and starts, closes and removes them.
 //! * `handle/` is the interface to a running hub: sessions, commands and queries.
 //! * `task/` is the task of one hub.
+//! * `write_queue.rs` has the loops that write to a hub's sockets.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's rules in line with the configuration.
@@ -42,6 +43,7 @@ mod subscription_warnings;
 mod subscriptions;
 mod task;
 mod unavailable;
+mod write_queue;
 
 pub use audit::{DeliveryAudit, lost_extents};
 pub use backlog::{BacklogError, Purge};
@@ -73,6 +75,7 @@ pub use subscription_json::SubscriptionReport;
 pub(crate) use subscription_json::{Given, InvalidSettings, NamedSettings, ReplayBody};
 pub use subscriptions::PullError;
 pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
+pub use write_queue::{QueuedSocket, WriteQueue};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

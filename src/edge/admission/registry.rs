@@ -18,7 +18,6 @@ use oncewire_protocol::session::{CloseRequest, HubId, SharedOutbox};
 use oncewire_protocol::wire::{Close, HubName, UserId};
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use super::ranked_groups::RankedGroups;
@@ -92,8 +91,8 @@ struct Entry {
     is_evicted: bool,
     /// Set once the upgrade has completed.
     open: Option<OpenSocket>,
-    /// The socket's writer task, which an eviction aborts.
-    writer: Option<AbortHandle>,
+    /// Drops the socket's connection, for an eviction.
+    abort: Option<Box<dyn FnOnce() + Send>>,
 }
 
 /// The state of a socket that has completed its upgrade.
@@ -360,16 +359,16 @@ impl SocketRegistry {
         };
         state.charge(key, None);
         state.evicting_count += 1;
-        let mut writer = None;
+        let mut abort = None;
         if let Some(entry) = state.slots.get_mut(key) {
             entry.is_evicted = true;
-            writer = entry.writer.take();
+            abort = entry.abort.take();
         }
         drop(state);
-        // Abort the writer task instead of sending a close frame, because a close handshake would let the
+        // Drop the connection instead of sending a close frame, because a close handshake would let the
         // client decide when the descriptor is freed.
-        if let Some(writer) = writer {
-            writer.abort();
+        if let Some(abort) = abort {
+            abort();
         }
         self.counters.evictions.inc(Eviction::Socket);
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
@@ -477,18 +476,18 @@ impl SocketSlot {
         }
     }
 
-    /// Calls `spawn` to start the task that writes to the socket, and hands this slot to that task. An
-    /// eviction aborts the task.
-    pub fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
+    /// Calls `spawn` to start the socket's task, and hands this slot to that task. `spawn` returns the function with
+    /// which an eviction drops the connection and ends the task.
+    pub fn spawn_task<F: FnOnce() + Send + 'static>(self, spawn: impl FnOnce(Self) -> F) {
         let sockets = Arc::clone(&self.sockets);
         let key = self.key;
-        let writer = spawn(self);
+        let abort = spawn(self);
         let mut state = sockets.state.lock();
         if let Some(entry) = state.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
-            entry.writer = Some(writer);
+            entry.abort = Some(Box::new(abort));
         } else {
             drop(state);
-            writer.abort();
+            abort();
         }
     }
 }

@@ -23,7 +23,7 @@ thread_local! {
 /// only once the frame reader has consumed them all. The frame reader itself keeps the start of an incomplete
 /// message.
 ///
-/// Writes are discarded: the frame reader would reply to pings and close frames itself, but the writer task
+/// Writes are discarded: the frame reader would reply to pings and close frames itself, but the writer
 /// does that.
 #[derive(Default)]
 pub(super) struct InboundBuffer {

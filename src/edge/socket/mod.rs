@@ -1,19 +1,19 @@
-//! Runs one WebSocket as a reader task and a writer task.
+//! Runs one WebSocket: a reader and a writer, in one task.
 //!
 //! The protocol logic is in the protocol crate's [driver](oncewire_protocol::driver::socket). This module
-//! adds the connection, framing, timers and memory accounting. The two tasks share only a small [`Link`],
-//! through which they pass pongs, signs that the client is alive, and the reason for closing.
+//! adds the connection, framing, timers and memory accounting. The reader and the writer share the connection and a
+//! small [`Link`], through which they pass pongs, signs that the client is alive, and the reason for closing.
 //!
-//! There are two tasks so that waking the writer does not poll the read side, and vice versa. Both are kept
-//! small: an idle session costs two tasks and its state in the engine, and no buffer.
+//! A delivery does not wake the task: the hub's write loops call the writer. The task is kept small, and an idle
+//! socket has no buffer.
 
 mod boundary;
 mod end_report;
 mod faults;
-mod halves;
 mod inbound;
 mod partial_messages;
 mod reader;
+mod streams;
 mod writer;
 
 use std::future::poll_fn;
@@ -23,10 +23,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::join;
 use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter, frames};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{Close, ConnectionId, Encoding, HubName};
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -34,13 +34,13 @@ use tokio_util::task::TaskTracker;
 
 use super::admission::{PoolHandle, SocketSlot};
 use super::tls;
-use crate::engine;
+use crate::engine::{self, QueuedSocket as _};
 use faults::FaultSocket;
 pub use faults::{Fault, FaultInjector, SocketFilter};
-use halves::{TcpWriteHalf, TlsHalf};
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
-use writer::Writer;
+use streams::{PlainStream, TlsStream};
+use writer::{ReadHalf, Writer};
 
 /// The time that a client gets to read the remaining output and reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
@@ -80,45 +80,34 @@ pub(super) enum Stream {
     Tls(Box<tls::Stream>),
 }
 
-/// Everything that a socket's tasks need, except for the connection.
+/// Everything that a socket's task needs, except for the connection.
 pub(super) struct SocketSetup<'a> {
-    /// The tracker to spawn the tasks on.
+    /// The tracker to spawn the task on.
     pub tasks: &'a TaskTracker,
     /// The bytes that were received after the upgrade request.
     pub read_ahead: &'a [u8],
     /// The socket's handle to its session in the engine.
     pub socket: engine::AttachedSocket,
-    /// The socket's place in the limit on open sockets. The writer task holds it.
+    /// The socket's place in the limit on open sockets. The task holds it.
     pub slot: SocketSlot,
     pub info: Box<SocketInfo>,
     pub settings: Settings,
 }
 
 impl SocketSetup<'_> {
-    /// Spawns the reader and writer tasks on `stream`.
+    /// Spawns the socket's task on `stream`.
     pub(super) fn start(self, stream: Stream) {
         match stream {
-            Stream::Plain(stream) => {
-                let (read_half, write_half) = stream.into_split();
-                self.start_on_halves(read_half, TcpWriteHalf(write_half));
-            }
-            Stream::Tls(stream) => {
-                let half = TlsHalf(Arc::new(Mutex::new(*stream)));
-                self.start_on_halves(half.clone(), half);
-            }
+            Stream::Plain(stream) => self.start_on(PlainStream(stream)),
+            Stream::Tls(stream) => self.start_on(TlsStream(stream)),
         }
     }
 
-    /// Wraps the connection's read and write halves for fault injection if the hub has an injector, and
-    /// spawns the tasks.
-    fn start_on_halves<R, W>(mut self, read_half: R, write_half: W)
-    where
-        R: AsyncRead + Unpin + Send + Sync + 'static,
-        W: AsyncWrite + Unpin + Send + 'static,
-    {
+    /// Wraps the connection for fault injection if the hub has an injector, and spawns the task.
+    fn start_on(mut self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static) {
         let link = Link::new();
         let Some(faults) = self.settings.faults.take() else {
-            return self.spawn_tasks(read_half, write_half, link);
+            return self.spawn_task(stream, link);
         };
         let attachment = self.socket.attachment();
         let socket = FaultSocket {
@@ -130,20 +119,17 @@ impl SocketSetup<'_> {
             encoding: self.settings.encoding,
             message_bytes_max: self.settings.message_bytes_max,
         };
+        let (read_half, write_half) = tokio::io::split(stream);
         let (read_half, write_half) = socket.wrap_halves(
             Box::new(read_half),
             Box::new(write_half),
             self.read_ahead,
             faults,
         );
-        self.spawn_tasks(read_half, write_half, link);
+        self.spawn_task(tokio::io::join(read_half, write_half), link);
     }
 
-    fn spawn_tasks<R, W>(self, read_half: R, write_half: W, link: Link)
-    where
-        R: AsyncRead + Unpin + Send + Sync + 'static,
-        W: AsyncWrite + Unpin + Send + 'static,
-    {
+    fn spawn_task(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, link: Link) {
         let Self {
             tasks,
             read_ahead,
@@ -154,9 +140,17 @@ impl SocketSetup<'_> {
         } = self;
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
-        let writer = Writer::new(write_half, driver, socket.clock().clone(), ping_interval);
-        slot.spawn_writer(|slot| tasks.spawn(writer.run(slot)).abort_handle());
-        tasks.spawn(Reader::new(read_half, read_ahead, socket, link, info, settings).run());
+        let queue = Arc::clone(socket.write_queue());
+        let writer = Writer::new(stream, driver, socket.clock().clone(), queue);
+        let writer_guard = link.writer_guard();
+        let read_half = ReadHalf(Arc::clone(&writer));
+        let reader = Reader::new(read_half, read_ahead, socket, link, info, settings);
+        slot.spawn_task(|slot| {
+            let writing = Arc::clone(&writer).run(ping_interval, slot, writer_guard);
+            // The writer comes first, so that a busy reader can't use up tokio's budget and hold off its timer.
+            tasks.spawn(join(writing, reader.run()));
+            move || writer.abort()
+        });
     }
 }
 
@@ -199,7 +193,7 @@ async fn refuse_resume_on(
     }
 }
 
-/// Awaits `future`, or returns `None` as soon as the writer task ends or the socket is aborted. A socket is
+/// Awaits `future`, or returns `None` as soon as the writer ends or the socket is aborted. A socket is
 /// aborted when memory is short and its partly received message must be dropped.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
@@ -242,9 +236,9 @@ mod tests {
         assert_eq!(unless_aborted(&link, std::future::ready(1)).await, None);
     }
 
-    /// Every idle session pays for these futures. Another variable held across an `await` shows up here.
+    /// Every idle session pays for this future. Another variable held across an `await` shows up here.
     #[tokio::test]
-    async fn the_tasks_of_a_socket_are_small() {
+    async fn the_task_of_a_socket_is_small() {
         let engine = Engine::new(
             Arc::new(Config::default()),
             Arc::new(MemoryStore::default()),
@@ -277,7 +271,6 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (read_half, write_half) = stream.into_split();
         let settings = Settings {
             encoding: Encoding::Json,
             raw_target: None,
@@ -288,10 +281,10 @@ mod tests {
         let link = Link::new();
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(
-            TcpWriteHalf(write_half),
+            PlainStream(stream),
             driver,
             socket.clock().clone(),
-            CLOSE_TIMEOUT,
+            Arc::clone(socket.write_queue()),
         );
         let slot = SocketRegistry::new(None).reserve_for_resume().unwrap();
         let partial_messages = PartialMessages::new(Arc::clone(engine.memory_budget()));
@@ -302,14 +295,15 @@ mod tests {
             partial_messages,
             engine,
         });
+        let writer_bytes = size_of_val(&*writer);
+        let read_half = ReadHalf(Arc::clone(&writer));
+        let writing = writer.run(CLOSE_TIMEOUT, slot, link.writer_guard());
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
-        let reader_bytes = size_of_val(&reader.run());
-        let writer_bytes = size_of_val(&writer.run(slot));
-        // Up to 392 bytes, a future and tokio's bookkeeping fit in an allocation of 512 bytes.
-        // The writer's size includes the hub's clock, which it needs to check message expiry.
+        let task_bytes = size_of_val(&join(writing, reader.run()));
+        // With tokio's bookkeeping and the reference counts, they fit in allocations of 768 and 224 bytes.
         assert!(
-            reader_bytes <= 392 && writer_bytes <= 360,
-            "{reader_bytes}, {writer_bytes}"
+            task_bytes <= 648 && writer_bytes <= 208,
+            "{task_bytes}, {writer_bytes}"
         );
     }
 }

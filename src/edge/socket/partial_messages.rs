@@ -34,7 +34,7 @@ impl PartialMessages {
     }
 
     /// Returns the guard that charges a socket's partial message to the budget, starting at 0 bytes. To abort
-    /// the message, the budget signals the socket's tasks through `link`.
+    /// the message, the budget signals the socket's reader through `link`.
     pub fn new_charge(
         &self,
         info: &SocketInfo,

@@ -1,4 +1,4 @@
-//! The reader task of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
+//! The read side of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
 //! submits them to the engine.
 //!
 //! A partial message is one that has only partly arrived. Its memory is charged to the process-wide memory
@@ -48,7 +48,7 @@ pub(super) struct Reader<R> {
     websocket: Option<Box<FrameReader>>,
     limits: FrameLimits,
     socket: engine::AttachedSocket,
-    /// The state shared with the writer task.
+    /// The state shared with the writer.
     link: Link,
     info: Box<SocketInfo>,
     /// Decodes messages into requests.
@@ -146,7 +146,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial
-    /// message, or `Lost` if the writer task ended.
+    /// message, or `Lost` if the writer ended.
     fn interruption_reason(&self) -> ReadEnd {
         if self.link.take_abort_request() {
             ReadEnd::Aborted

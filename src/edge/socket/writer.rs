@@ -1,38 +1,253 @@
-//! The writer task of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
+//! The write side of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
+//!
+//! The writer is its own waker. Whatever wakes it, such as a delivery, a pong or a connection that is writable again,
+//! puts it into the hub's [`WriteQueue`], whose loops then write. The socket's task only keeps the time for pings, and
+//! runs the closing handshake.
+//!
+//! ```text
+//! Open --close frame due--> Closing --client has closed, or timeout--> Closed
+//!   '--broken, silent or evicted----------------------------------------^
+//! ```
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::{Cell, LazyCell};
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use oncewire_protocol::driver::socket::{
-    CloseHandshake, CloseMode, Connection, Scratch, SocketWriter,
+    CloseHandshake, CloseMode, Connection, Scratch, SocketWriter, WriterGuard,
 };
-use tokio::io::AsyncWrite;
-use tokio::time::{Instant, Sleep, timeout};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::CLOSE_TIMEOUT;
 use crate::edge::admission::SocketSlot;
-use crate::engine::HubClock;
+use crate::engine::{HubClock, QueuedSocket, WriteQueue};
 
 thread_local! {
     /// Write buffers shared by all sockets of a thread.
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
+    static SCRATCH: Cell<Option<Box<Scratch>>> = const { Cell::new(None) };
 }
 
-/// Writes pending frames and pings to the client.
-pub(super) struct Writer<W> {
-    io: Io<W>,
-    /// The protocol crate's state machine, which decides what to write and when to close.
-    driver: SocketWriter,
+/// Owns a socket's connection, and writes pending frames and pings to it.
+pub(super) struct Writer<S> {
+    queue: Arc<WriteQueue>,
+    /// Set while the writer is in `queue`.
+    is_queued: AtomicBool,
     /// The hub's clock, against which a message's time-to-live is checked.
     clock: HubClock,
-    ping_interval: Duration,
-    /// Wakes the task at the deadline that `driver.poll_timeout` returns. Boxed, since few sockets ever have
+    /// Locked only during non-blocking calls.
+    state: Mutex<State<S>>,
+}
+
+struct State<S> {
+    phase: Phase<S>,
+    /// Wakes the writer at the deadline that `SocketWriter::poll_timeout` returns. Boxed, since few sockets ever have
     /// such a deadline.
     timer: Option<Pin<Box<Sleep>>>,
+    /// Wakes the socket's task when the phase changes.
+    task: Option<Waker>,
+}
+
+enum Phase<S> {
+    Open(Io<S>, SocketWriter),
+    /// The handshake is given up at this time.
+    Closing(Io<S>, Box<CloseHandshake>, Instant),
+    Closed,
+}
+
+/// The read side of a [`Writer`]'s connection. The stream ends when the writer has dropped the connection.
+pub(super) struct ReadHalf<S>(pub Arc<Writer<S>>);
+
+/// Drops the connection when the socket's task is done with it, or is dropped itself. Wakers may keep the writer for
+/// longer.
+struct ConnectionGuard<S> {
+    writer: Arc<Writer<S>>,
+    _slot: SocketSlot,
+    _link: WriterGuard,
+}
+
+impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
+    pub(super) fn new(
+        stream: S,
+        driver: SocketWriter,
+        clock: HubClock,
+        queue: Arc<WriteQueue>,
+    ) -> Arc<Self> {
+        let state = State {
+            phase: Phase::Open(Io(stream), driver),
+            timer: None,
+            task: None,
+        };
+        Arc::new(Self {
+            queue,
+            is_queued: AtomicBool::new(false),
+            clock,
+            state: Mutex::new(state),
+        })
+    }
+
+    /// Starts to write, and runs until the connection is dropped. Holds `slot`, the socket's place under the
+    /// connection limit, and `link`, which then stops the reader.
+    pub(super) fn run(
+        self: Arc<Self>,
+        ping_interval: Duration,
+        slot: SocketSlot,
+        link: WriterGuard,
+    ) -> impl Future<Output = ()> {
+        let guard = ConnectionGuard {
+            writer: self,
+            _slot: slot,
+            _link: link,
+        };
+        async move {
+            guard.writer.wake_by_ref();
+            let mut timer = pin!(sleep(ping_interval));
+            poll_fn(|context| {
+                guard
+                    .writer
+                    .poll_closed(timer.as_mut(), ping_interval, context)
+            })
+            .await;
+            drop(guard);
+        }
+    }
+
+    /// Schedules pings while the socket is open, and then runs the closing handshake. `timer` serves both.
+    fn poll_closed(
+        self: &Arc<Self>,
+        mut timer: Pin<&mut Sleep>,
+        ping_interval: Duration,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
+        let mut state = self.state.lock();
+        loop {
+            match &mut state.phase {
+                Phase::Open(_, driver) => {
+                    if timer.as_mut().poll(context).is_pending() {
+                        break;
+                    }
+                    timer.as_mut().reset(Instant::now() + ping_interval);
+                    match driver.tick() {
+                        Some(close_mode) => state.end(close_mode),
+                        None => self.wake_by_ref(),
+                    }
+                }
+                Phase::Closing(io, handshake, deadline) => {
+                    if timer.deadline() != *deadline {
+                        timer.as_mut().reset(*deadline);
+                    }
+                    if handshake.poll(io, context).is_pending()
+                        && timer.as_mut().poll(context).is_pending()
+                    {
+                        break;
+                    }
+                    return Poll::Ready(());
+                }
+                Phase::Closed => return Poll::Ready(()),
+            }
+        }
+        match &mut state.task {
+            Some(task) => task.clone_from(context.waker()),
+            None => state.task = Some(context.waker().clone()),
+        }
+        Poll::Pending
+    }
+}
+
+impl<S: AsyncWrite + Unpin + Send + 'static> Wake for Writer<S> {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::AcqRel) {
+            self.queue.push(Arc::<Self>::clone(self));
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
+    fn write(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        // A swap, so that this write sees what happened before any wakeup that found the flag set.
+        self.is_queued.swap(false, Ordering::AcqRel);
+        let Phase::Open(io, driver) = &mut state.phase else {
+            return;
+        };
+        let waker = Waker::from(Arc::clone(&self));
+        let mut context = Context::from_waker(&waker);
+        let now = LazyCell::new(|| self.clock.now());
+        // Taken and not borrowed, so that a panic leaves no bytes behind for another client.
+        let mut scratch = SCRATCH.take().unwrap_or_default();
+        let ended = driver.poll(&now, io, &mut scratch, &mut context);
+        SCRATCH.set(Some(scratch));
+        if let Poll::Ready(close_mode) = ended {
+            return state.end(close_mode);
+        }
+        let deadline = driver.poll_timeout();
+        state.timer = None;
+        if let Some(deadline) = deadline
+            && deadline > *now
+        {
+            let mut timer = Box::pin(sleep(Duration::from_millis(deadline.0 - now.0)));
+            if timer.as_mut().poll(&mut context).is_ready() {
+                waker.wake_by_ref();
+            }
+            state.timer = Some(timer);
+        }
+    }
+
+    fn abort(&self) {
+        self.state.lock().enter(Phase::Closed);
+    }
+}
+
+impl<S> State<S> {
+    /// Stops writing frames, and starts the closing handshake if `close_mode` has one.
+    fn end(&mut self, close_mode: CloseMode) {
+        let mut next = Phase::Closed;
+        if let Phase::Open(io, driver) = std::mem::replace(&mut self.phase, Phase::Closed)
+            && let Some(handshake) = driver.end(close_mode)
+        {
+            next = Phase::Closing(io, Box::new(handshake), Instant::now() + CLOSE_TIMEOUT);
+        }
+        self.enter(next);
+    }
+
+    fn enter(&mut self, phase: Phase<S>) {
+        self.phase = phase;
+        self.timer = None;
+        if let Some(task) = self.task.take() {
+            task.wake();
+        }
+    }
+}
+
+impl<S> Drop for ConnectionGuard<S> {
+    fn drop(&mut self) {
+        self.writer.state.lock().enter(Phase::Closed);
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ReadHalf<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match &mut self.0.state.lock().phase {
+            Phase::Open(io, _) | Phase::Closing(io, ..) => {
+                Pin::new(&mut io.0).poll_read(context, buffer)
+            }
+            Phase::Closed => Poll::Ready(Ok(())),
+        }
+    }
 }
 
 /// Adapts a tokio `AsyncWrite` to the `Connection` trait that `SocketWriter` writes to.
@@ -60,109 +275,16 @@ impl<W: AsyncWrite + Unpin> Connection for Io<W> {
     }
 }
 
-impl<W: AsyncWrite + Unpin> Writer<W> {
-    pub(super) fn new(
-        io: W,
-        driver: SocketWriter,
-        clock: HubClock,
-        ping_interval: Duration,
-    ) -> Self {
-        Self {
-            io: Io(io),
-            driver,
-            clock,
-            ping_interval,
-            timer: None,
-        }
-    }
-
-    /// Runs until the socket is closed, and holds `slot`, the socket's place under the connection limit,
-    /// until then. Notifies the socket's reader when it finishes or is dropped.
-    #[expect(
-        clippy::manual_async_fn,
-        reason = "an async fn would store its arguments twice in each task"
-    )]
-    pub(super) fn run(mut self, slot: SocketSlot) -> impl Future<Output = ()> {
-        async move {
-            let _slot = slot;
-            let _guard = self.driver.link().writer_guard();
-            let mut ping_timer = pin!(tokio::time::sleep(self.ping_interval));
-            let close_mode =
-                poll_fn(|context| self.poll_frames(ping_timer.as_mut(), context)).await;
-            if let Some(close_handshake) = self.end(close_mode) {
-                close_handshake.await;
-            }
-        }
-    }
-
-    /// Stops the writer. Returns the future that closes the socket gracefully, or `None` if the connection is
-    /// just dropped. The future is boxed to keep every socket's task small.
-    fn end(self, close_mode: CloseMode) -> Option<Pin<Box<impl Future<Output = ()>>>> {
-        self.driver
-            .end(close_mode)
-            .map(|close_handshake| Box::pin(close_gracefully(close_handshake, self.io)))
-    }
-
-    /// Writes pending frames and pings. Returns `Ready` when the socket is to be closed.
-    fn poll_frames(
-        &mut self,
-        mut ping_timer: Pin<&mut Sleep>,
-        context: &mut Context<'_>,
-    ) -> Poll<CloseMode> {
-        if self.driver.update_waker(context.waker()) || ping_timer.is_elapsed() {
-            while ping_timer.as_mut().poll(context).is_ready() {
-                if let Some(close_mode) = self.driver.tick() {
-                    return Poll::Ready(close_mode);
-                }
-                ping_timer
-                    .as_mut()
-                    .reset(Instant::now() + self.ping_interval);
-            }
-        }
-        let now = LazyCell::new(|| self.clock.now());
-        let close_mode = SCRATCH
-            .with_borrow_mut(|scratch| self.driver.poll(&now, &mut self.io, scratch, context));
-        let wait_ms = self
-            .driver
-            .poll_timeout()
-            .filter(|deadline| *deadline > *now)
-            .map(|deadline| deadline.0 - now.0);
-        self.timer = wait_ms.map(|ms| Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
-        if self
-            .timer
-            .as_mut()
-            .is_some_and(|timer| timer.as_mut().poll(context).is_ready())
-        {
-            context.waker().wake_by_ref();
-        }
-        close_mode
-    }
-}
-
-/// Closes the socket gracefully. Ignores errors, and gives up after `CLOSE_TIMEOUT`.
-async fn close_gracefully<W: AsyncWrite + Unpin>(
-    mut close_handshake: CloseHandshake,
-    mut io: Io<W>,
-) {
-    let _ = timeout(
-        CLOSE_TIMEOUT,
-        poll_fn(|context| close_handshake.poll(&mut io, context)),
-    )
-    .await;
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use oncewire_protocol::driver::socket::Link;
     use oncewire_protocol::hub::{Attachment, SessionHandle, SessionKey};
     use oncewire_protocol::session::{
         CloseRequest, Outbox, OutboxLimits, RequestLimits, SharedOutbox,
     };
-    use oncewire_protocol::wire::{Close, Subprotocol};
-    use parking_lot::Mutex;
-    use tokio::io::AsyncReadExt;
+    use oncewire_protocol::wire::{Close, Downstream, Subprotocol};
+    use tokio::io::{AsyncReadExt, DuplexStream};
+    use tokio::runtime::Handle;
 
     use super::*;
     use crate::edge::admission::SocketRegistry;
@@ -170,7 +292,7 @@ mod tests {
     const PING_INTERVAL: Duration = Duration::from_secs(20);
 
     /// Returns a writer with its link and its session's outbox.
-    fn writer<W: AsyncWrite + Unpin>(io: W) -> (Writer<W>, Link, SharedOutbox) {
+    fn writer(io: DuplexStream) -> (Arc<Writer<DuplexStream>>, Link, SharedOutbox) {
         let limits = OutboxLimits {
             messages_max: 100,
             bytes_max: 1 << 20,
@@ -194,7 +316,12 @@ mod tests {
         let link = Link::new();
         let driver = SocketWriter::new(attachment, link.clone());
         (
-            Writer::new(io, driver, HubClock::for_test(), PING_INTERVAL),
+            Writer::new(
+                io,
+                driver,
+                HubClock::for_test(),
+                WriteQueue::new(Handle::current()),
+            ),
             link,
             outbox,
         )
@@ -210,7 +337,7 @@ mod tests {
         let (writer, link, _outbox) = writer(io);
         let _guard = link.reader_guard();
         let started_at = Instant::now();
-        writer.run(slot()).await;
+        writer.run(PING_INTERVAL, slot(), link.writer_guard()).await;
         // The upgrade itself counts as client activity.
         assert_eq!(started_at.elapsed(), 4 * PING_INTERVAL);
         let mut written = Vec::new();
@@ -225,10 +352,55 @@ mod tests {
         let _guard = link.reader_guard();
         outbox.lock().close(CloseRequest::Now(Close::NORMAL));
         let started_at = Instant::now();
-        writer.run(slot()).await;
+        writer.run(PING_INTERVAL, slot(), link.writer_guard()).await;
         assert_eq!(started_at.elapsed(), CLOSE_TIMEOUT);
         let mut written = Vec::new();
         client.read_to_end(&mut written).await.unwrap();
         assert_eq!(written, b"\x88\x02\x03\xe8");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_blocked_write_continues_when_the_client_reads() {
+        let (mut client, io) = tokio::io::duplex(3);
+        let (writer, link, outbox) = writer(io);
+        let _guard = link.reader_guard();
+        tokio::spawn(writer.run(PING_INTERVAL, slot(), link.writer_guard()));
+        let started_at = Instant::now();
+        for _ in 0..2 {
+            if let Some(writer) = outbox.lock().reply(Downstream::Pong) {
+                writer.wake();
+            }
+            let mut frame = [0; 17];
+            client.read_exact(&mut frame).await.unwrap();
+            assert_eq!(&frame, b"\x81\x0f{\"type\":\"pong\"}");
+        }
+        assert_eq!(started_at.elapsed(), Duration::ZERO, "no ping has helped");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_connection_is_dropped_with_the_task_although_the_outbox_holds_the_writer() {
+        let (mut client, io) = tokio::io::duplex(100);
+        let (writer, link, _outbox) = writer(io);
+        let _guard = link.reader_guard();
+        let task = tokio::spawn(writer.run(PING_INTERVAL, slot(), link.writer_guard()));
+        client.read_exact(&mut [0; 2]).await.unwrap();
+        task.abort();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abort_does_not_wait_for_the_closing_handshake() {
+        let (mut client, io) = tokio::io::duplex(100);
+        let (writer, link, outbox) = writer(io);
+        let _guard = link.reader_guard();
+        outbox.lock().close(CloseRequest::Now(Close::NORMAL));
+        let task =
+            tokio::spawn(Arc::clone(&writer).run(PING_INTERVAL, slot(), link.writer_guard()));
+        let started_at = Instant::now();
+        client.read_to_end(&mut Vec::new()).await.unwrap();
+        writer.abort();
+        task.await.unwrap();
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
+        assert!(link.should_reader_stop());
     }
 }

@@ -50,7 +50,10 @@ impl EventWriter {
             chunks,
             pool_handle: Arc::clone(&self.pool_handle),
         };
-        slot.spawn_writer(|slot| tasks.spawn(self.run(output, slot)).abort_handle());
+        slot.spawn_task(|slot| {
+            let task = tasks.spawn(self.run(output, slot)).abort_handle();
+            move || task.abort()
+        });
         Body::from_stream(stream::poll_fn(move |context| {
             let chunk = receiver.poll_recv(context);
             chunk.map(|chunk| chunk.flatten().map(Ok::<Bytes, Infallible>))

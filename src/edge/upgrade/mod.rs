@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                         +--> new_session (connect handler) --+
-//! request (validation) ---+                                    +--> 101 --> start the socket's tasks
+//! request (validation) ---+                                    +--> 101 --> start the socket's task
 //!                         +--> resume -------------------------+
 //! ```
 //! The 101 response is sent only after the engine has opened or resumed the session. Until then, any step can
@@ -299,7 +299,7 @@ impl Handshake {
         output
     }
 
-    /// Waits for the upgraded connection and starts the socket's tasks on it, or closes it with 1008 if the
+    /// Waits for the upgraded connection and starts the socket's task on it, or closes it with 1008 if the
     /// resume was refused. If the upgrade fails, the `AttachedSocket` in `outcome` is dropped, which tells
     /// the session that its socket was lost.
     ///

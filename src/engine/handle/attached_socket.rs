@@ -1,6 +1,7 @@
 //! The handle through which the `edge` module connects a socket to its session.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
@@ -12,9 +13,9 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 
 use super::HandleState;
-use crate::engine::HubClock;
 use crate::engine::stats::SocketCountGuard;
 use crate::engine::task::{AttachReply, HubMessage, Inbox, Query, send_from_drop};
+use crate::engine::{HubClock, WriteQueue};
 
 /// A socket's handle to its session. Dropping it without [`AttachedSocket::close`] tells the session that the
 /// connection was lost.
@@ -23,6 +24,7 @@ pub struct AttachedSocket {
     /// The inbox of the hub's task.
     inbox: Inbox,
     clock: HubClock,
+    write_queue: Arc<WriteQueue>,
     user_id: Option<UserId>,
     /// Set by `close`, so that dropping the handle does not also report the connection as lost.
     is_closed: bool,
@@ -37,6 +39,7 @@ impl AttachedSocket {
             attachment: reply.attachment,
             inbox: hub.inbox.clone(),
             clock: hub.clock.clone(),
+            write_queue: Arc::clone(&hub.write_queue),
             user_id: reply.user_id,
             is_closed: false,
             _count_guard,
@@ -57,6 +60,11 @@ impl AttachedSocket {
     /// Returns the hub's clock, against which the time-to-live of the messages in the outbox must be checked.
     pub fn clock(&self) -> &HubClock {
         &self.clock
+    }
+
+    /// Returns the queue in which the hub's sockets wait to be written to.
+    pub fn write_queue(&self) -> &Arc<WriteQueue> {
+        &self.write_queue
     }
 
     /// Returns [`Hub::reader_start`], or `None` if the session or its hub has ended.

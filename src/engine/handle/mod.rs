@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use super::scanner::Scanner;
 use super::stats::LiveCounts;
 use super::task::{AttachReply, HubMessage, Inbox, Query};
-use super::{CommandError, HubClock, NewSession, Principal};
+use super::{CommandError, HubClock, NewSession, Principal, WriteQueue};
 use crate::store::Log;
 
 /// The number of times that a new session tries to evict an older one of its user. One attempt may not be
@@ -52,6 +52,7 @@ pub(super) struct HandleState {
     pub scanner: Arc<Scanner>,
     /// The inbox of the hub's task.
     pub inbox: Inbox,
+    pub write_queue: Arc<WriteQueue>,
     /// The next `OpenId` or `CommandId`, which matches a hub's reply to its request.
     pub next_id: AtomicU64,
     /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such

@@ -5,7 +5,7 @@
 //!                    ^---- failed appends, timers ----'
 //! ```
 //! Both `Hub` boxes are the same: it proposes records, and applies them once it has read them back from the
-//! log. The writers are the tasks that write to the sockets.
+//! log. A woken writer joins the hub's `WriteQueue`.
 //!
 //! A turn is one iteration of the task's loop. If an append completes without waiting, and the hub is
 //! ready for more records, the appended records are folded in the same turn.
@@ -50,7 +50,7 @@ use metrics::{HubMetrics, TimedAppend};
 
 /// The capacity of a hub's inbox. Senders wait while it is full.
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
-/// The maximum number of inputs taken from the inbox in one turn, before the sockets' writer tasks are woken.
+/// The maximum number of inputs taken from the inbox in one turn, before the sockets' writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
 /// The sending side of a hub's inbox. The hub ends when all senders are dropped.

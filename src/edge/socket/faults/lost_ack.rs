@@ -120,7 +120,7 @@ impl RequestScanner {
 }
 
 /// Scans the gateway's output for acks. It parses only buffers that start at a message boundary, and can't
-/// find an ack that is split over two buffers. So the socket's writer task must pass whole frames to
+/// find an ack that is split over two buffers. So the socket's writer must pass whole frames to
 /// `poll_write`, and must pass a frame again in full if none of it was written.
 pub(super) struct AckScanner {
     /// Tracks whether the bytes written so far end between two WebSocket messages.

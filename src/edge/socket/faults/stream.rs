@@ -1,7 +1,7 @@
 //! Wrappers for the read half and the write half of a connection that inject faults: simulated network
 //! failures.
 //!
-//! The tasks that read and write the socket know nothing about faults, and just see a broken or blocked
+//! The socket's reader and writer know nothing about faults, and just see a broken or blocked
 //! connection. Only the sockets of hubs with fault injection are wrapped. There are three faults:
 //!
 //! - `cut` breaks the connection, and is logged at once.
@@ -42,7 +42,7 @@ pub struct FaultSocket {
     pub user_id: Option<UserId>,
     /// The session's outbox, used to log the number of unacknowledged messages.
     pub outbox: SharedOutbox,
-    /// The state that the socket's reader and writer tasks share. A stall records client activity in it, so
+    /// The state that the socket's reader and writer share. A stall records client activity in it, so
     /// that the gateway does not close the socket for unanswered pings.
     pub link: Link,
     /// The encoding of the socket's messages.
@@ -130,7 +130,7 @@ struct Stall {
     ends_at: Instant,
 }
 
-/// The timer that wakes the reader or writer task at the end of a stall. `None` outside a stall.
+/// The timer that wakes the reader or writer at the end of a stall. `None` outside a stall.
 type StallTimer = Option<Pin<Box<Sleep>>>;
 
 impl FaultTarget {
