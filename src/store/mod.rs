@@ -10,6 +10,7 @@
 //! subscription still needs after the log is trimmed. It is unrelated to the pages in which streams yield
 //! records and checkpoints.
 
+mod checkpoint_format;
 mod cluster;
 #[cfg(test)]
 pub(crate) mod conformance;

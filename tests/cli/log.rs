@@ -24,11 +24,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
-    std::fs::write(
-        directory.path().join("data/hubs/other/meta.redb"),
-        "nonsense",
-    )
-    .unwrap();
+    std::fs::write(directory.path().join("data/hubs/other/meta"), "nonsense").unwrap();
     for command in ["inspect", "verify"] {
         let (code, stdout, _) = log(directory.path(), &[command, "--hub", "chat"]);
         assert_eq!((code, stdout.contains("other")), (0, false), "{stdout}");
@@ -58,11 +54,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
         "{stdout}"
     );
 
-    std::fs::write(
-        directory.path().join("data/hubs/other/meta.redb"),
-        "nonsense",
-    )
-    .unwrap();
+    std::fs::write(directory.path().join("data/hubs/other/meta"), "nonsense").unwrap();
     let (code, stdout, stderr) = log(directory.path(), &["remove", "--hub", "other"]);
     assert_eq!(
         (code, stdout.as_str()),
@@ -276,11 +268,7 @@ fn a_backup_skips_a_damaged_hub_and_names_it() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
-    std::fs::write(
-        directory.path().join("data/hubs/other/meta.redb"),
-        "nonsense",
-    )
-    .unwrap();
+    std::fs::write(directory.path().join("data/hubs/other/meta"), "nonsense").unwrap();
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert!(
         stdout.contains("hub chat: backed up") && stdout.contains("hub other: skipped: "),
@@ -316,7 +304,7 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
         "hub chat: ok",
         "epoch ",
         "sessions opened: 1, ",
-        "segment 00000000000000000000.redb: offsets 0..",
+        "segment 00000000000000000000.seg: offsets 0..",
     ] {
         assert!(before.contains(word), "{word}: {before}");
     }
@@ -353,7 +341,7 @@ fn damage_in_a_log_is_found_and_its_location_reported() {
     serve_once(directory.path());
     let segment = directory
         .path()
-        .join("data/hubs/chat/00000000000000000000.redb");
+        .join("data/hubs/chat/00000000000000000000.seg");
     let mut bytes = std::fs::read(&segment).unwrap();
     let role = b"webpubsub.joinLeaveGroup";
     let places: Vec<_> = (0..bytes.len())
@@ -366,7 +354,7 @@ fn damage_in_a_log_is_found_and_its_location_reported() {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!(code, 1, "{stdout}{stderr}");
         assert!(
-            stdout.contains("damaged: ") && stdout.contains("00000000000000000000.redb"),
+            stdout.contains("damaged: ") && stdout.contains("00000000000000000000.seg"),
             "{stdout}"
         );
     }
@@ -389,11 +377,7 @@ fn audit_exits_with_0_if_balanced_1_if_a_hub_fails_and_2_for_wrong_usage() {
         assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}: {stderr}");
     }
     copy_hub(directory.path());
-    std::fs::write(
-        directory.path().join("data/hubs/other/meta.redb"),
-        "nonsense",
-    )
-    .unwrap();
+    std::fs::write(directory.path().join("data/hubs/other/meta"), "nonsense").unwrap();
     let (code, stdout, _) = audit(&["--data-dir", "data", "--hub", "chat"]);
     assert!(
         code == 0 && stdout.starts_with("hub chat: balanced\n  published: 0\n"),

@@ -41,7 +41,7 @@ impl KilledGatewayData {
         self.path()
             .join("hubs")
             .join(HUB)
-            .join("00000000000000000000.redb")
+            .join("00000000000000000000.seg")
     }
 
     fn log_command(&self, arguments: &[&str]) -> bool {
@@ -97,6 +97,8 @@ async fn expect_both_messages(address: SocketAddr, hub: &str, identity: &Identit
 #[tokio::test]
 async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epoch() {
     let killed = KilledGatewayData::new().await;
+    // The journal would repair the commit if that happened to share its sync with the other hub.
+    std::fs::remove_file(killed.path().join("journal-0")).unwrap();
     let mut bytes = std::fs::read(killed.segment()).unwrap();
     for at in 0..bytes.len() {
         if bytes[at..].starts_with(LAST_MESSAGE.as_bytes()) {
@@ -170,10 +172,10 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
         .path()
         .join("hubs")
         .join(OTHER)
-        .join("00000000000000000000.redb");
+        .join("00000000000000000000.seg");
     std::fs::copy(
         empty,
-        killed.segment().with_file_name(format!("{end:020}.redb")),
+        killed.segment().with_file_name(format!("{end:020}.seg")),
     )
     .unwrap();
     assert!(killed.log_command(&["verify"]));

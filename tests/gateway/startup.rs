@@ -199,7 +199,7 @@ fn damage(data: &Path, hub: &str) {
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let segments: Vec<PathBuf> = files
-        .filter(|path| path.file_name().is_some_and(|name| name != "meta.redb"))
+        .filter(|path| path.file_name().is_some_and(|name| name != "meta"))
         .collect();
     assert!(!segments.is_empty());
     for segment in segments {

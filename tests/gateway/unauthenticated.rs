@@ -67,7 +67,7 @@ fn newest_segment(data: &Path) -> Option<String> {
     let files = std::fs::read_dir(data.join("hubs").join(HUB)).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     names
-        .filter(|name| name.starts_with('0') && name.ends_with(".redb"))
+        .filter(|name| name.starts_with('0') && name.ends_with(".seg"))
         .max()
 }
 

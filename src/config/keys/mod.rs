@@ -329,9 +329,8 @@ config_tables! {
         /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by
         /// memory.
         ///
-        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors, and 0.45 MiB and two threads
-        /// while it is being written to. `message_memory_bytes_max` does not count this. In NATS, each hub is
-        /// a stream.
+        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors.
+        /// `message_memory_bytes_max` does not count this. In NATS, each hub is a stream.
         ///
         /// Danger: without a limit, a client that can choose hub names can slowly fill the disk with empty
         /// hubs.

@@ -349,6 +349,10 @@ impl HubTask {
             if self.log.is_shared() {
                 self.clock.advance_to(self.driver.hub().time());
             }
+            // A commit delivers its records and its outcome together. Don't spend a turn on each.
+            while let Some(Some(done)) = self.appends.next().now_or_never() {
+                self.on_append_done(self.clock.now(), done);
+            }
             // Poll the inbox on every turn, or a log that always has new records would starve the inbox.
             while messages.len() < TURN_INPUTS_MAX
                 && let Ok(message) = self.inbox.try_recv()

@@ -5,20 +5,19 @@
 //!
 //! A gateway that starts from a backup must not continue the sessions in it. They may have received further
 //! messages after the backup was made, and the gateway would assign those sequence ids again (R1). So in each
-//! hub's copy of `meta.redb`, the file with its checkpoints and epoch, a backup flag is set. It makes the
+//! hub's copy of `meta`, the file with its checkpoints and epoch, a backup flag is set. It makes the
 //! first start begin a new epoch and end the sessions. The secret that signs reconnection tokens is not
 //! copied.
 //!
 //! Files are written in this order:
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
-//! 2. For each hub, `meta.redb` with the backup flag, then the segments, and then the pages.
+//! 2. For each hub, `meta` with the backup flag, then the segments, and then the pages.
 //! 3. The self-signed certificate's files, if there are any.
 //! 4. `format`, which holds the directory's version, after which `copying` is removed.
 //!
 //! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,26 +27,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 
-use super::CHECK_CACHE_BYTES;
-use super::directory::{
-    DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, segment_bases, start_backup,
-};
-use super::disk::redb_file::open_overlay;
-use super::disk::{Disk, create_directory, list_entries, sync_file, write_atomically};
-use super::errors::{IoResultExt, damaged};
+use super::directory::{DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, start_backup};
+use super::disk::{Disk, list_entries, write_atomically};
+use super::errors::IoResultExt;
+use super::frames::{FrameBuffer, FrameWriter};
 use super::log::EmbeddedLog;
-use super::log::files::LogFiles;
-use super::log::high_water::{HighWaterMark, LogState};
-use super::meta::{META_FILE, MetaContents};
+use super::log::files::StoredLog;
+use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
-use super::segments::segment::{EncodedBatches, SealedSegment};
-use super::segments::{record_batch, segment};
+use super::segments::{self, SegmentList};
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// The size at which one read from a segment stops, in bytes. A read returns whole record batches, so it may
-/// exceed this size by part of a batch.
-const READ_BYTES_MAX: usize = 1024 * 1024;
 /// The number of pages that are copied at a time.
 const PAGES_PER_WRITE: usize = 16;
 
@@ -69,9 +60,8 @@ pub struct Backup<'a> {
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The current kernel boot id, if the system has one. `copy_closed_hub` uses it to detect that the
-    /// machine has restarted while a log had unsynced writes.
-    pub boot_id: Option<&'a str>,
+    /// What has kept the unsynced writes of closed hubs, if anything has.
+    pub cache: &'a WriteCache,
 }
 
 impl Backup<'_> {
@@ -149,8 +139,8 @@ impl Backup<'_> {
 
     /// Copies a hub whose log is open. Returns the number of records copied.
     pub fn copy_open_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<u64> {
-        let segments_pin = log.files.segments.pin();
-        let pages_pin = log.files.pages.pin();
+        let segments_pin = log.files().segments.pin();
+        let pages_pin = log.files().pages.pin();
         let result = self.copy_pinned_hub(hub, log);
         drop(pages_pin);
         drop(segments_pin);
@@ -160,17 +150,10 @@ impl Backup<'_> {
 
     /// Copies an open hub from which no segment or page is removed meanwhile.
     fn copy_pinned_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<u64> {
-        let LogFiles { meta, segments, .. } = &log.files;
-        let directory = self.create_hub(hub)?;
-        meta.read(|contents| contents.back_up(self.disk, &directory, true))?;
-        // Read the log's end offset after copying the checkpoints, so that the copy has every record that
-        // they cover.
-        let end = log.end();
-        let read_batches = |base, from, until| segments.encoded_batches(base, from, until);
-        let records = self.copy_segments(&directory, &segments.bases(), end, read_batches)?;
-        // A page is written before the record that commits it, so all that the copy refers to exist by now.
-        self.copy_pages(&log.files.pages, &directory)?;
-        Ok(records)
+        let files = log.files();
+        let snapshot = files.meta.snapshot("")?;
+        // Read the log's end after taking the snapshot, so that the copy has every record that it covers.
+        self.copy_hub(hub, snapshot, &files.segments, log.end(), &files.pages)
     }
 
     /// Copies a hub whose log no gateway has open. Returns the number of records copied.
@@ -179,57 +162,60 @@ impl Backup<'_> {
     /// since, so that those writes may be lost. A gateway would not use such a log either: it would start the
     /// hub empty.
     pub fn copy_closed_hub(&self, hub: &HubName) -> Result<Option<u64>> {
-        let path = self.source.hub_path(hub);
-        let meta_path = path.join(META_FILE);
-        if !meta_path.exists() {
-            return Err(damaged(&meta_path, "the file is missing"));
-        }
-        let database = open_overlay(self.disk, &meta_path, CHECK_CACHE_BYTES, true)?;
-        let meta = MetaContents::new(&meta_path, &database);
-        let unsynced_kernel_boot = meta.unsynced_kernel_boot()?;
-        if unsynced_kernel_boot.is_some() && unsynced_kernel_boot.as_deref() != self.boot_id {
+        let disk = Arc::clone(self.source.disk());
+        let Some(log) = StoredLog::read(self.source, disk, hub, self.cache)? else {
             return Ok(None);
-        }
-        let bases = segment_bases(&path)?;
-        let directory = self.create_hub(hub)?;
-        meta.back_up(self.disk, &directory, !bases.is_empty())?;
-        let Some(&last_base) = bases.last() else {
-            if meta.has_segments()? {
-                return Err(damaged(&path, "all segments of the log are missing"));
-            }
-            return Ok(Some(0));
         };
-        let open = |base| SealedSegment::open(self.disk, &path, base, true);
-        let last_segment = open(last_base)?;
-        let end = last_segment.contents().end()?.unwrap_or(last_base);
-        if let Some(mark) = HighWaterMark::read(self.source, hub)?
-            && !meta.is_backup()?
-        {
-            let checksum_at = |offset| last_segment.contents().checksum_at(offset);
-            mark.check(
-                self.source,
-                hub,
-                LogState {
-                    epoch: meta.epoch()?,
-                    end,
-                    checksum_at,
-                },
-            )?;
-        }
-        let mut open_base = last_base;
-        let mut open_segment = last_segment;
-        let read_batches = |base, from, until| {
-            if base != open_base {
-                open_segment = open(base)?;
-                open_base = base;
-            }
-            open_segment
-                .contents()
-                .encoded_batches(from, until, READ_BYTES_MAX)
-        };
-        let records = self.copy_segments(&directory, &bases, end, read_batches)?;
-        self.copy_pages(&self.source.pages(hub), &directory)?;
+        let pages = self.source.pages(hub);
+        let records =
+            self.copy_hub(hub, log.meta.snapshot(""), &log.segments, log.end(), &pages)?;
         Ok(Some(records))
+    }
+
+    /// Copies a hub's checkpoints, its records before `end`, and its pages. Returns the number of records.
+    fn copy_hub(
+        &self,
+        hub: &HubName,
+        mut snapshot: Snapshot,
+        segments: &SegmentList,
+        end: Offset,
+        pages: &PageFiles,
+    ) -> Result<u64> {
+        let directory = self.create_hub(hub)?;
+        let bases = Vec::from_iter(segments.bases().range(..=end).copied());
+        let state = &mut snapshot.state;
+        state.is_backup = true;
+        state.synced_end = (!bases.is_empty()).then_some(end.0);
+        state.empty_since = None;
+        state.unsynced = None;
+        snapshot.copy_to(self.disk, &directory)?;
+        for (index, &base) in bases.iter().enumerate() {
+            let until = bases.get(index + 1).copied().unwrap_or(end);
+            let path = segments::path(&directory, base);
+            let fill = |writer: &mut FrameWriter| self.copy_batches(segments, until, writer);
+            FrameWriter::create(self.disk, &path, [0; 2], base.0, fill)?;
+        }
+        // A page is written before the record that commits it, so all that the copy refers to exist by now.
+        self.copy_pages(pages, &directory)?;
+        Ok(bases.first().map_or(0, |first| end.0 - first.0))
+    }
+
+    /// Fills a segment of the backup up to the offset `until`.
+    fn copy_batches(
+        &self,
+        segments: &SegmentList,
+        until: Offset,
+        writer: &mut FrameWriter,
+    ) -> Result<()> {
+        while writer.end.number < until.0 {
+            self.check_not_cancelled()?;
+            for batch in segments.read_batches(Offset(writer.end.number), until)? {
+                let mut copy = FrameBuffer::new(batch.count, batch.payload().len());
+                copy.bytes.extend_from_slice(batch.payload());
+                writer.write(&mut copy)?;
+            }
+        }
+        Ok(())
     }
 
     /// Copies all pages durably to `directory`, the hub's directory in the backup.
@@ -248,49 +234,6 @@ impl Backup<'_> {
         Ok(())
     }
 
-    /// Copies the log's records before `end` to `directory`, the hub's directory in the backup. Then syncs
-    /// the copy and its `meta.redb`. Returns the number of records.
-    ///
-    /// `bases` has the base of each source segment: the offset of its first record. The copy is divided
-    /// into segments at the same offsets.
-    ///
-    /// `read_batches(base, from, until)` reads from the source segment at `base`. Of the record batches that
-    /// start in `from..until`, it returns one or more from the beginning, or an empty list if there are none.
-    fn copy_segments(
-        &self,
-        directory: &Path,
-        bases: &BTreeSet<Offset>,
-        end: Offset,
-        mut read_batches: impl FnMut(Offset, Offset, Offset) -> Result<EncodedBatches>,
-    ) -> Result<u64> {
-        let ends = bases.iter().skip(1).copied().chain([end]);
-        for (&base, until) in bases.iter().zip(ends).filter(|(base, _)| **base <= end) {
-            let path = segment::path(directory, base);
-            let until = until.min(end);
-            let mut next = base;
-            let next_batches = || {
-                self.check_not_cancelled()?;
-                let batches = read_batches(base, next, until)?;
-                for (first, encoded) in &batches {
-                    next = verify_batch(directory, next, *first, encoded)?;
-                }
-                if batches.is_empty() && next != until {
-                    let detail = format!(
-                        "the segment ends at offset {} instead of {}",
-                        next.0, until.0
-                    );
-                    return Err(damaged(&path, detail));
-                }
-                Ok(batches)
-            };
-            segment::create_from_batches(self.disk, directory, base, next_batches)?;
-            sync_file(self.disk, &path)?;
-        }
-        sync_file(self.disk, &directory.join(META_FILE))?;
-        self.sync_directory(directory)?;
-        Ok(bases.first().map_or(0, |first| end.0 - first.0))
-    }
-
     fn target_hub_path(&self, hub: &HubName) -> PathBuf {
         self.target.join(HUBS_DIRECTORY).join(hub.as_str())
     }
@@ -300,7 +243,7 @@ impl Backup<'_> {
     fn create_hub(&self, hub: &HubName) -> Result<PathBuf> {
         self.check_not_cancelled()?;
         let path = self.target_hub_path(hub);
-        create_directory(&path).with_path(&path)?;
+        self.disk.create_directory(&path).with_path(&path)?;
         Ok(path)
     }
 
@@ -352,31 +295,11 @@ impl Backup<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Err(error) => return Err(unusable_error(error)),
         };
-        create_directory(self.target).map_err(unusable_error)?;
+        self.disk
+            .create_directory(self.target)
+            .map_err(unusable_error)?;
         Ok(is_new)
     }
-}
-
-/// Verifies the record batch `encoded`, and that its first offset, `first`, equals `expected`. Returns the
-/// offset after its last record. `directory` is used only in errors.
-fn verify_batch(
-    directory: &Path,
-    expected: Offset,
-    first: Offset,
-    encoded: &[u8],
-) -> Result<Offset> {
-    let batch_error = |detail: &str| {
-        damaged(
-            directory,
-            format!("record batch at offset {}: {detail}", first.0),
-        )
-    };
-    if first != expected {
-        return Err(batch_error("it does not follow the previous one"));
-    }
-    let count = record_batch::record_count(first, encoded)
-        .map_err(|error| batch_error(&error.to_string()))?;
-    Ok(Offset(first.0 + count))
 }
 
 /// Canonicalizes a path that may not exist yet.

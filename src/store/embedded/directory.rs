@@ -11,11 +11,13 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest as _, Sha256};
 
-use super::disk::{Disk, TEMP_SUFFIX, create_directory, list_entries, temp_path, write_atomically};
+use super::disk::{
+    Disk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_atomically,
+};
 use super::errors::{IoResultExt, damaged, io_error};
 use super::meta::META_FILE;
 use super::pages::{PAGES_DIRECTORY, PageFiles};
-use super::segments::segment;
+use super::segments;
 use super::space::BALLAST_FILE;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite, unknown_version};
@@ -32,21 +34,23 @@ const HIGH_WATER_DIRECTORY: &str = "high-water";
 /// The suffix of the file that holds a hub's high-water mark. Without it, the file of a hub named `a.tmp`
 /// would collide with the temporary file of a hub named `a`.
 const HIGH_WATER_SUFFIX: &str = ".mark";
+/// The two files of the journal.
+pub const JOURNAL_FILES: [&str; 2] = ["journal-0", "journal-1"];
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
 /// and for changes to a hub's rules.
 pub const CONTROL_SOCKET: &str = "control";
-/// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
+/// The name that `meta`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
 /// this file counts as removed.
-const REMOVED_FILE: &str = "removed.redb";
+const REMOVED_FILE: &str = "removed";
 /// The file name prefix of the gateway's self-signed certificate. The store does not use these files, except
 /// that it copies them to backups.
 const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
 /// and checkpoints have separate format versions, which are meaningful only within one directory version.
-pub const DIRECTORY_VERSION: u64 = 5;
+pub const DIRECTORY_VERSION: u64 = 6;
 
 const SECRET_BYTES: usize = 32;
 
@@ -63,7 +67,7 @@ impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
     /// leftover temporary files, and completes interrupted hub removals.
     pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
-        create_directory(path).map_err(|error| {
+        disk.create_directory(path).map_err(|error| {
             definite(match io_error(path, &error).cause {
                 _ if error.kind() == io::ErrorKind::AlreadyExists => {
                     StoreErrorCause::DirectoryIsFile(path.display().to_string())
@@ -88,7 +92,11 @@ impl DataDirectory {
             lock,
         };
         directory.check_format(true)?;
-        create_directory(&path.join(HUBS_DIRECTORY)).with_path(path)?;
+        let hubs = path.join(HUBS_DIRECTORY);
+        if !hubs.exists() {
+            directory.sync_with_ancestors()?;
+            directory.disk.create_directory(&hubs).with_path(path)?;
+        }
         // Remove only the store's own temporary files. The directory may contain others.
         let temp_files =
             [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| temp_path(&path.join(file)));
@@ -103,6 +111,17 @@ impl DataDirectory {
         directory.disk.sync_directory(path).with_path(path)?;
         directory.finish_removals()?;
         Ok(directory)
+    }
+
+    /// Makes a new directory and its `format` durable.
+    fn sync_with_ancestors(&self) -> Result<()> {
+        self.disk.sync_directory(&self.path).with_path(&self.path)?;
+        let path = std::path::absolute(&self.path).with_path(&self.path)?;
+        for ancestor in path.ancestors().skip(1) {
+            // One that can't be opened or synced was not created by the store.
+            let _ = self.disk.sync_directory(ancestor);
+        }
+        Ok(())
     }
 
     /// Opens and locks an existing directory for reading.
@@ -262,7 +281,10 @@ impl DataDirectory {
                 CONTROL_SOCKET,
             ];
             let final_name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(&name);
-            if !store_files.contains(&final_name) && !name.starts_with(CERTIFICATE_FILE_PREFIX) {
+            if !store_files.contains(&final_name)
+                && !JOURNAL_FILES.contains(&final_name)
+                && !name.starts_with(CERTIFICATE_FILE_PREFIX)
+            {
                 warn(&path);
             }
         }
@@ -292,6 +314,11 @@ impl DataDirectory {
         &self.disk
     }
 
+    /// Makes later operations use another view of the disk.
+    pub fn set_disk(&mut self, disk: Arc<dyn Disk>) {
+        self.disk = disk;
+    }
+
     /// Returns the names and paths of the self-signed certificate's files.
     pub fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>> {
         let mut files = list_entries(&self.path)?;
@@ -313,9 +340,9 @@ impl DataDirectory {
 
     /// Removes a hub's log, checkpoints, pages and high-water mark, even if they are damaged.
     ///
-    /// It first renames `meta.redb` to `removed.redb`, after which the hub counts as removed, and then
-    /// deletes the files. That needs no space, so it normally works on a full disk. Only if `meta.redb` is
-    /// missing must `removed.redb` be created as a new file.
+    /// It first renames `meta` to `removed`, after which the hub counts as removed, and then
+    /// deletes the files. That needs no space, so it normally works on a full disk. Only if `meta` is
+    /// missing must `removed` be created as a new file.
     ///
     /// If interrupted, the hub is either intact or counts as removed. In the latter case the next start, or
     /// the next use of the hub, deletes the remaining files.
@@ -336,7 +363,6 @@ impl DataDirectory {
             }
             result => result.with_path(&path)?,
         }
-        self.disk.sync_directory(&path).with_path(&path)?;
         self.finish_removal(hub)
     }
 
@@ -375,22 +401,22 @@ impl DataDirectory {
     /// Removes a hub's high-water mark durably, if it has one.
     pub fn remove_high_water_mark(&self, hub: &HubName) -> Result<()> {
         let path = self.high_water_path(hub);
-        if !path.exists() {
+        let parent = self.path.join(HIGH_WATER_DIRECTORY);
+        if !parent.exists() {
             return Ok(());
         }
-        self.disk.remove(&path).with_path(&path)?;
-        self.disk
-            .sync_directory(&self.path.join(HIGH_WATER_DIRECTORY))
-            .with_path(&path)
+        remove_if_present(&*self.disk, &path).with_path(&path)?;
+        // Even if it was missing: a killed process may have removed it without a sync.
+        self.disk.sync_directory(&parent).with_path(&parent)
     }
 
-    /// Deletes the files of a hub that counts as removed. `removed.redb` goes last, so that an interrupted
+    /// Deletes the files of a hub that counts as removed. `removed` goes last, so that an interrupted
     /// removal is resumed.
     fn finish_removal(&self, hub: &HubName) -> Result<()> {
+        let path = &self.hub_path(hub);
+        self.disk.sync_directory(path).with_path(path)?;
         self.remove_high_water_mark(hub)?;
         self.pages(hub).remove_all()?;
-        let path = &self.hub_path(hub);
-
         for (name, file) in list_entries(path)? {
             if name != REMOVED_FILE && (is_hub_file(&name) || is_temp_file(&name)) {
                 self.disk.remove(&file).with_path(&file)?;
@@ -398,7 +424,7 @@ impl DataDirectory {
         }
         self.disk.sync_directory(path).with_path(path)?;
         self.disk.remove(&path.join(REMOVED_FILE)).with_path(path)?;
-        match fs::remove_dir(path) {
+        match self.disk.remove_directory(path) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
                 tracing::warn!(path = %path.display(), "unknown files remain in a removed hub's directory");
             }
@@ -428,7 +454,7 @@ impl DataDirectory {
             self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        create_directory(&path).with_path(&path)?;
+        self.disk.create_directory(&path).with_path(&path)?;
         self.disk.sync_directory(&hubs).with_path(&path)?;
         Ok(path)
     }
@@ -448,7 +474,7 @@ pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"")?;
     write_atomically(disk, &path.join(LOCK_FILE), b"")?;
     let hubs = path.join(HUBS_DIRECTORY);
-    create_directory(&hubs).with_path(&hubs)
+    disk.create_directory(&hubs).with_path(&hubs)
 }
 
 /// Marks a backup as complete. All of its files must already be synced.
@@ -496,7 +522,7 @@ fn is_hub_directory(directory: &Path) -> Result<bool> {
 
 /// Returns true if `name` is one of the store's files in a hub's directory.
 fn is_hub_file(name: &str) -> bool {
-    name == META_FILE || name == REMOVED_FILE || segment::parse_base(name).is_some()
+    name == META_FILE || name == REMOVED_FILE || segments::parse_base(name).is_some()
 }
 
 /// Returns true if `name` is the temporary name of one of the store's files in a hub's directory.
@@ -512,9 +538,9 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
         return Ok(bases);
     }
     for (name, path) in list_entries(directory)? {
-        if let Some(base) = segment::parse_base(&name) {
+        if let Some(base) = segments::parse_base(&name) {
             bases.insert(base);
-        } else if segment::is_malformed_name(&name) {
+        } else if segments::is_malformed_name(&name) {
             return Err(damaged(&path, "malformed segment name"));
         }
     }

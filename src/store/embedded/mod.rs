@@ -2,73 +2,63 @@
 //! `memory`.
 //!
 //! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`. On disk,
-//! durability `sync` syncs each commit, whereas `os` only hands it to the operating system. Logs and
-//! checkpoints are kept in files of redb, an embedded database, and the pages of subscriptions in plain files.
+//! durability `sync` syncs each commit, whereas `os` only hands it to the operating system. All hubs
+//! share a few threads, and hubs that commit at the same time share one sync. See `log/committer.rs`.
 //!
 //! # Layout
 //!
 //! ```text
 //! DATA-DIR/
 //!   lock                          empty; locked by the process that uses the directory
-//!   format                        text: the version of this layout, now `5`, and a line feed
+//!   format                        text: the version of this layout, now `6`, and a line feed
 //!   copying                       marks a backup in progress, which is unusable until `format` exists
 //!   control                       the control socket of a running gateway
 //!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
 //!   reconnection-secret           32 random bytes, readable only by the file's owner
 //!   reconnection-secret.sha256    the secret's digest, 32 bytes
 //!   ballast                       zeros; deleted when the volume is full, see `space.rs`
+//!   journal-0, journal-1          copies of recent batches whose segments may be unsynced; see `journal/mod.rs`
 //!   high-water/HUB.mark           the end of the hub's log; the layout is in `log/high_water.rs`
 //!   hubs/HUB/                     one directory per hub, named in lower case
-//!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
-//!     00000000000000000000.redb   the segment that starts at offset 0
-//!     00000000000000070000.redb   the segment that starts at offset 70,000
+//!     meta                        epoch and checkpoints, see `meta.rs`; `removed` while the hub is being removed
+//!     00000000000000000000.seg    the segment that starts at offset 0; see `segments.rs`
+//!     00000000000000070000.seg    the segment that starts at offset 70,000
 //!     pages/ID                    one page of a subscription, exactly as the core encoded it; see `pages.rs`
 //! ```
 //!
-//! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed. Only
-//! a new segment of a hub with durability `os` skips the sync of its contents. Leftover temporary files are
-//! removed. Files that are not part of the store are ignored with a warning.
-//!
-//! The `.redb` files are redb databases in file format 3. Each has a `state` table (`&str` to `&[u8]`) whose
-//! `layout` key holds the version of the schema below, u32 LE, now 1. Offsets are u64.
-//!
-//! | File | Table | Key | Value |
-//! |---|---|---|---|
-//! | segment | `log` | `u64`: offset of the batch's first record | a record batch, see `segments/record_batch.rs` |
-//! | `meta.redb` | `state` | `epoch` | the log's epoch, u128 LE |
-//! | | | `changes` | the commit counter, u64 LE |
-//! | | | `unsynced-boot` | the kernel boot id under which the log may have unsynced writes |
-//! | | | `copy` | empty; present while the log is a backup that has not started its own epoch |
-//! | | | `segments` | empty; present once the log has had a segment |
-//! | | | `empty` | the time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64 LE |
-//! | | `checkpoints` | `&str` | a checkpoint, see `meta/checkpoint_format.rs` |
-//!
-//! A commit adds one record batch, or several if that fills redb's pages better. Offsets are consecutive
-//! within and across batches.
+//! The journal, `meta` and the segments are append-only files of checksummed frames, as drawn in `frames.rs`.
+//! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed.
+//! Leftover temporary files are removed. Files that are not part of the store are ignored with a warning.
 //!
 //! # Failures
 //!
 //! | Failure | Result |
 //! |---|---|
-//! | the process is killed | redb rolls back an unfinished commit; nothing that was acknowledged is lost |
-//! | the power fails | with durability `sync`, nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
-//! | the log ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
+//! | the process is killed | an unfinished frame is cut off; nothing that was acknowledged is lost |
+//! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
+//! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
+//! | the journal is damaged or missing | if the machine has also restarted, the same for each hub that was open |
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
-//! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
+//! | a write fails for another reason | the frame is cut off again, so that the outcome is certain |
+//! | the journal can't be written or synced | the segments are synced instead |
 //! | a page can't be written or synced | that write fails, and nothing else |
 //! | an older segment is missing or damaged | reads of its records fail with `Trimmed` or `Damaged`; the other segments can be read, and all can be trimmed |
-//! | another sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
+//! | another sync fails | the state on disk is unknown, so the log accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backup;
 mod boot_id;
 mod directory;
 mod disk;
 mod errors;
+mod frames;
+mod journal;
 mod log;
 mod meta;
 mod offline;
 mod offline_log;
 mod pages;
+mod pool;
+mod record_batch;
 mod segments;
 mod space;
 
@@ -83,7 +73,6 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::hub::StoragePressure;
@@ -98,20 +87,21 @@ use backup::Backup;
 use boot_id::kernel_boot_id;
 use directory::DataDirectory;
 use disk::{Disk, SystemDisk};
-use log::committer::SegmentLimits;
-use log::files::discard_hub;
-use log::{EmbeddedLog, LogOptions};
+use journal::Journal;
+use log::EmbeddedLog;
+use log::appender::SegmentLimits;
+use log::committer::Workers;
+use log::files::{FileOptions, discard_hub};
+use meta::WriteCache;
 use space::SpaceTracker;
-
-/// The size of redb's cache for a file that is being verified, in bytes.
-const CHECK_CACHE_BYTES: usize = 16 * 1024 * 1024;
-/// The idle time after which a hub's worker thread exits.
-const THREAD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A store that keeps the hubs' logs in a local data directory.
 pub struct EmbeddedStore {
     directory: Arc<DataDirectory>,
     space: Arc<SpaceTracker>,
+    workers: Arc<Workers>,
+    /// This run of the machine, and the journal.
+    cache: WriteCache,
     environment: Environment,
     durability: Box<dyn Fn(&HubName) -> Durability + Send + Sync>,
     /// The logs of the hubs whose durability is `memory`.
@@ -144,7 +134,8 @@ struct Environment {
     /// The kernel's boot id, which changes when the machine restarts.
     boot_id: Option<String>,
     limits: SegmentLimits,
-    thread_idle_timeout: Duration,
+    journal_file_bytes_max: u64,
+    compaction_slack_bytes: u64,
 }
 
 impl Environment {
@@ -153,7 +144,8 @@ impl Environment {
             disk: Arc::new(SystemDisk),
             boot_id: kernel_boot_id(),
             limits: SegmentLimits::default(),
-            thread_idle_timeout: THREAD_IDLE_TIMEOUT,
+            journal_file_bytes_max: journal::FILE_BYTES_MAX,
+            compaction_slack_bytes: meta::COMPACTION_SLACK_BYTES,
         }
     }
 }
@@ -163,7 +155,8 @@ impl EmbeddedStore {
     /// durability setting of each hub.
     ///
     /// # Errors
-    /// Fails if the directory is in use by another process, is not writable, or has an unknown version.
+    /// Fails if the directory is in use by another process, is not writable or has an unknown version, or if
+    /// the journal cannot be replayed.
     pub fn open(
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
@@ -178,9 +171,17 @@ impl EmbeddedStore {
     ) -> Result<Self> {
         let directory = Arc::new(DataDirectory::open(path, Arc::clone(&environment.disk))?);
         directory.warn_about_unknown_files()?;
+        let space = Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path));
+        let journal = Journal::open(&directory, &space, environment.journal_file_bytes_max)?;
+        let cache = WriteCache {
+            boot_id: environment.boot_id.clone(),
+            journal_id: journal.as_ref().map(|journal| journal.id),
+        };
         Ok(Self {
+            workers: Arc::new(Workers::start(Arc::clone(&directory), journal)?),
             directory,
-            space: Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path)),
+            space,
+            cache,
             environment,
             durability: Box::new(durability),
             memory: Arc::default(),
@@ -221,15 +222,12 @@ impl EmbeddedStore {
         let Some(_backup_guard) = self.backup_lock.try_lock() else {
             return Err(definite(StoreErrorCause::BackupInProgress));
         };
-        let Environment { disk, boot_id, .. } = &self.environment;
-        let source = &*self.directory;
-        let boot_id = boot_id.as_deref();
         let backup = Backup {
-            disk: &**disk,
-            source,
+            disk: &*self.environment.disk,
+            source: &self.directory,
             target,
             is_cancelled,
-            boot_id,
+            cache: &self.cache,
         };
         let copy_hub = |hub: &HubName| {
             let slot = self.slot(hub);
@@ -302,8 +300,14 @@ impl EmbeddedStore {
         let durability = (self.durability)(hub);
         self.check_durability(durability)?;
         let directory = Arc::clone(&self.directory);
-        let environment = self.environment.clone();
-        let space = Arc::clone(&self.space);
+        let options = FileOptions {
+            sync_enabled: durability == Durability::Sync,
+            cache: self.cache.clone(),
+            compaction_slack_bytes: self.environment.compaction_slack_bytes,
+            space: Arc::clone(&self.space),
+        };
+        let limits = self.environment.limits;
+        let workers = Arc::clone(&self.workers);
         let is_closed = Arc::clone(&self.is_closed);
         let memory_log = if durability == Durability::Memory {
             Some(self.memory.open(hub).await?)
@@ -315,29 +319,16 @@ impl EmbeddedStore {
             if is_closed.load(Ordering::SeqCst) {
                 return Err(definite(StoreErrorCause::Closed));
             }
-            let Environment {
-                boot_id,
-                limits,
-                thread_idle_timeout,
-                ..
-            } = environment;
             let log = match memory_log {
                 Some(log) => {
                     if directory.has_hub(&hub)? {
-                        discard_hub(&directory, &hub)?;
+                        discard_hub(&directory, &hub, &options.space)?;
                     }
                     OpenLog::Memory(log)
                 }
                 None => {
-                    let sync_enabled = durability == Durability::Sync;
-                    let options = LogOptions {
-                        sync_enabled,
-                        limits,
-                        thread_idle_timeout,
-                        boot_id,
-                        space,
-                    };
-                    OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, &hub, options)?))
+                    let log = EmbeddedLog::open(&directory, &hub, &options, limits, workers)?;
+                    OpenLog::Disk(Arc::new(log))
                 }
             };
             *slot.log.lock() = Some(log.clone());
@@ -446,9 +437,11 @@ impl Store for EmbeddedStore {
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
+        let workers = Arc::clone(&self.workers);
         run_blocking(move || {
             // Close every log, even after a failure, and report the first error.
             let results: Vec<_> = logs.iter().map(|log| log.close(None)).collect();
+            workers.empty_journal();
             results.into_iter().collect()
         })
         .boxed()

@@ -2,7 +2,6 @@
 //! starting a new epoch.
 
 use std::fs;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,17 +12,16 @@ use oncewire_protocol::wire::HubName;
 use super::backup::{Backup, HubBackupOutcome};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::SystemDisk;
-use super::disk::redb_file::open_overlay;
 use super::errors::damaged;
+use super::frames::Frame;
+use super::journal::StoredJournal;
 use super::log::OPEN_WRITE_BYTES_MAX;
-use super::log::files::{discard_hub, flag_as_backup};
-use super::log::high_water::{HighWaterMark, LogState, history_lost};
-use super::meta::{META_FILE, MetaContents};
+use super::log::files::{StoredLog, check_has_meta, discard_hub, flag_as_backup};
+use super::meta::{META_FILE, StoredMeta, WriteCache};
 use super::offline_log::OfflineLog;
-use super::segments::segment::SealedSegment;
-use super::segments::{record_batch, segment};
+use super::segments::{self, SegmentList};
 use super::space::{Priority, SpaceTracker};
-use super::{CHECK_CACHE_BYTES, kernel_boot_id};
+use super::{kernel_boot_id, record_batch};
 use crate::store::error::Result;
 use crate::store::{Checkpoint, StoreErrorCause};
 
@@ -49,10 +47,10 @@ pub fn new_epoch(
     } else {
         discard_hub
     };
-    let space = SpaceTracker::new(Arc::new(SystemDisk), path);
+    let space = Arc::new(SpaceTracker::new(Arc::new(SystemDisk), path));
     for hub in &hubs {
         let _claim = space.claim(Priority::Essential, OPEN_WRITE_BYTES_MAX)?;
-        renew_hub(&directory, hub)?;
+        renew_hub(&directory, hub, &space)?;
     }
     Ok(hubs)
 }
@@ -79,7 +77,9 @@ fn open_for_writing(path: &Path) -> Result<DataDirectory> {
 /// A read-only view of a data directory. It holds the directory's lock, which keeps writers out.
 #[derive(Debug)]
 pub struct OfflineStore {
+    /// Its disk shows the segments as they will be after the journal is replayed.
     directory: DataDirectory,
+    cache: WriteCache,
 }
 
 /// The result of reading and verifying a hub's files.
@@ -87,7 +87,7 @@ pub struct OfflineStore {
 pub struct HubReport {
     /// The log's epoch, or `None` if it cannot be read.
     pub epoch: Option<LogEpoch>,
-    /// True if the log may have unsynced writes.
+    /// True if the log may have writes that a power failure would lose.
     pub is_unsynced: bool,
     /// True if the hub is a backup, whose first start begins a new epoch.
     pub is_backup: bool,
@@ -97,7 +97,7 @@ pub struct HubReport {
     pub checkpoints: u64,
     /// The total size of the checkpoint entries and their keys, in bytes.
     pub checkpoint_bytes: u64,
-    /// The size of `meta.redb`, the file that holds the hub's epoch and checkpoint, in bytes.
+    /// The size of `meta`, the file that holds the hub's epoch and checkpoint, in bytes.
     pub meta_file_bytes: u64,
     /// The number of pages. The store does not verify their content.
     pub pages: u64,
@@ -135,25 +135,21 @@ pub enum ScanItem<'a> {
     Progress(u64),
 }
 
-/// The conditions that a hub's segments must meet, according to the flags in its `meta.redb`.
-#[derive(Default)]
-struct LogRequirements {
-    /// True if at least one segment must exist.
-    has_segments: bool,
-    /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway,
-    /// because the hub is a backup or a reboot may have lost its unsynced writes.
-    must_reach_high_water: bool,
-}
-
 impl OfflineStore {
     /// Opens and locks an existing data directory.
     ///
     /// # Errors
     /// Fails if the path is not a data directory, is in use, or has an unknown version.
     pub fn open(path: &Path) -> Result<Self> {
-        let directory = DataDirectory::open_read_only(path, Arc::new(SystemDisk))?;
+        let mut directory = DataDirectory::open_read_only(path, Arc::new(SystemDisk))?;
         directory.warn_about_unknown_files()?;
-        Ok(Self { directory })
+        let journal = StoredJournal::read(&directory)?;
+        let cache = WriteCache {
+            boot_id: kernel_boot_id(),
+            journal_id: journal.id,
+        };
+        directory.set_disk(Arc::new(journal));
+        Ok(Self { directory, cache })
     }
 
     /// Returns a list of only the hub that `hub_filter` names, or of all hubs if it is `None`.
@@ -176,13 +172,12 @@ impl OfflineStore {
     ) -> Result<()> {
         let source = &self.directory;
         let is_cancelled = &AtomicBool::new(false);
-        let boot_id = kernel_boot_id();
         let backup = Backup {
             disk: &SystemDisk,
             source,
             target,
             is_cancelled,
-            boot_id: boot_id.as_deref(),
+            cache: &self.cache,
         };
         backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
     }
@@ -195,11 +190,11 @@ impl OfflineStore {
         let path = self.directory.hub_path(hub);
         let segments = segment_bases(&path)?
             .into_iter()
-            .map(|base| file_bytes(&segment::path(&path, base)));
+            .map(|base| file_bytes(&segments::path(&path, base)));
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
     }
 
-    /// Reads a whole hub and verifies every redb page, checkpoint entry, record batch and record. Passes the
+    /// Reads a whole hub and verifies every checkpoint entry, record batch and record. Passes the
     /// checkpoint entries, the records and the progress to `visit`. Damage is added to the report, and
     /// reading continues where possible.
     pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
@@ -213,11 +208,10 @@ impl OfflineStore {
     /// Returns a hub's log, from which the hub can be restored. `report` is the result of [`Self::scan`], and
     /// must have an epoch. If it lists problems, reads may fail.
     pub fn log(&self, hub: &HubName, report: &HubReport) -> OfflineLog {
-        let segments = report
-            .segments
-            .iter()
-            .map(|segment| segment.first..segment.end);
-        OfflineLog::new(self.directory.hub_path(hub), segments.collect())
+        let disk = Arc::clone(self.directory.disk());
+        let bases = report.segments.iter().map(|segment| segment.first);
+        let end = report.segments.last().map_or(Offset(0), |last| last.end);
+        OfflineLog::new(disk, self.directory.hub_path(hub), bases, end)
     }
 
     /// Fills `report`. Returns an error for a problem that ends the scan.
@@ -227,21 +221,13 @@ impl OfflineStore {
         report: &mut HubReport,
         visit: &mut impl FnMut(ScanItem<'_>),
     ) -> Result<()> {
+        let disk = self.directory.disk();
         let path = self.directory.hub_path(hub);
         report.meta_file_bytes = file_bytes(&path.join(META_FILE));
-        if !path.exists() && self.directory.high_water_path(hub).exists() {
-            return Err(history_lost(
-                &self.directory,
-                hub,
-                "all files of the hub are missing",
-            ));
+        let outcome = check_has_meta(&self.directory, hub);
+        if let Err(error) = outcome.and_then(|()| self.read_meta(&path, report, visit)) {
+            report.problems.push(error.cause);
         }
-        let requirements = self
-            .read_meta(&path, report, visit)
-            .unwrap_or_else(|error| {
-                report.problems.push(error.cause);
-                LogRequirements::default()
-            });
         visit(ScanItem::Progress(report.meta_file_bytes));
         let pages = self.directory.pages(hub);
         for id in pages.list()? {
@@ -249,148 +235,91 @@ impl OfflineStore {
             report.page_bytes += file_bytes(&pages.path(id));
         }
         let bases = segment_bases(&path)?;
-        if bases.is_empty() && requirements.has_segments {
-            return Err(damaged(&path, "all segments of the log are missing"));
-        }
-        let mut previous_end = None;
-        for base in bases {
-            if previous_end.is_some_and(|end| end != base) {
-                let detail = "the segment does not start where the previous one ends";
-                report
-                    .problems
-                    .push(damaged(&segment::path(&path, base), detail).cause);
+        let list = SegmentList::new(Arc::clone(disk), &path, bases.iter().copied());
+        for &base in &bases {
+            let problem_count = report.problems.len();
+            let segment = read_segment(&list, &path, base, &mut report.problems, visit);
+            if let Some(&next) = bases.range(base..).nth(1)
+                && segment.end != next
+                && report.problems.len() == problem_count
+            {
+                let next = segments::path(&path, next);
+                let end = segment.end.0;
+                let detail = format!("it ends at offset {end}, but {} follows", next.display());
+                report.problems.push(damaged(&segment.file, detail).cause);
             }
-            let result = self.read_segment(&path, base, &mut report.problems, visit);
-            previous_end = result.as_ref().ok().map(|segment| segment.end);
-            match result {
-                Ok(segment) => report.segments.push(segment),
-                Err(error) => report.problems.push(error.cause),
-            }
+            report.segments.push(segment);
         }
-        if requirements.must_reach_high_water && report.problems.is_empty() {
-            self.check_high_water_mark(hub, report)?;
+        if report.problems.is_empty() {
+            // The files are intact. Check as a gateway would that they fit together and have lost nothing.
+            StoredLog::read(&self.directory, Arc::clone(disk), hub, &self.cache)?;
         }
         Ok(())
     }
 
-    /// Fails if the scanned log does not match its high-water mark, which means that history was lost.
-    fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<()> {
-        let Some(mark) = HighWaterMark::read(&self.directory, hub)? else {
-            return Ok(());
-        };
-        let Some(epoch) = report.epoch else {
-            return Ok(());
-        };
-        let (base, end) = report
-            .segments
-            .last()
-            .map(|last| (last.first, last.end))
-            .unwrap_or_default();
-        let checksum_at = |offset| {
-            let segment =
-                SealedSegment::open(&SystemDisk, &self.directory.hub_path(hub), base, false)?;
-            segment.contents().checksum_at(offset)
-        };
-        mark.check(
-            &self.directory,
-            hub,
-            LogState {
-                epoch,
-                end,
-                checksum_at,
-            },
-        )
-    }
-
-    /// Verifies `meta.redb`, adds its contents to `report`, and passes its checkpoint entries to `visit`.
+    /// Verifies `meta`, adds its contents to `report`, and passes its checkpoint entries to `visit`.
     fn read_meta(
         &self,
         directory: &Path,
         report: &mut HubReport,
         visit: &mut impl FnMut(ScanItem<'_>),
-    ) -> Result<LogRequirements> {
-        let path = directory.join(META_FILE);
-        let database = open_overlay(&SystemDisk, &path, CHECK_CACHE_BYTES, true)?;
-        let contents = MetaContents::new(&path, &database);
-        report.epoch = Some(contents.epoch()?);
-        let unsynced_kernel_boot = contents.unsynced_kernel_boot()?;
-        report.is_unsynced = unsynced_kernel_boot.is_some();
-        report.is_backup = contents.is_backup()?;
-        contents.scan_checkpoints("", |key, encoded| {
+    ) -> Result<()> {
+        let snapshot = StoredMeta::read(&**self.directory.disk(), directory)?.snapshot("");
+        let state = &snapshot.state;
+        report.epoch = Some(LogEpoch(state.epoch));
+        report.is_unsynced = matches!(&state.unsynced, Some(cache) if cache.journal_id.is_none());
+        report.is_backup = state.is_backup;
+        for entry in snapshot.entries() {
+            let (key, checkpoint) = entry?;
             report.checkpoints += 1;
-            report.checkpoint_bytes += (key.len() + encoded.len()) as u64;
-            match contents.decode(key, encoded) {
-                Ok(checkpoint) => visit(ScanItem::Checkpoint(key, checkpoint)),
-                Err(error) => report.problems.push(error.cause),
-            }
-            Ok(true)
-        })?;
-        let starts_empty =
-            unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id();
-        Ok(LogRequirements {
-            has_segments: contents.has_segments()?,
-            must_reach_high_water: !report.is_backup && !starts_empty,
-        })
-    }
-
-    /// Verifies the segment whose first offset is `base` and passes its records to `visit`. Damaged record
-    /// batches are added to `problems`.
-    fn read_segment(
-        &self,
-        directory: &Path,
-        base: Offset,
-        problems: &mut Vec<StoreErrorCause>,
-        visit: &mut impl FnMut(ScanItem<'_>),
-    ) -> Result<SegmentReport> {
-        let file = segment::path(directory, base);
-        let file_bytes = file_bytes(&file);
-        let segment = SealedSegment::open(&SystemDisk, directory, base, true)?;
-
-        let mut report = SegmentReport {
-            file,
-            first: base,
-            end: base,
-            batches: 0,
-            record_bytes: 0,
-            file_bytes,
-        };
-        for batch in segment.contents().batches_from(base)? {
-            let (first, encoded) = batch?;
-            let encoded = encoded.value();
-            if first != report.end {
-                let detail = format!(
-                    "record batch at offset {}: it does not follow the previous one",
-                    first.0
-                );
-                problems.push(damaged(&report.file, detail).cause);
-            }
-            report.batches += 1;
-            let records = match record_batch::split(first, encoded) {
-                Ok(records) => records,
-                Err(error) => {
-                    problems.push(segment::batch_error(&report.file, first, &error).cause);
-                    continue;
-                }
-            };
-            let mut offset = first;
-            for bytes in records {
-                match record_batch::decode_record(offset, bytes) {
-                    Ok(record) => visit(ScanItem::Record(offset, Box::new(record))),
-                    Err(error) => {
-                        problems.push(segment::batch_error(&report.file, first, &error).cause)
-                    }
-                }
-                report.record_bytes += bytes.len() as u64;
-                offset.0 += 1;
-            }
-            report.end = offset;
-            visit(ScanItem::Progress(encoded.len() as u64));
+            report.checkpoint_bytes += (key.len() + checkpoint.bytes.len()) as u64;
+            visit(ScanItem::Checkpoint(&key, checkpoint));
         }
-        visit(ScanItem::Progress(
-            file_bytes.saturating_sub(report.record_bytes),
-        ));
-        Ok(report)
+        Ok(())
     }
+}
+
+/// Verifies the segment whose first offset is `base` and passes its records to `visit`, up to any damage.
+/// That is added to `problems`.
+fn read_segment(
+    list: &SegmentList,
+    directory: &Path,
+    base: Offset,
+    problems: &mut Vec<StoreErrorCause>,
+    visit: &mut impl FnMut(ScanItem<'_>),
+) -> SegmentReport {
+    let file = segments::path(directory, base);
+    let mut report = SegmentReport {
+        file_bytes: file_bytes(&file),
+        file,
+        first: base,
+        end: base,
+        batches: 0,
+        record_bytes: 0,
+    };
+    let mut unread_bytes = report.file_bytes;
+    let outcome = list.scan(base, |batch: &Frame| {
+        match record_batch::decode(&report.file, batch, base) {
+            Ok(records) => {
+                for (offset, record) in records {
+                    let record = Box::new(Arc::unwrap_or_clone(record));
+                    visit(ScanItem::Record(offset, record));
+                }
+            }
+            Err(error) => problems.push(error.cause),
+        }
+        let length_bytes = batch.count as usize * record_batch::LENGTH_BYTES;
+        report.record_bytes += batch.payload().len().saturating_sub(length_bytes) as u64;
+        report.batches += 1;
+        report.end = Offset(batch.end().number);
+        unread_bytes = unread_bytes.saturating_sub(batch.bytes.len() as u64);
+        visit(ScanItem::Progress(batch.bytes.len() as u64));
+    });
+    if let Err(error) = outcome {
+        problems.push(error.cause);
+    }
+    visit(ScanItem::Progress(unread_bytes));
+    report
 }
 
 /// Returns the size of a file, or 0 if that can't be read.

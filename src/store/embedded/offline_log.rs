@@ -1,6 +1,5 @@
 //! Reads a hub's log from a data directory that no gateway is using, without changing its files.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -9,44 +8,40 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::{Offset, PageId};
 
-use super::CHECK_CACHE_BYTES;
-use super::disk::SystemDisk;
-use super::disk::redb_file::open_overlay;
-use super::meta::{META_FILE, MetaContents};
+use super::disk::Disk;
+use super::meta::StoredMeta;
 use super::pages::PageFiles;
-use super::segments::segment::SealedSegment;
-use crate::store::error::{Result, definite};
-use crate::store::{Checkpoint, CheckpointStream, LogReader, RecordPage, StoreErrorCause, Tail};
-
-/// The approximate size of one read, in bytes.
-const PAGE_BYTES: usize = 1 << 20;
+use super::segments::SegmentList;
+use crate::store::error::Result;
+use crate::store::{Checkpoint, CheckpointStream, LogReader, Tail};
 
 /// A hub's log in an [`OfflineStore`](super::OfflineStore). Its reads block the calling thread.
 #[derive(Debug, Clone)]
 pub struct OfflineLog {
+    disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// The offsets of each segment, in order. A damaged hub may have gaps.
-    segments: Vec<Range<Offset>>,
+    segments: Arc<SegmentList>,
+    end: Offset,
 }
 
 impl OfflineLog {
-    pub(super) fn new(directory: PathBuf, segments: Vec<Range<Offset>>) -> Self {
+    pub(super) fn new(
+        disk: Arc<dyn Disk>,
+        directory: PathBuf,
+        bases: impl Iterator<Item = Offset>,
+        end: Offset,
+    ) -> Self {
         Self {
+            segments: Arc::new(SegmentList::new(Arc::clone(&disk), &directory, bases)),
+            disk,
             directory,
-            segments,
+            end,
         }
     }
 
     fn read_checkpoints(&self) -> Result<Vec<(String, Checkpoint)>> {
-        let path = self.directory.join(META_FILE);
-        let database = open_overlay(&SystemDisk, &path, CHECK_CACHE_BYTES, false)?;
-        let contents = MetaContents::new(&path, &database);
-        let mut checkpoints = Vec::new();
-        contents.scan_checkpoints("", |key, encoded| {
-            checkpoints.push((key.to_owned(), contents.decode(key, encoded)?));
-            Ok(true)
-        })?;
-        Ok(checkpoints)
+        let snapshot = StoredMeta::read(&*self.disk, &self.directory)?.snapshot("");
+        snapshot.entries().collect()
     }
 }
 
@@ -56,56 +51,24 @@ impl LogReader for OfflineLog {
     }
 
     fn records(&self, from: Offset) -> Tail {
-        let mut pages = Pages {
-            log: self.clone(),
-            next: from,
-            segment: None,
+        let log = self.clone();
+        let mut next = from;
+        let read_page = move || {
+            if next >= log.end {
+                return None;
+            }
+            let page = log.segments.read(next, log.end);
+            next.0 += page.as_ref().map_or(0, Vec::len) as u64;
+            Some(page)
         };
-        stream::iter(std::iter::from_fn(move || pages.read().transpose())).boxed()
+        stream::iter(std::iter::from_fn(read_page)).boxed()
     }
 
     fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
-        ready(PageFiles::new(Arc::new(SystemDisk), &self.directory).read(id)).boxed()
+        ready(PageFiles::new(Arc::clone(&self.disk), &self.directory).read(id)).boxed()
     }
 
     fn end_offset(&self) -> BoxFuture<'static, Result<Offset>> {
-        let end = self.segments.last().map_or(Offset(0), |last| last.end);
-        ready(Ok(end)).boxed()
-    }
-}
-
-/// A read through the segments.
-struct Pages {
-    log: OfflineLog,
-    next: Offset,
-    /// The segment that contains `next`, if it is open.
-    segment: Option<SealedSegment>,
-}
-
-impl Pages {
-    /// Reads the next page. Returns `None` at the end of the log.
-    fn read(&mut self) -> Result<Option<RecordPage>> {
-        let Some(range) = self.log.segments.iter().find(|range| self.next < range.end) else {
-            return Ok(None);
-        };
-        if self.next < range.start {
-            let first = range.start.0;
-            return Err(definite(StoreErrorCause::Trimmed { first }));
-        }
-        let segment = match self.segment.take() {
-            Some(segment) => segment,
-            None => SealedSegment::open(&SystemDisk, &self.log.directory, range.start, false)?,
-        };
-        let page = segment
-            .contents()
-            .read(self.next, range.end, usize::MAX, PAGE_BYTES)?;
-        let Some((last, _)) = page.last() else {
-            return Ok(None);
-        };
-        self.next = Offset(last.0 + 1);
-        if self.next < range.end {
-            self.segment = Some(segment);
-        }
-        Ok(Some(page))
+        ready(Ok(self.end)).boxed()
     }
 }

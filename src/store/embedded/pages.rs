@@ -4,7 +4,6 @@
 //! failure here is fatal: a page counts only once a record refers to it, and that needs a successful write.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +13,7 @@ use oncewire_protocol::log::PageId;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
-use super::disk::{
-    Disk, TEMP_SUFFIX, create_directory, list_entries, remove_if_present, temp_path,
-    write_temp_file,
-};
+use super::disk::{Disk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_temp_file};
 use super::errors::{IoResultExt, damaged};
 use crate::store::error::Result;
 
@@ -52,7 +48,8 @@ impl PageFiles {
 
     /// Writes pages durably. After an error, any of them may exist, each one whole.
     pub fn write(&self, pages: &[(PageId, Bytes)]) -> Result<()> {
-        create_directory(&self.directory).with_path(&self.directory)?;
+        let created = self.disk.create_directory(&self.directory);
+        created.with_path(&self.directory)?;
         for (id, bytes) in pages {
             self.pending_deletions.lock().remove(id);
             let path = self.path(*id);
@@ -148,7 +145,7 @@ impl PageFiles {
         }
         self.sync(&self.directory)?;
         // An empty directory that stays does no harm.
-        let _ = fs::remove_dir(&self.directory);
+        let _ = self.disk.remove_directory(&self.directory);
         Ok(())
     }
 

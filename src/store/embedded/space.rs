@@ -15,10 +15,14 @@
 //! | 1/4 reserve | Messages can no longer be copied from the log into pages or checkpoints. |
 //! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
 //!
+//! Compacting a hub's checkpoint file needs room for a copy. So all but checkpoints and essential writes also
+//! leave as much free as the largest checkpoint takes.
+//!
 //! Another process may take all free space. For that case a ballast file occupies some space in advance,
 //! and is deleted when a checkpoint or an essential record needs it. Publishes, pages, workers and message
 //! copies never get that space.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -46,7 +50,7 @@ const RESERVE_BYTES_MAX: u64 = 256 * MIB;
 /// The ballast's size is the volume's size divided by this, up to `BALLAST_BYTES_MAX`.
 const BALLAST_DIVISOR: u64 = 16;
 const BALLAST_BYTES_MAX: u64 = 4 * MIB;
-/// The bytes added to each claim for the bookkeeping of redb, the database library that the store uses.
+/// The bytes added to each claim for headers, partly used blocks and the space that a small file reserves.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
 /// A page's file is assumed to take up to this many bytes more than its content: one block of the file system.
 pub const PAGE_OVERHEAD_BYTES: u64 = 4096;
@@ -112,6 +116,9 @@ struct State {
     write_failed_at: Option<Instant>,
     /// The last time that the ballast was deleted or could not be created.
     ballast_lost_at: Option<Instant>,
+    /// The size and the id of each [`CompactionRoom`].
+    rooms: BTreeSet<(u64, u64)>,
+    next_room_id: u64,
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
@@ -127,6 +134,38 @@ impl Drop for Claim<'_> {
     }
 }
 
+/// Keeps enough space free for a copy of one checkpoint, until it is dropped. Copies are short-lived, so all
+/// rooms share the space of the largest.
+pub struct CompactionRoom {
+    space: Arc<SpaceTracker>,
+    bytes: u64,
+    id: u64,
+}
+
+impl CompactionRoom {
+    pub fn new(space: &Arc<SpaceTracker>, bytes: u64) -> Self {
+        let mut state = space.state.lock();
+        let id = state.next_room_id;
+        state.next_room_id += 1;
+        state.rooms.insert((bytes, id));
+        let space = Arc::clone(space);
+        Self { space, bytes, id }
+    }
+
+    pub fn resize(&mut self, bytes: u64) {
+        let mut state = self.space.state.lock();
+        state.rooms.remove(&(self.bytes, self.id));
+        state.rooms.insert((bytes, self.id));
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for CompactionRoom {
+    fn drop(&mut self) {
+        self.space.state.lock().rooms.remove(&(self.bytes, self.id));
+    }
+}
+
 impl SpaceTracker {
     pub fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
         let state = State {
@@ -139,6 +178,8 @@ impl SpaceTracker {
                 .map_or(0, |metadata| metadata.len().min(allocated_bytes(&metadata))),
             write_failed_at: None,
             ballast_lost_at: None,
+            rooms: BTreeSet::new(),
+            next_room_id: 0,
         };
         let space = Self {
             disk,
@@ -157,8 +198,7 @@ impl SpaceTracker {
     pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
         let bytes = match priority {
             Priority::Page => data_bytes,
-            // Claim twice the size, because redb rounds the space for a value up to a power of two.
-            _ => 2 * data_bytes + COMMIT_OVERHEAD_BYTES,
+            _ => data_bytes + COMMIT_OVERHEAD_BYTES,
         };
         let mut state = self.state.lock();
         if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX
@@ -290,14 +330,14 @@ impl SpaceTracker {
 
 impl State {
     /// Returns true if a write of `bytes` leaves as much space free as its priority requires. Priorities
-    /// below `Checkpoint` must also leave the space needed to recreate a missing ballast.
+    /// below `Checkpoint` must also leave the space to recreate a missing ballast, and to compact a checkpoint.
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
+        let room_bytes = self.rooms.last().map_or(0, |(bytes, _)| *bytes);
+        let set_aside = self.missing_ballast_bytes() + room_bytes;
         let min_free = match priority {
-            Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
-            Priority::Worker => self.reserve_bytes() / 2 + self.missing_ballast_bytes(),
-            Priority::Page | Priority::MessageCopy => {
-                self.reserve_bytes() / 4 + self.missing_ballast_bytes()
-            }
+            Priority::Publish => self.reserve_bytes() + set_aside,
+            Priority::Worker => self.reserve_bytes() / 2 + set_aside,
+            Priority::Page | Priority::MessageCopy => self.reserve_bytes() / 4 + set_aside,
             Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
             Priority::Essential => 0,
         };

@@ -150,7 +150,7 @@ const TROUBLES = {
     const data = await temporaryFolder(t);
     await (await startGateway(t, `data_dir = "${data}"`)).daemon.stop();
     await mkdir(`${data}/hubs/chat`, { recursive: true });
-    await writeFile(`${data}/hubs/chat/meta.redb`, "garbage".repeat(1000));
+    await writeFile(`${data}/hubs/chat/meta`, "garbage".repeat(1000));
     const gateway = await startGateway(t, `data_dir = "${data}"`);
     return [gateway, { HubDamaged() {}, RestFailing: () => assert.rejects(gateway.service().sendToAll("x"), { statusCode: 503 }) }];
   },

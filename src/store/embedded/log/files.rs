@@ -1,169 +1,396 @@
-//! Opens the files of a hub's log, checks that they fit together, and discards them on request or if a reboot
-//! may have lost unsynced writes.
+//! The files of a hub's log. Checks that they fit together, recovers them after a crash, and discards them on
+//! request or if a reboot may have lost unsynced writes.
 
 use std::sync::Arc;
 
-use oncewire_protocol::log::Offset;
+use bytes::Bytes;
+use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
-use super::high_water::{HighWaterMark, HighWaterWriter, LogState, history_lost};
+use super::high_water::{HighWaterMark, HighWaterWriter, history_lost};
+use crate::store::CheckpointChange;
 use crate::store::embedded::directory::{DataDirectory, segment_bases};
 use crate::store::embedded::disk::{Disk, with_cached_directory};
 use crate::store::embedded::errors::{IoResultExt, damaged};
-use crate::store::embedded::meta::{META_FILE, Meta};
+use crate::store::embedded::frames::Cursor;
+use crate::store::embedded::meta::{META_FILE, Meta, State, StoredMeta, WriteCache};
 use crate::store::embedded::pages::PageFiles;
-use crate::store::embedded::segments::{SegmentList, segment};
-use crate::store::error::Result;
+use crate::store::embedded::segments::{self, ActiveSegment, SegmentList};
+use crate::store::embedded::space::{PAGE_OVERHEAD_BYTES, Priority, SpaceTracker};
+use crate::store::error::{Result, in_doubt};
 
-/// A fake kernel boot id, stored while a log is being discarded. It makes the log appear to have unsynced
-/// writes from before a reboot, so if the discarding is interrupted, the next start discards the log again.
-const DISCARDED_KERNEL_BOOT_ID: &str = "abandoned";
-
-/// The open files of a hub's log. Clones refer to the same files.
-#[derive(Clone)]
-pub struct LogFiles {
-    /// The segment files, which hold the records.
+/// A hub's log that has been read and checked, but not changed.
+pub struct StoredLog {
+    pub meta: StoredMeta,
     pub segments: Arc<SegmentList>,
-    /// The database `meta.redb`, which holds the epoch, the checkpoints, and flags such as whether the log is
-    /// a backup.
+    /// The base of the last segment, and the end of its batches. `None` if the log has no segment yet.
+    last_segment: Option<(Offset, Cursor)>,
+}
+
+impl StoredLog {
+    /// Reads a hub's `meta` and its last segment. `disk` must show the segments after the journal's replay.
+    /// Returns `None` if the hub must start empty: it was being discarded, or its durability was `os` and
+    /// `cache` no longer has its unsynced writes.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the files are damaged or missing, or may have lost acknowledged writes.
+    pub fn read(
+        directory: &DataDirectory,
+        disk: Arc<dyn Disk>,
+        hub: &HubName,
+        cache: &WriteCache,
+    ) -> Result<Option<Self>> {
+        let lost = |evidence: &str| Err(history_lost(directory, hub, evidence));
+        let path = &directory.hub_path(hub);
+        check_has_meta(directory, hub)?;
+        let meta = StoredMeta::read(&*disk, path)?;
+        let state = &meta.state;
+        if let Some(unsynced) = &state.unsynced
+            && !unsynced.survives_in(cache)
+        {
+            if unsynced.journal_id.is_none() {
+                return Ok(None);
+            }
+            if !state.is_backup {
+                return lost(
+                    "the journal may have had its newest records, but is damaged or missing",
+                );
+            }
+        }
+        // A restored backup is usually older than the log that it replaces, whose mark may still be here.
+        // Ignoring that mark is safe, because a restored hub ends its sessions and begins a new epoch anyway.
+        let mark = if state.is_backup {
+            None
+        } else {
+            HighWaterMark::read(directory, hub)?
+        };
+        let bases = segment_bases(path)?;
+        if bases.is_empty() && state.synced_end.is_some() {
+            return Err(damaged(path, "all segments of the log are missing"));
+        }
+        let segments = Arc::new(SegmentList::new(disk, path, bases.iter().copied()));
+        let mut last_segment = None;
+        let mut has_marked_batch = true;
+        if let Some(&base) = bases.last() {
+            let marked_batch = mark.map(|mark| (mark.end.0, mark.last_batch_checksum));
+            has_marked_batch = mark.is_none_or(|mark| mark.end <= base);
+            let end = segments.scan(base, |batch| {
+                has_marked_batch |= marked_batch == Some((batch.end().number, batch.checksum()));
+            })?;
+            last_segment = Some((base, end));
+        }
+        let (base, end) = last_segment.map_or((Offset(0), 0), |(base, end)| (base, end.number));
+        let reached = state.synced_end.max(mark.map(|mark| mark.end.0));
+        if let Some(mark) = mark {
+            if mark.epoch.is_some_and(|epoch| epoch.0 != state.epoch) {
+                return lost("`meta` and the high-water mark have different epochs");
+            }
+            if mark.meta_writes > state.writes {
+                return lost("`meta` lacks its newest writes");
+            }
+        }
+        if let Some(reached) = reached
+            && end < reached
+        {
+            let file = segments::path(path, base);
+            return lost(&format!(
+                "{} ends at offset {end}, but the log had reached {reached}",
+                file.display()
+            ));
+        }
+        if !has_marked_batch {
+            return lost("the newest records are not the ones that were committed");
+        }
+        Ok(Some(Self {
+            meta,
+            segments,
+            last_segment,
+        }))
+    }
+
+    /// Returns the offset after the last record.
+    pub fn end(&self) -> Offset {
+        Offset(self.last_segment.map_or(0, |(_, end)| end.number))
+    }
+}
+
+/// Fails if a hub's `meta` is missing although other files show that it had one. A new `meta` would put the
+/// hub under a different epoch.
+pub fn check_has_meta(directory: &DataDirectory, hub: &HubName) -> Result<()> {
+    let path = directory.hub_path(hub);
+    let meta_path = path.join(META_FILE);
+    if meta_path.exists() {
+        return Ok(());
+    }
+    if !segment_bases(&path)?.is_empty() {
+        return Err(damaged(
+            &meta_path,
+            "the file is missing, but segments exist",
+        ));
+    }
+    if directory.high_water_path(hub).exists() {
+        return Err(history_lost(
+            directory,
+            hub,
+            "all files of the hub are missing",
+        ));
+    }
+    Ok(())
+}
+
+/// Options for opening a log's files.
+pub struct FileOptions {
+    /// True if appends are synced to disk, false if they are only handed to the operating system.
+    pub sync_enabled: bool,
+    /// This run of the machine, and the journal. A boot id is required unless `sync_enabled` is true.
+    pub cache: WriteCache,
+    /// See [`Meta::compact_if_due`].
+    pub compaction_slack_bytes: u64,
+    pub space: Arc<SpaceTracker>,
+}
+
+/// The open files of a hub's log.
+pub struct LogFiles {
+    pub segments: Arc<SegmentList>,
     pub meta: Arc<Meta>,
-    pub high_water: Arc<HighWaterWriter>,
+    pub high_water: HighWaterWriter,
     pub pages: Arc<PageFiles>,
+    pub space: Arc<SpaceTracker>,
+    /// See [`FileOptions::sync_enabled`].
+    pub sync_enabled: bool,
+    /// True if `meta` says that the journal may have records of this log.
+    pub may_use_journal: bool,
+    compaction_slack_bytes: u64,
 }
 
 impl LogFiles {
-    /// Opens or creates a hub's files. Also returns the log's end offset. `sync_enabled` is true if each
-    /// commit is to be synced to disk. `kernel_boot_id` identifies the current run of the machine, if the
-    /// system has such an id.
-    ///
-    /// If the log has unsynced writes from an earlier run of the machine, they may be lost. The whole log is
-    /// then discarded, and the hub starts empty.
+    /// Opens or creates a hub's files, and cuts off torn tails. Also returns the active segment.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark. As an
-    /// exception, a restored backup need not match the high-water mark.
+    /// Fails on an I/O error, and like [`StoredLog::read`].
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,
-        sync_enabled: bool,
-        kernel_boot_id: Option<String>,
-    ) -> Result<(Self, Offset)> {
+        options: &FileOptions,
+    ) -> Result<(Self, ActiveSegment)> {
         let path = &directory.create_hub(hub)?;
         directory.remove_temp_files(path)?;
         let disk = with_cached_directory(Arc::clone(directory.disk()), path).with_path(path)?;
-        let meta_path = path.join(META_FILE);
-        if !meta_path.exists() && !segment_bases(path)?.is_empty() {
-            // A new `meta.redb` would put the existing records under a different epoch.
-            return Err(damaged(
-                &meta_path,
-                "the file is missing, but segments exist",
-            ));
-        }
-        if !meta_path.exists() && directory.high_water_path(hub).exists() {
-            return Err(history_lost(
-                directory,
-                hub,
-                "all files of the hub are missing",
-            ));
-        }
-        let mut meta = Meta::open(Arc::clone(&disk), path)?;
-        let unsynced_kernel_boot = meta.read(|contents| contents.unsynced_kernel_boot())?;
-        let is_lost = unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id;
-        if is_lost {
-            tracing::warn!(hub = %path.display(), "the log has unsynced writes from before a reboot: the hub starts empty");
-            meta = reset_hub(directory, Arc::clone(&disk), hub)?;
-        }
-        let bases = segment_bases(path)?;
-        let has_segments = meta.read(|contents| contents.has_segments())?;
-        if bases.is_empty() && has_segments {
-            return Err(damaged(path, "all segments of the log are missing"));
-        }
-        if !sync_enabled && unsynced_kernel_boot != kernel_boot_id {
-            // Store the kernel boot id before opening the segments, because opening may already write to
-            // them.
-            meta.set_unsynced_kernel_boot(kernel_boot_id.as_deref())?;
-        }
-        let (segments, end) = SegmentList::open(disk, path.to_owned(), bases, sync_enabled)?;
-        let mut mark = HighWaterMark::read(directory, hub)?;
-        let state = LogState {
-            epoch: meta.epoch(),
-            end,
-            checksum_at: |offset| segments.checksum_at(offset),
-        };
-        if let Some(Err(error)) = mark.map(|mark| mark.check(directory, hub, state)) {
-            if !meta.read(|contents| contents.is_backup())? {
-                return Err(error);
+        create_meta_if_new(directory, hub)?;
+        // A killed process may have renamed a file without syncing the directory.
+        disk.sync_directory(path).with_path(path)?;
+        let stored = loop {
+            if let Some(log) = StoredLog::read(directory, Arc::clone(&disk), hub, &options.cache)? {
+                break log;
             }
-            // A restored backup is usually older than the log that it replaces, whose mark may still be here.
-            // Ignoring that mark is safe, because a restored hub ends its sessions and begins a new epoch
-            // anyway.
-            tracing::warn!(%hub, "the hub was restored to an earlier state: ending its sessions");
-            mark = None;
-        }
-        let high_water = Arc::new(HighWaterWriter::open(
-            directory,
-            hub,
-            mark,
-            meta.epoch(),
-            end,
-        ));
-        if !has_segments {
-            meta.set_has_segments()?;
-        }
-        if sync_enabled && unsynced_kernel_boot.is_some() && !is_lost {
-            segments.sync_all()?;
-            meta.set_unsynced_kernel_boot(None)?;
-        }
+            tracing::warn!(hub = %path.display(), "the log has unsynced writes from before a reboot: the hub starts empty");
+            reset_hub(directory, hub)?;
+        };
+        let segments = stored.segments;
+        let meta = Meta::resume(disk, path, stored.meta, &options.space)?;
+        let active = match stored.last_segment {
+            Some((base, end)) => ActiveSegment::resume(&segments, base, end)?,
+            None => ActiveSegment::create(&segments, Offset(0))?,
+        };
+        let may_use_journal = announce_writes(&meta, &segments, options)?;
+        let mark = HighWaterMark {
+            epoch: Some(meta.epoch()),
+            end: active.end(),
+            last_batch_checksum: active.writer.last_checksum,
+            meta_writes: meta.state().writes,
+        };
         let pages = Arc::new(directory.pages(hub));
         if let Err(error) = pages.remove_temp_files() {
             // Only subscriptions need pages, so the hub starts anyway.
             tracing::warn!(%error, "unfinished pages could not be removed");
         }
-        Ok((
-            Self {
-                segments: Arc::new(segments),
-                meta: Arc::new(meta),
-                high_water,
-                pages,
-            },
-            end,
-        ))
+        let files = Self {
+            segments,
+            meta: Arc::new(meta),
+            high_water: HighWaterWriter::open(directory, hub, mark),
+            pages,
+            space: Arc::clone(&options.space),
+            sync_enabled: options.sync_enabled,
+            may_use_journal,
+            compaction_slack_bytes: options.compaction_slack_bytes,
+        };
+        // Each start and stop adds to `meta`, even in a hub that never writes a checkpoint.
+        files.compact_meta()?;
+        Ok((files, active))
+    }
+
+    /// Reserves disk space for the changes, and applies them atomically. Whether a nearly full disk still
+    /// accepts them depends on their `Priority`, which is, from lowest to highest:
+    ///
+    /// * `MessageCopy` if any change saves a copy of an unacknowledged message (R13).
+    /// * Otherwise `Checkpoint` if any change saves an entry.
+    /// * `Essential`, which is never refused, if they only delete entries.
+    pub fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
+        let mut priority = Priority::Essential;
+        let mut total_bytes = 0;
+        for change in changes {
+            if let CheckpointChange::Save { key, bytes, .. } = change {
+                priority = match CheckpointKey::parse(key) {
+                    Some(CheckpointKey::Message(_)) => Priority::MessageCopy,
+                    _ => priority.min(Priority::Checkpoint),
+                };
+                total_bytes += (key.len() + bytes.len()) as u64;
+            }
+        }
+        let outcome = self.space.claim(priority, total_bytes).and_then(|_claim| {
+            let outcome = self.meta.write(|_| {}, changes);
+            outcome.inspect_err(|error| self.space.record_write_failure(error))
+        });
+        match &outcome {
+            Ok(()) => self.high_water.advance_meta(self.meta.state().writes),
+            Err(error) if error.is_fatal() => return outcome,
+            // A compaction may free the space that the next attempt needs.
+            Err(_) => {}
+        }
+        self.compact_meta().map_err(in_doubt).and(outcome)
+    }
+
+    fn compact_meta(&self) -> Result<()> {
+        self.meta
+            .compact_if_due(&self.space, self.compaction_slack_bytes)
+    }
+
+    /// Reserves disk space for all the pages, and writes them.
+    pub fn write_pages(&self, pages: &[(PageId, Bytes)]) -> Result<()> {
+        let mut total_bytes = 0;
+        for (_, bytes) in pages {
+            total_bytes += bytes.len() as u64 + PAGE_OVERHEAD_BYTES;
+        }
+        let _claim = self.space.claim(Priority::Page, total_bytes)?;
+        let outcome = self.pages.write(pages);
+        if let Err(error) = &outcome {
+            self.space.record_write_failure(error);
+        }
+        outcome.map_err(in_doubt)
+    }
+
+    /// Starts a new epoch, and clears the backup flag.
+    pub fn start_epoch(&self) -> Result<()> {
+        let epoch = rand::random();
+        let update = |state: &mut State| {
+            state.epoch = epoch;
+            state.is_backup = false;
+        };
+        self.high_water.change_epoch(|| {
+            self.meta.write(update, &[])?;
+            Ok(LogEpoch(epoch))
+        })
+    }
+
+    /// Stores that the log ends at `end`, and has no unsynced writes. The active segment must be closed.
+    pub fn mark_synced(&self, end: Offset, empty_since: Option<Time>) -> Result<()> {
+        if !self.sync_enabled {
+            self.segments.sync_all()?;
+        }
+        let update = |state: &mut State| {
+            if empty_since.is_some() || state.synced_end != Some(end.0) {
+                state.empty_since = empty_since.map(|time| time.0);
+            }
+            state.synced_end = Some(end.0);
+            state.unsynced = None;
+        };
+        match self.meta.write(update, &[]) {
+            // At worst, an empty hub is retained for longer.
+            Err(error) if self.sync_enabled && !error.is_fatal() => {
+                tracing::warn!(%error, "the state of a closed hub could not be stored");
+                Ok(())
+            }
+            Err(error) => Err(error),
+            Ok(()) => {
+                self.high_water.advance_meta(self.meta.state().writes);
+                Ok(())
+            }
+        }
     }
 }
 
-/// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions.
-pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<()> {
-    let meta = Meta::open(Arc::clone(directory.disk()), &directory.create_hub(hub)?)?;
-    meta.set_backup_flag()?;
-    meta.close();
-    Ok(())
+/// Stores in `meta` that the log has a segment, and where its unsynced writes will be. Returns true if that is
+/// the journal.
+fn announce_writes(meta: &Meta, segments: &SegmentList, options: &FileOptions) -> Result<bool> {
+    let mut cache = options.cache.clone();
+    let was_os = matches!(meta.state().unsynced, Some(old) if old.journal_id.is_none());
+    if !options.sync_enabled {
+        cache.journal_id = None;
+    } else if was_os {
+        segments.sync_all()?;
+    }
+    let may_use_journal = cache.journal_id.is_some();
+    let update = |state: &mut State| {
+        state.synced_end.get_or_insert(0);
+        state.unsynced = (may_use_journal || !options.sync_enabled).then_some(cache);
+    };
+    match meta.write(update, &[]) {
+        Ok(()) => Ok(may_use_journal),
+        // A full disk must not prevent reads. The log then syncs its own segment.
+        Err(error) if error.is_full() && options.sync_enabled && !was_os => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn create_meta_if_new(directory: &DataDirectory, hub: &HubName) -> Result<()> {
+    check_has_meta(directory, hub)?;
+    let path = directory.hub_path(hub);
+    if path.join(META_FILE).exists() {
+        return Ok(());
+    }
+    Meta::create(&**directory.disk(), &path)
+}
+
+/// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions. The log may
+/// then be shorter than it once was.
+pub fn flag_as_backup(
+    directory: &DataDirectory,
+    hub: &HubName,
+    space: &Arc<SpaceTracker>,
+) -> Result<()> {
+    let disk = Arc::clone(directory.disk());
+    let path = &directory.create_hub(hub)?;
+    if !path.join(META_FILE).exists() {
+        Meta::create(&*disk, path)?;
+    }
+    let stored = StoredMeta::read(&*disk, path)?;
+    let update = |state: &mut State| {
+        state.is_backup = true;
+        state.synced_end = state.synced_end.and(Some(0));
+        state.empty_since = None;
+    };
+    Meta::resume(disk, path, stored, space)?.write(update, &[])
 }
 
 /// Discards a hub's log, checkpoints and pages, even if they are damaged, and starts a new epoch. If
 /// interrupted, either nothing has changed or the next start finishes the job.
-pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
+pub fn discard_hub(
+    directory: &DataDirectory,
+    hub: &HubName,
+    space: &Arc<SpaceTracker>,
+) -> Result<()> {
     let disk = Arc::clone(directory.disk());
     let path = &directory.create_hub(hub)?;
-    // Mark the log as being discarded, so that it is not served after an interruption. If `meta.redb` cannot
-    // be opened, the hub cannot be served anyway.
-    if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
-        meta.set_unsynced_kernel_boot(Some(DISCARDED_KERNEL_BOOT_ID))?;
-        meta.close();
+    // If `meta` cannot be read, the hub cannot be served anyway.
+    if let Ok(stored) = StoredMeta::read(&*disk, path) {
+        // Nothing survives in a cache that has neither a boot id nor a journal.
+        let update = |state: &mut State| state.unsynced = Some(WriteCache::default());
+        Meta::resume(disk, path, stored, space)?.write(update, &[])?;
     }
-    reset_hub(directory, disk, hub)?;
-    Ok(())
+    reset_hub(directory, hub)
 }
 
-/// Deletes a hub's high-water mark, pages and segments, and creates a new `meta.redb`.
+/// Deletes a hub's high-water mark, pages and segments, and creates a new `meta`.
 ///
-/// Before the call, the old `meta.redb` must be unreadable, or show unsynced writes from another kernel boot.
-/// Otherwise, if the reset is interrupted, the next start would take the remains for an intact log.
-fn reset_hub(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta> {
+/// Before the call, the old `meta` must be unreadable, or show unsynced writes that are lost. Otherwise, if the
+/// reset is interrupted, the next start would take the remains for an intact log.
+fn reset_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
+    let disk = &**directory.disk();
     directory.remove_high_water_mark(hub)?;
     directory.pages(hub).remove_all()?;
     let path = &directory.hub_path(hub);
     for base in segment_bases(path)? {
-        let segment = segment::path(path, base);
+        let segment = segments::path(path, base);
         disk.remove(&segment).with_path(&segment)?;
     }
     disk.sync_directory(path).with_path(path)?;

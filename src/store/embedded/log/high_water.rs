@@ -1,17 +1,18 @@
 //! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
 //! replaced. In this module, "mark" always means the high-water mark.
 //!
-//! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
-//! a deleted or replaced segment leaves no trace in the other segments. So the end of the log is also kept in
-//! a file outside the hub's directory. That file is overwritten after each commit, before any ack or
-//! delivery. It is not synced, so a mark may be behind its log. A mark is ahead of its log only if the log
-//! has lost records. A mark that is missing or damaged proves nothing, and is written again.
+//! A damaged last batch looks like a torn one, which is cut off, and a deleted or replaced file leaves no trace
+//! in the others. So the end of the log is also kept in a file outside the hub's directory. That file is
+//! overwritten after each commit, before any ack or delivery. It is not synced, so a mark may be behind its log.
+//! A mark is ahead of its log only if the log has lost records or checkpoints. A mark that is missing or damaged
+//! proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while a new epoch is being stored
 //! byte 16..24   the offset after the last committed record, u64 LE
-//! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if unknown
-//! byte 32..40   the XXH3 hash of bytes 0..32, u64 LE
+//! byte 24..32   the checksum of the batch with that record, u64 LE
+//! byte 32..40   the number of writes to the hub's `meta`, u64 LE
+//! byte 40..48   the XXH3 hash of bytes 0..40, u64 LE
 //! ```
 
 use std::io;
@@ -26,32 +27,25 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::embedded::directory::DataDirectory;
-use crate::store::embedded::disk::{Disk, DiskFile, create_directory, write_atomically};
+use crate::store::embedded::disk::{Disk, DiskFile, write_atomically};
 use crate::store::embedded::errors::{IoResultExt, io_error};
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-const MARK_BYTES: usize = 40;
+const MARK_BYTES: usize = 48;
 
 /// The end offset that a log is known to have reached, with the values that identify that log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HighWaterMark {
     /// The log's epoch. `None` while a new epoch is being stored.
-    epoch: Option<LogEpoch>,
+    pub epoch: Option<LogEpoch>,
     /// The offset after the last committed record.
-    end: Offset,
-    /// The checksum of the record batch that holds the record before `end`, if known.
-    last_batch_checksum: Option<u64>,
-}
-
-/// The state of a stored log, for comparison with its mark.
-pub struct LogState<F> {
-    pub epoch: LogEpoch,
     pub end: Offset,
-    /// A function that returns the checksum of the record batch that contains a given offset. It returns
-    /// `None` if the offset is before the newest segment.
-    pub checksum_at: F,
+    /// The checksum of the record batch that ends at `end`. Meaningless if that is not in the newest segment.
+    pub last_batch_checksum: u64,
+    /// The number of writes to the hub's `meta`.
+    pub meta_writes: u64,
 }
 
 impl HighWaterMark {
@@ -78,47 +72,14 @@ impl HighWaterMark {
         Ok(mark)
     }
 
-    /// Compares `log` with this mark. Fails with [`StoreErrorCause::HistoryLost`] in these cases:
-    ///
-    /// * The mark has an epoch, and the log has a different one.
-    /// * The log ends before the mark's `end`.
-    /// * The record batch that holds the record before the mark's `end` does not have the mark's checksum.
-    ///   This is checked only if the mark has a checksum and that batch is in the newest segment.
-    pub fn check(
-        &self,
-        directory: &DataDirectory,
-        hub: &HubName,
-        log: LogState<impl FnOnce(Offset) -> Result<Option<u64>>>,
-    ) -> Result<()> {
-        if self.epoch.is_some_and(|epoch| epoch != log.epoch) {
-            let detail = "meta.redb and the high-water mark have different epochs";
-            return Err(history_lost(directory, hub, detail));
-        }
-        if log.end < self.end {
-            let detail = format!(
-                "the log ends at offset {}, but it had reached {}",
-                log.end.0, self.end.0
-            );
-            return Err(history_lost(directory, hub, &detail));
-        }
-        if let Some(expected) = self.last_batch_checksum
-            && let Some(last_offset) = self.end.0.checked_sub(1)
-            && (log.checksum_at)(Offset(last_offset))?.is_some_and(|actual| actual != expected)
-        {
-            let detail =
-                format!("the record at offset {last_offset} is not the one that was committed");
-            return Err(history_lost(directory, hub, &detail));
-        }
-        Ok(())
-    }
-
     fn encode(&self) -> [u8; MARK_BYTES] {
         let mut bytes = [0; MARK_BYTES];
         let (content, checksum) = bytes.split_at_mut(MARK_BYTES - size_of::<u64>());
         let mut cursor = &mut *content;
         cursor.put_u128_le(self.epoch.map_or(0, |epoch| epoch.0));
         cursor.put_u64_le(self.end.0);
-        cursor.put_u64_le(self.last_batch_checksum.unwrap_or(0));
+        cursor.put_u64_le(self.last_batch_checksum);
+        cursor.put_u64_le(self.meta_writes);
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
     }
@@ -129,12 +90,11 @@ impl HighWaterMark {
             return None;
         }
         let epoch = content.get_u128_le();
-        let end = content.get_u64_le();
-        let last_batch_checksum = content.get_u64_le();
         Some(Self {
             epoch: (epoch != 0).then_some(LogEpoch(epoch)),
-            end: Offset(end),
-            last_batch_checksum: (last_batch_checksum != 0).then_some(last_batch_checksum),
+            end: Offset(content.get_u64_le()),
+            last_batch_checksum: content.get_u64_le(),
+            meta_writes: content.get_u64_le(),
         })
     }
 }
@@ -167,21 +127,8 @@ struct State {
 }
 
 impl HighWaterWriter {
-    /// Creates a writer, and writes the mark with the log's `epoch`. `checked_mark` is the stored mark, and
-    /// must have passed `HighWaterMark::check`. The writer continues from it, or starts at the log's `end` if
-    /// it is `None`.
-    pub fn open(
-        directory: &DataDirectory,
-        hub: &HubName,
-        checked_mark: Option<HighWaterMark>,
-        epoch: LogEpoch,
-        end: Offset,
-    ) -> Self {
-        let mark = checked_mark.unwrap_or(HighWaterMark {
-            epoch: None,
-            end,
-            last_batch_checksum: None,
-        });
+    /// Creates a writer, and writes `mark`.
+    pub fn open(directory: &DataDirectory, hub: &HubName, mark: HighWaterMark) -> Self {
         let failure_log_throttle = LogThrottle::new(
             "a high-water mark could not be written",
             format!("hub {hub}"),
@@ -194,17 +141,22 @@ impl HighWaterWriter {
             state: Mutex::new(State { mark, file: None }),
             failure_log_throttle,
         };
-        high_water.update(|mark| mark.epoch = Some(epoch));
+        high_water.update(|_| {});
         high_water
     }
 
     /// Writes the mark after a commit, without syncing it. `end` is the log's new end offset, and
-    /// `last_batch_checksum` the checksum of the commit's last record batch. A failure is only logged.
-    pub fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
+    /// `last_batch_checksum` the checksum of the commit's record batch. A failure is only logged.
+    pub fn advance(&self, end: Offset, last_batch_checksum: u64) {
         self.update(|mark| {
             mark.end = end;
             mark.last_batch_checksum = last_batch_checksum;
         });
+    }
+
+    /// Writes the mark after a write to `meta`, like `advance`.
+    pub fn advance_meta(&self, meta_writes: u64) {
+        self.update(|mark| mark.meta_writes = meta_writes);
     }
 
     /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared and synced first, and
@@ -255,7 +207,8 @@ impl HighWaterWriter {
 
     fn open_file(&self, initial_bytes: &[u8]) -> Result<Arc<dyn DiskFile>> {
         if !self.path.exists() {
-            create_directory(self.path.parent().unwrap_or(Path::new("."))).with_path(&self.path)?;
+            let parent = self.path.parent().unwrap_or(Path::new("."));
+            self.disk.create_directory(parent).with_path(parent)?;
             write_atomically(&*self.disk, &self.path, initial_bytes)?;
         }
         let file = self.disk.open(&self.path).with_path(&self.path)?;
@@ -273,7 +226,8 @@ mod tests {
         let mark = HighWaterMark {
             epoch: Some(LogEpoch(7)),
             end: Offset(8),
-            last_batch_checksum: Some(9),
+            last_batch_checksum: 9,
+            meta_writes: 10,
         };
         let encoded = mark.encode();
         assert_eq!(
@@ -281,9 +235,10 @@ mod tests {
                 encoded[0],
                 encoded[16],
                 encoded[24],
+                encoded[32],
                 HighWaterMark::decode(&encoded)
             ),
-            (7, 8, 9, Some(mark))
+            (7, 8, 9, 10, Some(mark))
         );
         for bit in 0..MARK_BYTES * 8 {
             let mut damaged = encoded;

@@ -1,39 +1,34 @@
-//! One hub's log on disk: its files, its tails and two worker threads.
-//!
-//! The committer writes the records. The checkpoint worker writes checkpoints and pages, starts epochs, and
-//! removes pages and trimmed segments. The tails are the readers that follow the log.
+//! One hub's log on disk: its files, its queues of appends and commands, and its tails, the readers that follow
+//! the log.
 
-pub mod checkpoint_worker;
+pub mod appender;
+pub mod commands;
 pub mod committer;
 pub mod files;
 pub mod high_water;
 pub mod tail;
 pub mod tail_buffer;
-pub mod worker;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::directory::DataDirectory;
 use super::errors::fatal;
+use super::meta::Meta;
 use super::run_blocking;
-use super::space::{Priority, SpaceTracker};
-use crate::store::error::{Result, definite};
-use crate::store::{
-    Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, StoreErrorCause, Tail,
-};
-use checkpoint_worker::{CheckpointWorker, Command, CommandQueue};
-use committer::{AppendQueue, Committer, SegmentLimits};
-use files::LogFiles;
+use super::space::Priority;
+use crate::store::error::Result;
+use crate::store::{Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
+use appender::{Appender, SegmentLimits};
+use committer::Workers;
+use files::{FileOptions, LogFiles};
 use tail::EmbeddedTail;
 
 /// Limits for one page of loaded checkpoint entries: their number, and their approximate size in bytes.
@@ -43,170 +38,98 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 const READ_AHEAD_PAGES: usize = 2;
 
 /// An upper bound on the bytes that are written to disk when a log is opened or created.
-pub const OPEN_WRITE_BYTES_MAX: u64 = 128 * 1024;
-
-/// Options for opening a log.
-#[derive(Debug, Clone)]
-pub struct LogOptions {
-    /// True if appends are synced to disk, false if they are only handed to the operating system.
-    pub sync_enabled: bool,
-    /// The sizes at which segments are sealed.
-    pub limits: SegmentLimits,
-    /// The idle time after which a worker thread exits.
-    pub thread_idle_timeout: Duration,
-    /// The kernel's boot id. It is required unless `sync_enabled` is true, to detect a restart of the machine
-    /// that may have lost unsynced writes.
-    pub boot_id: Option<String>,
-    /// The tracker of the data directory's free space.
-    pub space: Arc<SpaceTracker>,
-}
+pub const OPEN_WRITE_BYTES_MAX: u64 = 64 * 1024;
 
 /// One hub's log on the disk.
 pub struct EmbeddedLog {
-    /// The committer's queue.
-    queue: Arc<AppendQueue>,
-    pub files: LogFiles,
-    /// The checkpoint worker's queue.
-    commands: Arc<CommandQueue>,
-    sync_enabled: bool,
-    /// True if the log is flagged as a backup and has not started a new epoch yet.
-    is_backup: Arc<AtomicBool>,
+    appender: Arc<Appender>,
     /// The time since which the hub had been without sessions and unused, as stored when the log was closed.
     /// `None` if no time was stored, or if the log had grown since.
     empty_since: Option<Time>,
     /// True once `close` has been called. It stays locked for the whole call, so that a concurrent `close`
     /// waits.
     is_closed: Mutex<bool>,
-    /// Keeps the data directory locked until the threads have exited.
-    _directory: Arc<DataDirectory>,
+    /// Keeps the threads running, and the data directory locked.
+    _workers: Arc<Workers>,
 }
 
 impl EmbeddedLog {
-    /// Opens or creates a hub's log, and starts its two worker threads. A new hub is refused if disk space is
-    /// too short for publishes.
-    pub fn open(directory: Arc<DataDirectory>, hub: &HubName, options: LogOptions) -> Result<Self> {
-        let LogOptions {
-            sync_enabled,
-            limits,
-            thread_idle_timeout,
-            boot_id,
-            space,
-        } = options;
+    /// Opens or creates a hub's log. A new hub is refused if disk space is too short for publishes.
+    pub fn open(
+        directory: &DataDirectory,
+        hub: &HubName,
+        options: &FileOptions,
+        limits: SegmentLimits,
+        workers: Arc<Workers>,
+    ) -> Result<Self> {
         let priority = if directory.has_hub(hub)? {
             Priority::Essential
         } else {
             Priority::Publish
         };
-        let _claim = space.claim(priority, OPEN_WRITE_BYTES_MAX)?;
-        let (files, end) = LogFiles::open(&directory, hub, sync_enabled, boot_id)?;
-        let is_backup = Arc::new(AtomicBool::new(
-            files.meta.read(|contents| contents.is_backup())?,
-        ));
-        let empty_since = files.meta.read(|contents| contents.empty_since(end))?;
-
-        let queue_state =
-            committer::QueueState::new(&files.segments, end, limits, Arc::clone(&space));
-        let queue = AppendQueue::new(queue_state, thread_idle_timeout);
-        let commands = CommandQueue::new(
-            checkpoint_worker::QueueState::default(),
-            thread_idle_timeout,
-        );
-        commands.start(CheckpointWorker::new(
-            Arc::clone(&queue),
-            files.clone(),
-            Arc::clone(&space),
-        ))?;
-        let roll_commands = Arc::clone(&commands);
-        let on_roll = Box::new(move || roll_commands.retry_trim());
-        if let Err(error) = queue.start(Committer::new(files.clone(), Arc::clone(&space), on_roll))
-        {
-            // Stop the checkpoint worker, or it would keep the files open and block the next attempt to open
-            // the log.
-            commands.close();
-            return Err(error);
-        }
-        let is_closed = Mutex::new(false);
-        let _directory = directory;
+        let _claim = options.space.claim(priority, OPEN_WRITE_BYTES_MAX)?;
+        let (files, active) = LogFiles::open(directory, hub, options)?;
+        let state = files.meta.state();
+        let has_grown = state.synced_end != Some(active.end().0);
         Ok(Self {
-            queue,
-            files,
-            commands,
-            sync_enabled,
-            is_backup,
-            empty_since,
-            is_closed,
-            _directory,
+            appender: Appender::new(hub, files, active, limits, &workers.queues),
+            empty_since: state.empty_since.filter(|_| !has_grown).map(Time),
+            is_closed: Mutex::new(false),
+            _workers: workers,
         })
+    }
+
+    pub fn files(&self) -> &LogFiles {
+        &self.appender.files
     }
 
     /// Finishes queued work, syncs any unsynced writes and closes the files. Blocks the calling thread.
     /// `empty_since`, if given, is stored as the time since which the hub has been empty and unused.
     pub fn close(&self, empty_since: Option<Time>) -> Result<()> {
         let mut is_closed = self.is_closed.lock();
-        if *is_closed {
+        if std::mem::replace(&mut *is_closed, true) {
             return Ok(());
         }
-        *is_closed = true;
-        let has_committer_stopped = self.queue.close();
-        let has_worker_stopped = self.commands.close();
-        self.files.high_water.close();
-        self.queue.check_not_failed()?;
-        if !has_committer_stopped || !has_worker_stopped {
-            return Err(definite(StoreErrorCause::Fatal(
-                "a thread of the log has panicked".to_owned(),
-            )));
-        }
-        if !self.sync_enabled {
-            self.files.segments.sync_all()?;
-            self.files.meta.set_unsynced_kernel_boot(None)?;
-        }
-        if let Some(since) = empty_since
-            && let Err(error) = self.files.meta.set_empty_since(since, self.end())
-        {
-            // Only warn: without the stored time, the empty hub is retained for longer.
-            tracing::warn!(%error, "the idle time of an empty hub could not be stored");
-        }
-        self.files.meta.close();
-        Ok(())
+        let files = self.files();
+        let closed = self.appender.close();
+        let outcome = closed.and_then(|()| files.mark_synced(self.end(), empty_since));
+        files.high_water.close();
+        files.meta.close();
+        outcome
     }
 
     /// Returns the offset after the last committed record.
     pub fn end(&self) -> Offset {
-        self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
+        self.appender.with_tail_buffer(|buffer| buffer.end())
     }
 
-    /// Asks the checkpoint worker to remove the segments and pages that had to be kept, for example because
-    /// a backup was running.
+    /// See [`Appender::retry_trim`].
     pub fn retry_trim(&self) {
-        self.commands.retry_trim();
+        self.appender.retry_trim();
     }
 
-    /// Asks the committer to seal the active segment if that is due (see `QueueState::should_roll`). Only
-    /// sealed segments can be deleted, so this is the first step in freeing the space of records that are no
-    /// longer needed.
+    /// Seals the active segment if that is due (see `QueueState::should_roll`). Only sealed segments can be
+    /// deleted, so this is the first step in freeing the space of records that are no longer needed.
     ///
     /// Call it when disk space has become low. Segments are then sealed earlier, so sealing can become due
     /// without any new append or trim. It marks no further records as unneeded.
     pub fn release_trimmed(&self) {
-        self.queue.mark_trimmed(Offset(0));
+        self.appender.mark_trimmed(Offset(0));
     }
 
-    /// Sends a command to the checkpoint worker and waits for the result. If the worker drops the command
-    /// without a reply, the error is `Closed` while the log is closing, and fatal at any other time.
+    /// Queues a command, and returns its result. A fatal error also fails the log.
     fn run_command(
         &self,
-        build_command: impl FnOnce(checkpoint_worker::Reply) -> Command,
+        command: impl FnOnce(&LogFiles) -> Result<()> + Send + 'static,
     ) -> BoxFuture<'static, Result<()>> {
-        let submission = self.commands.send(build_command);
-        let queue = Arc::clone(&self.queue);
-        async move {
-            match submission?.await {
-                Ok(outcome) => outcome,
-                Err(_) if queue.is_closing() => Err(definite(StoreErrorCause::Closed)),
-                Err(_) => Err(thread_exited_error()),
-            }
-        }
-        .boxed()
+        let (reply, receiver) = oneshot::channel();
+        let log = Arc::clone(&self.appender);
+        let submission = self.appender.commands.send(move || {
+            let run = || command(&log.files).inspect_err(|error| log.fail_if_fatal(error));
+            // The caller may have dropped the receiver.
+            let _ = reply.send(log.check_not_failed().and_then(|()| run()));
+        });
+        wait_for_reply(submission.map(|()| receiver))
     }
 }
 
@@ -218,9 +141,40 @@ impl Drop for EmbeddedLog {
     }
 }
 
-/// Returns the error for a job whose worker exited without replying, so that its outcome is unknown.
-fn thread_exited_error() -> StoreError {
-    fatal("a thread of the log has exited")
+/// Returns the result of work that may have been queued.
+fn wait_for_reply(
+    submission: Result<oneshot::Receiver<Result<()>>>,
+) -> BoxFuture<'static, Result<()>> {
+    async move {
+        let reply = submission?.await;
+        reply.unwrap_or_else(|_| Err(fatal("a thread of the store has panicked")))
+    }
+    .boxed()
+}
+
+/// Sends the checkpoint entries whose keys start with `prefix` in pages, until the receiver is dropped.
+fn send_checkpoints(
+    meta: &Meta,
+    prefix: &str,
+    sender: &mpsc::Sender<Result<Vec<(String, Checkpoint)>>>,
+) -> Result<()> {
+    let snapshot = meta.snapshot(prefix)?;
+    let mut entries = snapshot.entries();
+    loop {
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        while page.len() < PAGE_CHECKPOINTS_MAX
+            && bytes < PAGE_BYTES_MAX
+            && let Some(entry) = entries.next()
+        {
+            let (key, checkpoint) = entry?;
+            bytes += checkpoint.bytes.len();
+            page.push((key, checkpoint));
+        }
+        if page.is_empty() || sender.blocking_send(Ok(page)).is_err() {
+            return Ok(());
+        }
+    }
 }
 
 impl Log for EmbeddedLog {
@@ -228,26 +182,15 @@ impl Log for EmbeddedLog {
         if records.is_empty() {
             return ready(Ok(())).boxed();
         }
-        let receiver = self.queue.append(records);
-        async move {
-            receiver?
-                .await
-                .unwrap_or_else(|_| Err(thread_exited_error()))
-        }
-        .boxed()
+        wait_for_reply(self.appender.append(records))
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        EmbeddedTail::new(
-            Arc::clone(&self.queue),
-            Arc::clone(&self.files.segments),
-            from,
-        )
-        .boxed()
+        EmbeddedTail::new(Arc::clone(&self.appender), from).boxed()
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
-        let first = self.files.segments.first();
+        let first = self.files().segments.first();
         ready(Ok(Bounds {
             first,
             end: self.end(),
@@ -268,11 +211,11 @@ impl Log for EmbeddedLog {
     }
 
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
-        self.queue.mark_trimmed(before);
-        if !self.files.segments.has_segment_before(before) {
+        self.appender.mark_trimmed(before);
+        if !self.files().segments.has_segment_before(before) {
             return ready(Ok(())).boxed();
         }
-        self.run_command(|reply| Command::Trim(before, reply))
+        self.run_command(move |files| files.segments.trim(before))
     }
 
     fn checkpoint(
@@ -280,30 +223,16 @@ impl Log for EmbeddedLog {
         _: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<()>> {
-        self.run_command(|reply| Command::ApplyChanges(changes, reply))
+        self.run_command(move |files| files.apply_changes(&changes))
     }
 
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
-        let meta = Arc::clone(&self.files.meta);
+        let meta = Arc::clone(&self.files().meta);
         let prefix = prefix.to_owned();
         let (sender, mut receiver) = mpsc::channel(READ_AHEAD_PAGES);
         let read_pages = move || {
-            let mut page = Vec::new();
-            let mut bytes = 0;
-            let scan_result = meta.read(|contents| {
-                contents.scan_checkpoints(&prefix, |key, encoded| {
-                    page.push((key.to_owned(), contents.decode(key, encoded)?));
-                    bytes += encoded.len();
-                    if page.len() < PAGE_CHECKPOINTS_MAX && bytes < PAGE_BYTES_MAX {
-                        return Ok(true);
-                    }
-                    bytes = 0;
-                    // Stop scanning once the stream has been dropped.
-                    Ok(sender.blocking_send(Ok(std::mem::take(&mut page))).is_ok())
-                })
-            });
-            if scan_result.is_err() || !page.is_empty() {
-                let _ = sender.blocking_send(scan_result.map(|()| page));
+            if let Err(error) = send_checkpoints(&meta, &prefix, &sender) {
+                let _ = sender.blocking_send(Err(error));
             }
         };
         let start_reading = async move {
@@ -314,21 +243,21 @@ impl Log for EmbeddedLog {
     }
 
     fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
-        self.run_command(|reply| Command::WritePages(pages, reply))
+        self.run_command(move |files| files.write_pages(&pages))
     }
 
     fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
-        let pages = Arc::clone(&self.files.pages);
+        let pages = Arc::clone(&self.files().pages);
         run_blocking(move || pages.read(id)).boxed()
     }
 
     fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
-        let pages = Arc::clone(&self.files.pages);
+        let pages = Arc::clone(&self.files().pages);
         run_blocking(move || pages.list()).boxed()
     }
 
     fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {
-        self.run_command(|reply| Command::DeletePages(ids, reply))
+        self.run_command(move |files| files.pages.delete(ids))
     }
 
     fn is_persistent(&self) -> bool {
@@ -336,18 +265,15 @@ impl Log for EmbeddedLog {
     }
 
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch>> {
-        ready(Ok(self.files.meta.epoch())).boxed()
+        ready(Ok(self.files().meta.epoch())).boxed()
     }
 
     fn is_backup(&self) -> bool {
-        self.is_backup.load(Ordering::Acquire)
+        self.files().meta.state().is_backup
     }
 
     fn start_epoch(&self) -> BoxFuture<'static, Result<()>> {
-        let is_backup = Arc::clone(&self.is_backup);
-        self.run_command(Command::StartEpoch)
-            .map_ok(move |()| is_backup.store(false, Ordering::Release))
-            .boxed()
+        self.run_command(LogFiles::start_epoch)
     }
 
     fn empty_since(&self) -> Option<Time> {

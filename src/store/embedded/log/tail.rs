@@ -9,18 +9,14 @@ use futures_util::stream::Stream;
 use oncewire_protocol::log::Offset;
 use tokio::task::JoinHandle;
 
-use super::committer::AppendQueue;
+use super::appender::Appender;
 use super::tail_buffer::{TailId, TailPoll};
-use crate::store::embedded::segments::SegmentList;
 use crate::store::error::{Result, definite};
 use crate::store::{RecordPage, StoreErrorCause};
 
 /// A reader of a log, as a stream of pages of records.
 pub struct EmbeddedTail {
-    /// The log's queue of appends. The tail needs the queue only because the in-memory buffer of new records
-    /// is part of the queue's state.
-    queue: Arc<AppendQueue>,
-    segments: Arc<SegmentList>,
+    log: Arc<Appender>,
     /// Identifies this tail to the buffer, which tracks the offset that the tail reads next.
     id: TailId,
     /// The disk read in flight, on Tokio's blocking pool.
@@ -28,11 +24,10 @@ pub struct EmbeddedTail {
 }
 
 impl EmbeddedTail {
-    pub fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
-        let id = queue.with_tail_buffer(|buffer| buffer.add_tail(from));
+    pub fn new(log: Arc<Appender>, from: Offset) -> Self {
+        let id = log.with_tail_buffer(|buffer| buffer.add_tail(from));
         Self {
-            queue,
-            segments,
+            log,
             id,
             disk_read: None,
         }
@@ -55,30 +50,26 @@ impl Stream for EmbeddedTail {
                 if let Ok(page) = &result
                     && let Some((last_offset, _)) = page.last()
                 {
-                    self.queue.with_tail_buffer(|buffer| {
+                    self.log.with_tail_buffer(|buffer| {
                         buffer.advance(self.id, Offset(last_offset.0 + 1))
                     });
                 }
                 return Poll::Ready(Some(result));
             }
-            let first = self.segments.first();
-            if self
-                .queue
-                .with_tail_buffer(|buffer| buffer.position(self.id))
-                < first
-            {
+            let first = self.log.files.segments.first();
+            if self.log.with_tail_buffer(|buffer| buffer.position(self.id)) < first {
                 return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed {
                     first: first.0,
                 }))));
             }
             match self
-                .queue
+                .log
                 .with_tail_buffer(|buffer| buffer.poll_next(self.id, context.waker()))
             {
                 TailPoll::Records(page) => return Poll::Ready(Some(Ok(page))),
                 TailPoll::Pending => return Poll::Pending,
                 TailPoll::OnDisk(from, end) => {
-                    let segments = Arc::clone(&self.segments);
+                    let segments = Arc::clone(&self.log.files.segments);
                     self.disk_read = Some(tokio::task::spawn_blocking(move || {
                         segments.read(from, end)
                     }));
@@ -90,7 +81,7 @@ impl Stream for EmbeddedTail {
 
 impl Drop for EmbeddedTail {
     fn drop(&mut self) {
-        self.queue
+        self.log
             .with_tail_buffer(|buffer| buffer.remove_tail(self.id));
     }
 }

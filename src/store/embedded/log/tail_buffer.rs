@@ -63,15 +63,22 @@ impl TailBuffer {
         self.end
     }
 
-    /// Appends records that have been committed. Returns the wakers of the waiting tails, which the caller
-    /// must wake.
-    pub fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
+    /// Appends records that have been committed, and returns their size in memory, in bytes. Call
+    /// `take_wakers` next.
+    pub fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> usize {
+        let bytes_before = self.buffer_bytes;
         for record in records {
             self.buffer_bytes += record.memory_bytes();
             self.records.push_back(record);
             self.end.0 += 1;
         }
+        let bytes = self.buffer_bytes - bytes_before;
         self.shrink();
+        bytes
+    }
+
+    /// Returns the wakers of the waiting tails, which the caller must wake.
+    pub fn take_wakers(&mut self) -> Vec<Waker> {
         self.tails
             .values_mut()
             .filter_map(|tail| tail.waker.take())

@@ -339,8 +339,9 @@ async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
         let log = Arc::clone(&log);
         move |path: &Path| {
             // The first file of the hub that the backup writes.
-            let is_first = path.ends_with("copy/hubs/chat/meta.redb.tmp");
-            if let Some(log) = log.lock().clone().filter(|_| is_first) {
+            let is_first = path.ends_with("copy/hubs/chat/meta.tmp");
+            let log = log.lock().clone();
+            if is_first && let Some(log) = log {
                 runtime.block_on(log.trim(Offset(40))).unwrap();
                 runtime
                     .block_on(log.append(vec![publish_record(40, 10)]))
@@ -380,7 +381,7 @@ async fn pages_that_are_deleted_during_a_backup_stay_until_it_has_copied_them() 
     let hook = {
         let log = Arc::clone(&log);
         move |path: &Path| {
-            if !path.ends_with("copy/hubs/chat/00000000000000000000.redb.tmp") {
+            if !path.ends_with("copy/hubs/chat/00000000000000000000.seg.tmp") {
                 return;
             }
             let log = log.lock().take().unwrap();
@@ -536,10 +537,8 @@ async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() 
     let store = Arc::new(opened.store);
     let temp_dir = TempDir::new().unwrap();
     let to = temp_dir.path().join("copy");
-    let files = std::iter::once(harness.hub_path().join("meta.redb")).chain(harness.segments());
-    let used: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
     disk.set_faults(Faults {
-        bytes_max: Some(used + 200_000),
+        bytes_left: Some(200_000),
         ..Faults::default()
     });
     let error = back_up(&store, &to).await.unwrap_err();
@@ -560,7 +559,7 @@ async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() 
 #[tokio::test]
 async fn a_damaged_hub_is_skipped_and_reported() {
     // Damaged metadata prevents opening the hub. A damaged segment is noticed only when it is read.
-    for (damage, can_be_opened) in [("meta.redb", false), ("00000000000000000000.redb", true)] {
+    for (damage, can_be_opened) in [("meta", false), ("00000000000000000000.seg", true)] {
         let harness = populated_harness().await;
         let opened = harness.open().await.unwrap();
         opened
@@ -598,10 +597,16 @@ async fn a_damaged_hub_is_skipped_and_reported() {
 async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
     let mut harness = populated_harness().await;
     let mark = |harness: &Harness, boot: &str| {
-        let meta =
-            super::super::meta::Meta::open(Arc::new(SystemDisk), &harness.hub_path()).unwrap();
-        meta.set_unsynced_kernel_boot(Some(boot)).unwrap();
-        meta.close();
+        let path = harness.hub_path();
+        let space = Arc::new(SpaceTracker::new(Arc::new(SystemDisk), &path));
+        let stored = meta::StoredMeta::read(&SystemDisk, &path).unwrap();
+        let meta = meta::Meta::resume(Arc::new(SystemDisk), &path, stored, &space).unwrap();
+        let cache = WriteCache {
+            boot_id: Some(boot.to_owned()),
+            journal_id: None,
+        };
+        let update = |state: &mut meta::State| state.unsynced = Some(cache);
+        meta.write(update, &[]).unwrap();
     };
     for (boot, expected) in [
         ("this", vec![(chat(), HubBackupOutcome::Complete(40))]),

@@ -1,5 +1,6 @@
 //! The conditions under which a hub gets a new epoch.
 
+use super::format::copy_directory;
 use super::*;
 use crate::store::conformance::CheckpointLookup;
 
@@ -45,18 +46,9 @@ async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::Lo
 /// Releases the directory and leaves its files as a kill would.
 fn simulate_kill(harness: &Harness, opened: OpenedHub) {
     let copy = tempfile::tempdir().unwrap();
-    let files: Vec<_> = std::fs::read_dir(harness.hub_path())
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.is_file())
-        .collect();
-    for file in &files {
-        std::fs::copy(file, copy.path().join(file.file_name().unwrap())).unwrap();
-    }
+    copy_directory(harness.path(), copy.path());
     drop(opened);
-    for file in &files {
-        std::fs::copy(copy.path().join(file.file_name().unwrap()), file).unwrap();
-    }
+    copy_directory(copy.path(), harness.path());
 }
 
 async fn has_history(harness: &Harness, epoch: oncewire_protocol::log::LogEpoch) -> bool {

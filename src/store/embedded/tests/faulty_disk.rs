@@ -1,24 +1,20 @@
-//! A disk that simulates power loss, lack of space and I/O errors.
-//!
-//! Files are real, but syncs are simulated. After a power loss, each 4 KiB page written since its file's last
-//! sync has either its old or its new bytes, and each file has its old or its new length. Some of the latest
-//! name changes since the last sync of their directory are undone.
+//! A disk that simulates kills, power loss, lack of space and I/O errors. Files are real, but syncs are simulated
+//! by a [`PageCache`].
 
-use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 
 use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
 use super::super::space::disk_usage;
+use super::page_cache::{Change, InodeId, PageCache};
 
-const PAGE_BYTES: u64 = 4096;
 /// The error number for "too many open files".
 const EMFILE: i32 = 24;
 
@@ -35,14 +31,11 @@ struct Shared {
 struct State {
     faults: Faults,
     sync_count: u64,
+    journal_sync_count: u64,
     is_power_off: bool,
     are_syncs_blocked: bool,
     blocked_syncs: u64,
-    /// The total size of all files.
-    used_bytes: u64,
-    files: HashMap<PathBuf, FileState>,
-    name_changes: Vec<NameChange>,
-    next_backup: u64,
+    cache: PageCache,
 }
 
 /// The faults to inject.
@@ -50,8 +43,10 @@ struct State {
 pub(super) struct Faults {
     /// The power fails at the start of the next sync after this many.
     pub(super) power_fails_after_syncs: Option<u64>,
-    /// The capacity of the disk.
-    pub(super) bytes_max: Option<u64>,
+    /// The power fails after this many more changes and syncs.
+    pub(super) steps_left: Option<u64>,
+    /// The number of bytes that can still be written.
+    pub(super) bytes_left: Option<u64>,
     /// The reported size of the volume, and the bytes that others use of it. Does not make writes fail.
     pub(super) volume_bytes: Option<(u64, u64)>,
     /// The number of files and directories that can be opened before `EMFILE` is returned.
@@ -60,42 +55,22 @@ pub(super) struct Faults {
     pub(super) syncs_fail: bool,
     /// Syncs of directories fail.
     pub(super) directory_syncs_fail: bool,
-    /// After this many writes, writes fail with an error other than lack of space.
+    /// After this many writes, writes fail with an error other than lack of space, although they take effect.
     pub(super) writes_fail_after: Option<u64>,
     /// Every write fails for lack of space.
     pub(super) is_full: bool,
+    /// Syncs of the files whose paths contain this text fail.
+    pub(super) broken_files: Option<&'static str>,
 }
 
-/// The last synced state of a file, which a power loss may restore.
-#[derive(Debug, Default)]
-struct FileState {
-    synced_len: u64,
-    /// The synced contents of the pages that were written since the last sync.
-    old_pages: HashMap<u64, Vec<u8>>,
-}
-
-#[derive(Debug)]
-enum NameChange {
-    Created(PathBuf),
-    Renamed {
-        from: PathBuf,
-        to: PathBuf,
-        replaced: Option<PathBuf>,
-    },
-    Removed {
-        path: PathBuf,
-        backup: PathBuf,
-    },
-}
-
-impl NameChange {
-    fn directory(&self) -> Option<&Path> {
-        match self {
-            Self::Created(path) | Self::Removed { path, .. } | Self::Renamed { to: path, .. } => {
-                path.parent()
-            }
-        }
+/// Takes `amount` from a budget. Returns false if it has too little.
+fn spend(budget: &mut Option<u64>, amount: u64) -> bool {
+    match budget {
+        Some(left) if *left < amount => return false,
+        Some(left) => *left -= amount,
+        None => {}
     }
+    true
 }
 
 impl FaultyDisk {
@@ -112,6 +87,11 @@ impl FaultyDisk {
     /// Returns the number of file and directory syncs so far.
     pub(super) fn sync_count(&self) -> u64 {
         self.0.state.lock().sync_count
+    }
+
+    /// Returns the number of syncs of the journal's files so far.
+    pub(super) fn journal_sync_count(&self) -> u64 {
+        self.0.state.lock().journal_sync_count
     }
 
     pub(super) fn is_power_off(&self) -> bool {
@@ -137,116 +117,60 @@ impl FaultyDisk {
         self.block_syncs(false);
     }
 
-    /// Cuts the power and randomly reverts unsynced changes. Returns the number of pages, lengths and names
+    /// Makes the disk work again. Without `lose_unsynced` before, only the process has died, not the machine.
+    pub(super) fn restart(&self, faults: Faults) {
+        self.0.state.lock().is_power_off = false;
+        self.set_faults(faults);
+    }
+
+    /// Cuts the power and randomly reverts unsynced changes. Returns the number of blocks, lengths and names
     /// that were reverted.
     pub(super) fn lose_unsynced(&self, seed: u64) -> usize {
         self.cut_power();
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut state = self.0.state.lock();
-        let mut lost = 0;
-        let mut files: Vec<_> = state.files.drain().collect();
-        files.sort_by(|one, other| one.0.cmp(&other.0));
-        for (path, file) in files {
-            let Ok(mut bytes) = fs::read(&path) else {
-                continue;
-            };
-            let mut pages: Vec<_> = file.old_pages.into_iter().collect();
-            pages.sort();
-            for (page, old) in pages {
-                let start = (page * PAGE_BYTES) as usize;
-                if start < bytes.len() && random.random() {
-                    let end = (start + old.len()).min(bytes.len());
-                    bytes[start..end].copy_from_slice(&old[..end - start]);
-                    lost += 1;
-                }
-            }
-            if bytes.len() as u64 != file.synced_len && random.random() {
-                bytes.resize(file.synced_len as usize, 0);
-                lost += 1;
-            }
-            overwrite(&path, &bytes);
-        }
-        let undone = random.random_range(0..=state.name_changes.len());
-        for _ in 0..undone {
-            lost += 1;
-            match state.name_changes.pop().unwrap() {
-                NameChange::Created(path) => fs::remove_file(path).unwrap(),
-                NameChange::Removed { path, backup } => fs::rename(backup, path).unwrap(),
-                NameChange::Renamed { from, to, replaced } => {
-                    fs::rename(&to, from).unwrap();
-                    if let Some(replaced) = replaced {
-                        fs::rename(replaced, to).unwrap();
-                    }
-                }
-            }
-        }
-        lost
+        let cache = std::mem::take(&mut self.0.state.lock().cache);
+        cache.lose_unsynced(&mut StdRng::seed_from_u64(seed))
     }
 
-    fn check_power(&self) -> io::Result<()> {
-        if self.is_power_off() {
-            Err(io::Error::other("the power is off"))
-        } else {
-            Ok(())
+    /// Starts a change or a sync. The power can't fail during it.
+    fn start_step(&self) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.0.state.lock();
+        state.is_power_off |= !spend(&mut state.faults.steps_left, 1);
+        if state.is_power_off {
+            return Err(io::Error::other("the power is off"));
         }
+        Ok(state)
     }
 
     /// Counts an open, and fails with `EMFILE` if none is left.
     fn take_descriptor(&self) -> io::Result<()> {
-        if let Some(left) = &mut self.0.state.lock().faults.opens_left {
-            *left = left
-                .checked_sub(1)
-                .ok_or_else(|| io::Error::from_raw_os_error(EMFILE))?;
+        if !spend(&mut self.0.state.lock().faults.opens_left, 1) {
+            return Err(io::Error::from_raw_os_error(EMFILE));
         }
         Ok(())
     }
 
     /// Counts a sync. The power may fail before the sync takes effect.
-    fn start_sync(&self) -> io::Result<()> {
+    fn start_sync(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.0.state.lock();
         while state.are_syncs_blocked {
             state.blocked_syncs += 1;
             self.0.syncs_unblocked.wait(&mut state);
             state.blocked_syncs -= 1;
         }
-        if state
-            .faults
-            .power_fails_after_syncs
-            .is_some_and(|last| state.sync_count >= last)
-        {
-            state.is_power_off = true;
-        }
+        let last = state.faults.power_fails_after_syncs;
+        state.is_power_off |= last.is_some_and(|last| state.sync_count >= last);
         state.sync_count += 1;
         drop(state);
-        self.check_power()
+        self.start_step()
     }
 
-    /// Preserves a file under a second name outside the store's directory.
-    fn back_up(&self, path: &Path) -> PathBuf {
-        let mut state = self.0.state.lock();
-        state.next_backup += 1;
-        let backup = std::env::temp_dir().join(format!(
-            "oncewire-backup-{}-{:p}-{}",
-            std::process::id(),
-            Arc::as_ptr(&self.0),
-            state.next_backup
-        ));
-        fs::hard_link(path, &backup).unwrap();
-        backup
-    }
-
-    fn attach(&self, path: &Path, file: Arc<dyn DiskFile>) -> io::Result<Arc<dyn DiskFile>> {
-        let len = file.len()?;
-        let mut state = self.0.state.lock();
-        state.files.entry(path.to_owned()).or_insert(FileState {
-            synced_len: len,
-            ..FileState::default()
-        });
-        Ok(Arc::new(FaultyFile {
+    fn attach(&self, path: &Path, inode: InodeId, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        Arc::new(FaultyFile {
             disk: self.clone(),
-            path: Mutex::new(path.to_owned()),
+            path: path.display().to_string(),
+            inode,
             file,
-        }))
+        })
     }
 }
 
@@ -257,78 +181,52 @@ pub(super) fn overwrite(path: &Path, bytes: &[u8]) {
     file.set_len(bytes.len() as u64).unwrap();
 }
 
-impl Drop for Shared {
-    fn drop(&mut self) {
-        for change in &self.state.lock().name_changes {
-            if let NameChange::Removed { backup, .. }
-            | NameChange::Renamed {
-                replaced: Some(backup),
-                ..
-            } = change
-            {
-                let _ = fs::remove_file(backup);
-            }
-        }
-    }
-}
-
 impl Disk for FaultyDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check_power()?;
         self.take_descriptor()?;
-        if path.exists() {
-            self.remove(path)?;
-        }
-        let file = SystemDisk.create(path)?;
-        self.0
-            .state
-            .lock()
-            .name_changes
-            .push(NameChange::Created(path.to_owned()));
-        self.attach(path, file)
+        let mut state = self.start_step()?;
+        let inode = state.cache.create_file(path);
+        Ok(self.attach(path, inode, SystemDisk.create(path)?))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check_power()?;
         self.take_descriptor()?;
-        self.attach(path, SystemDisk.open(path)?)
+        let file = SystemDisk.open(path)?;
+        let inode = self.0.state.lock().cache.inode(path);
+        Ok(self.attach(path, inode, file))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check_power()?;
         self.take_descriptor()?;
         SystemDisk.open_read_only(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.check_power()?;
-        let replaced = to.exists().then(|| self.back_up(to));
-        fs::rename(from, to)?;
-        let mut state = self.0.state.lock();
-        if let Some(file) = state.files.remove(from) {
-            state.files.insert(to.to_owned(), file);
-        }
-        state.name_changes.push(NameChange::Renamed {
-            from: from.to_owned(),
-            to: to.to_owned(),
-            replaced,
-        });
-        Ok(())
+        let mut state = self.start_step()?;
+        fs::metadata(from)?;
+        state.cache.rename(from, to);
+        SystemDisk.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.check_power()?;
-        let len = fs::metadata(path)?.len();
-        let backup = self.back_up(path);
-        fs::remove_file(path)?;
-        let mut state = self.0.state.lock();
-        state.files.remove(path);
-        state.used_bytes = state.used_bytes.saturating_sub(len);
-        state.name_changes.push(NameChange::Removed {
-            path: path.to_owned(),
-            backup,
-        });
-        Ok(())
+        let mut state = self.start_step()?;
+        fs::metadata(path)?;
+        state.cache.remove(path);
+        SystemDisk.remove(path)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.start_step()?;
+        state.cache.create_directory(path);
+        SystemDisk.create_directory(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.start_step()?;
+        if fs::read_dir(path)?.next().is_none() {
+            state.cache.remove(path);
+        }
+        SystemDisk.remove_directory(path)
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
@@ -341,7 +239,7 @@ impl Disk for FaultyDisk {
 
     fn volume(&self, path: &Path) -> io::Result<Volume> {
         let Some((size, foreign_bytes)) = self.0.state.lock().faults.volume_bytes else {
-            return SystemDisk.volume(path);
+            return Ok(Volume::UNLIMITED);
         };
         Ok(Volume {
             size,
@@ -358,28 +256,11 @@ struct FaultyDirectory {
 
 impl DiskDirectory for FaultyDirectory {
     fn sync(&self) -> io::Result<()> {
-        let Self { disk, path } = self;
-        disk.start_sync()?;
-        if disk.0.state.lock().faults.directory_syncs_fail {
+        let mut state = self.disk.start_sync()?;
+        if state.faults.directory_syncs_fail {
             return Err(io::ErrorKind::Other.into());
         }
-        let mut state = disk.0.state.lock();
-        let (synced, name_changes) = std::mem::take(&mut state.name_changes)
-            .into_iter()
-            .partition(|change| change.directory() == Some(path));
-        state.name_changes = name_changes;
-        drop(state);
-        let synced: Vec<NameChange> = synced;
-        for change in synced {
-            if let NameChange::Removed { backup, .. }
-            | NameChange::Renamed {
-                replaced: Some(backup),
-                ..
-            } = change
-            {
-                fs::remove_file(backup)?;
-            }
-        }
+        state.cache.sync_directory(&self.path);
         Ok(())
     }
 }
@@ -387,22 +268,10 @@ impl DiskDirectory for FaultyDirectory {
 #[derive(Debug)]
 struct FaultyFile {
     disk: FaultyDisk,
-    /// The path at the time of opening. A temporary file is renamed later.
-    path: Mutex<PathBuf>,
+    /// The path at the time of opening.
+    path: String,
+    inode: InodeId,
     file: Arc<dyn DiskFile>,
-}
-
-impl FaultyFile {
-    fn with_state<T>(&self, work: impl FnOnce(&mut FileState) -> T) -> Option<T> {
-        let mut state = self.disk.0.state.lock();
-        let mut path = self.path.lock();
-        if !state.files.contains_key(&*path)
-            && path.extension().is_some_and(|extension| extension == "tmp")
-        {
-            *path = path.with_extension("");
-        }
-        state.files.get_mut(&*path).map(work)
-    }
 }
 
 impl DiskFile for FaultyFile {
@@ -415,65 +284,37 @@ impl DiskFile for FaultyFile {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.disk.check_power()?;
-        {
-            let mut state = self.disk.0.state.lock();
-            if state.faults.is_full {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            if let Some(left) = &mut state.faults.writes_fail_after {
-                match left.checked_sub(1) {
-                    Some(less) => *left = less,
-                    None => return Err(io::Error::other("a write failed")),
-                }
-            }
+        let mut state = self.disk.start_step()?;
+        if state.faults.is_full || !spend(&mut state.faults.bytes_left, bytes.len() as u64) {
+            return Err(io::ErrorKind::StorageFull.into());
         }
-        let len = self.file.len()?;
-        let end = offset + bytes.len() as u64;
-        let pages: HashSet<u64> = (offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).collect();
-        let mut old_pages = Vec::new();
-        for page in pages {
-            let start = page * PAGE_BYTES;
-            let mut old = vec![0; PAGE_BYTES.min(len.saturating_sub(start)) as usize];
-            self.file.read(start, &mut old)?;
-            old_pages.push((page, old));
+        let change = Change::Write(offset as usize, bytes.to_vec());
+        state.cache.change(self.inode, change);
+        self.file.write(offset, bytes)?;
+        if !spend(&mut state.faults.writes_fail_after, 1) {
+            return Err(io::Error::other("a write failed"));
         }
-        self.with_state(|file| {
-            for (page, old) in old_pages {
-                file.old_pages.entry(page).or_insert(old);
-            }
-        });
-        self.file.write(offset, bytes)
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.disk.check_power()?;
-        let before = self.file.len()?;
-        {
-            let mut state = self.disk.0.state.lock();
-            let used = state.used_bytes.saturating_sub(before) + len;
-            if len > before && state.faults.bytes_max.is_some_and(|max| used > max) {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            state.used_bytes = used;
-            if len > before && state.faults.volume_bytes.is_some() {
-                // Files on a small volume grow without allocating their space in advance.
-                return self.file.write(len - 1, &[0]);
-            }
+        let mut state = self.disk.start_step()?;
+        state.cache.change(self.inode, Change::SetLen(len as usize));
+        if len > self.file.len()? {
+            // As on a small volume, the file grows without allocating its space in advance.
+            return self.file.write(len - 1, &[0]);
         }
         self.file.set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.start_sync()?;
-        if self.disk.0.state.lock().faults.syncs_fail {
+        let mut state = self.disk.start_sync()?;
+        let broken_files = state.faults.broken_files;
+        if state.faults.syncs_fail || broken_files.is_some_and(|text| self.path.contains(text)) {
             return Err(io::Error::other("the disk is broken"));
         }
-        let len = self.file.len()?;
-        self.with_state(|file| {
-            file.old_pages.clear();
-            file.synced_len = len;
-        });
+        state.journal_sync_count += u64::from(self.path.contains("/journal-"));
+        state.cache.sync_file(self.inode);
         Ok(())
     }
 }

@@ -10,12 +10,12 @@ use super::*;
 /// segment and 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
 const FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-5"
+    "/src/store/embedded/tests/fixture-6"
 );
 /// The fixture of the version before.
 const OLDER_FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-4"
+    "/src/store/embedded/tests/fixture-5"
 );
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
@@ -66,7 +66,7 @@ async fn manual_write_the_fixture() {
 }
 
 #[tokio::test]
-async fn files_of_version_5_are_read() {
+async fn files_of_version_6_are_read() {
     let harness = fixture();
     let opened = harness.open().await.unwrap();
     assert_eq!(
@@ -106,8 +106,8 @@ async fn files_of_version_5_are_read() {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture();
     let location = harness.path().join("format").display().to_string();
-    // Earlier versions encode records and checkpoints differently.
-    for stored_version in [1, 2, 3, 4, 6] {
+    // Earlier versions have other files.
+    for stored_version in [1, 2, 3, 4, 5, 7] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -115,11 +115,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 5
+                supported_version: 6
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 5");
+            format!("format version {stored_version} is unknown; this build reads version 6");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -164,7 +164,7 @@ async fn the_directory_of_an_older_build_stays_untouched() {
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 4 is unknown; this build reads version 5";
+        let text = "format version 5 is unknown; this build reads version 6";
         assert!(error.to_string().contains(text), "{error}");
     }
     assert!(contents(harness.path()) == before);
@@ -172,19 +172,14 @@ async fn the_directory_of_an_older_build_stays_untouched() {
 
 #[tokio::test]
 async fn an_unknown_file_version_is_refused() {
-    const STATE: redb::TableDefinition<&str, &[u8]> = redb::TableDefinition::new("state");
-    for name in ["meta.redb", "00000000000000000005.redb"] {
+    for name in ["meta", "00000000000000000005.seg"] {
         let harness = fixture();
         let path = harness.hub_path().join(name);
-        let database = redb::Database::open(&path).unwrap();
-        let transaction = database.begin_write().unwrap();
-        transaction
-            .open_table(STATE)
-            .unwrap()
-            .insert("layout", &7_u32.to_le_bytes()[..])
-            .unwrap();
-        transaction.commit().unwrap();
-        drop(database);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[4] = 7;
+        let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..32]);
+        bytes[32..40].copy_from_slice(&checksum.to_le_bytes());
+        overwrite(&path, &bytes);
         let error = harness.open().await.err().unwrap();
         let location = path.display().to_string();
         assert_eq!(
@@ -203,8 +198,8 @@ async fn an_unknown_file_version_is_refused() {
 }
 
 #[tokio::test]
-async fn files_that_are_not_databases_are_refused() {
-    for name in ["meta.redb", "00000000000000000005.redb"] {
+async fn files_of_another_kind_are_refused() {
+    for name in ["meta", "00000000000000000005.seg"] {
         for content in [&b""[..], b"nonsense", &[0; 100_000]] {
             let harness = fixture();
             let path = harness.hub_path().join(name);
@@ -218,7 +213,7 @@ async fn files_that_are_not_databases_are_refused() {
         }
     }
     let harness = fixture();
-    let misnamed_segment = harness.hub_path().join("0000000000000000005.redb");
+    let misnamed_segment = harness.hub_path().join("0000000000000000005.seg");
     fs::write(&misnamed_segment, b"").unwrap();
     let error = harness.open().await.err().unwrap();
     assert!(
@@ -232,7 +227,7 @@ async fn leftover_temporary_files_are_removed() {
     let harness = fixture();
     let unfinished = [
         harness.path().join("format.tmp"),
-        harness.hub_path().join("00000000000000000010.redb.tmp"),
+        harness.hub_path().join("00000000000000000010.seg.tmp"),
         harness.page_path(2).with_extension("tmp"),
     ];
     for path in &unfinished {
@@ -278,46 +273,37 @@ async fn a_report_lists_records_checkpoints_and_segments() {
     assert!(bytes >= total && bytes < total * 2, "{bytes} of {total}");
 }
 
-/// Overwrites bytes in each file. Either the data reads back intact, or the report names the file.
+/// Changes each byte of each file. The report names the file, or for its last frame the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_detected_and_its_file_is_reported() {
     let harness = fixture();
-    let mut detected_count = 0;
     for name in [
-        "meta.redb",
-        "00000000000000000000.redb",
-        "00000000000000000005.redb",
+        "meta",
+        "00000000000000000000.seg",
+        "00000000000000000005.seg",
     ] {
         let path = harness.hub_path().join(name);
         let intact = fs::read(&path).unwrap();
-        let content: Vec<usize> = (0..intact.len()).filter(|at| intact[*at] != 0).collect();
-        for at in content.iter().step_by(content.len() / 150 + 1) {
+        for at in 0..intact.len() {
             let mut damaged = intact.clone();
-            damaged[*at] ^= 0x5a;
+            damaged[at] ^= 0x5a;
             overwrite(&path, &damaged);
-            let mut records = Vec::new();
             let report = OfflineStore::open(harness.path())
                 .unwrap()
                 .scan(&chat(), |item| {
                     if let ScanItem::Record(offset, record) = item {
                         assert_eq!(offset.0, number(&record));
-                        records.push(offset.0);
                     }
                 });
-            let is_complete = records == (0..10).collect::<Vec<_>>() && report.checkpoints == 2;
-            assert!(
-                is_complete || !report.problems.is_empty(),
-                "{name}, byte {at}: {records:?}"
-            );
-            detected_count += usize::from(!report.problems.is_empty());
-            for damage in &report.problems {
-                assert!(damage.to_string().contains("redb"), "{damage}");
+            match &report.problems[..] {
+                [StoreErrorCause::Damaged { location, .. }] => assert!(location.ends_with(name)),
+                [StoreErrorCause::HistoryLost { .. }] => {}
+                other => panic!("{name}, byte {at}: {other:?}"),
             }
             assert_eq!(fs::read(&path).unwrap(), damaged, "reading changes nothing");
         }
         fs::write(&path, intact).unwrap();
     }
-    assert!(detected_count > 40, "{detected_count} damages were found");
 }
 
 #[tokio::test]
@@ -325,8 +311,8 @@ async fn a_gap_between_segments_is_found() {
     let harness = fixture();
     let hub = harness.hub_path();
     fs::rename(
-        hub.join("00000000000000000005.redb"),
-        hub.join("00000000000000000006.redb"),
+        hub.join("00000000000000000005.seg"),
+        hub.join("00000000000000000006.seg"),
     )
     .unwrap();
     let report = OfflineStore::open(harness.path())

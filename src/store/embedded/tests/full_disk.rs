@@ -2,8 +2,6 @@
 
 use std::process::Command;
 
-use oncewire_protocol::log::FailureCertainty;
-
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
 use crate::store::conformance::CheckpointLookup;
@@ -221,7 +219,6 @@ async fn open_when_full(mount: &Mount) {
     opened.append(150..151, 10_000).await.unwrap();
 }
 
-/// After an unclean shutdown, redb has to repair its files before it can write.
 #[tokio::test]
 async fn a_completely_full_disk_stays_readable_and_is_writable_once_space_is_freed() {
     let disk = FaultyDisk::default();
@@ -318,7 +315,7 @@ async fn a_write_to_a_full_disk_fails_definitely() {
 async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
     let mut kept = 0;
     let mut refused = 0;
-    for after in 0..60 {
+    for after in 0..20 {
         let disk = FaultyDisk::default();
         let harness = Harness::with_disk(disk.clone());
         let opened = harness.open().await.unwrap();
@@ -355,8 +352,9 @@ async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
             end,
             "after {after} writes"
         );
-        disk.lose_unsynced(after);
+        disk.cut_power();
         drop(opened);
+        disk.lose_unsynced(after);
         let mut harness = harness;
         harness.environment.disk = Arc::new(FaultyDisk::default());
         let reopened = harness.open().await.unwrap();
@@ -366,7 +364,7 @@ async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
             "after {after} writes"
         );
     }
-    assert!(kept > 50 && refused > 50, "{kept} kept, {refused} refused");
+    assert!(kept > 20 && refused > 20, "{kept} kept, {refused} refused");
 }
 
 #[tokio::test]

@@ -28,10 +28,10 @@ async fn unknown_files_and_directories_are_ignored() {
     for file in [
         "notes.txt",
         "notes.txt.tmp",
-        "meta.redb.bak",
-        "x0.redb",
-        ".redb",
-        "00000000000000000005.redb.orig",
+        "meta.bak",
+        "x0.seg",
+        ".seg",
+        "00000000000000000005.seg.orig",
     ] {
         fs::write(hub.join(file), "stray").unwrap();
         fs::write(harness.path().join(file), "stray").unwrap();
@@ -164,7 +164,7 @@ async fn a_removed_hub_is_deleted_and_restarts_empty() {
 
 #[tokio::test]
 async fn removing_a_damaged_hub_keeps_unknown_files() {
-    for damage in ["meta.redb", "00000000000000000000.redb"] {
+    for damage in ["meta", "00000000000000000000.seg"] {
         let harness = two_hubs().await;
         fs::write(harness.hub_path().join(damage), "nonsense").unwrap();
         fs::write(harness.hub_path().join("notes.txt"), "mine").unwrap();
@@ -186,7 +186,7 @@ async fn removing_a_damaged_hub_keeps_unknown_files() {
 #[tokio::test]
 async fn a_hub_whose_epoch_is_lost_is_damaged() {
     let harness = two_hubs().await;
-    fs::remove_file(harness.hub_path().join("meta.redb")).unwrap();
+    fs::remove_file(harness.hub_path().join("meta")).unwrap();
     let error = harness.open().await.err().unwrap();
     assert!(
         matches!(error.cause, StoreErrorCause::Damaged { .. }),
@@ -204,7 +204,7 @@ async fn a_hub_whose_epoch_is_lost_is_damaged() {
 async fn a_hub_whose_only_segment_is_missing_is_reported_as_damaged() {
     let harness = two_hubs().await;
     for base in super::super::directory::segment_bases(&harness.hub_path()).unwrap() {
-        fs::remove_file(segments::segment::path(&harness.hub_path(), base)).unwrap();
+        fs::remove_file(segments::path(&harness.hub_path(), base)).unwrap();
     }
     let error = harness.open().await.err().unwrap();
     assert!(
@@ -279,7 +279,7 @@ async fn an_interrupted_removal_leaves_the_hub_intact_or_removed() {
             "after {steps} steps"
         );
         assert_eq!(harness.page_file_count(), usize::from(steps == 0));
-        assert!(!harness.hub_path().join("removed.redb").exists());
+        assert!(!harness.hub_path().join("removed").exists());
         if is_removed {
             assert_eq!(steps, 5, "one file is renamed, four are removed");
             return;

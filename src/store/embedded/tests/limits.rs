@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::super::log::checkpoint_worker::COMMANDS_MAX;
-use super::super::log::committer::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECORDS_MAX};
+use super::super::log::appender::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECORDS_MAX};
+use super::super::log::commands::COMMANDS_MAX;
 use super::faulty_disk::FaultyDisk;
 use super::*;
 
@@ -91,7 +91,7 @@ async fn queued_appends_share_a_commit_up_to_its_size_limit() {
     futures_util::future::try_join_all(small).await.unwrap();
     let sync_count = disk.sync_count() - before;
     assert!(
-        sync_count <= 4,
+        sync_count <= 2,
         "{sync_count} syncs for 100 appends that waited together"
     );
 
@@ -112,10 +112,7 @@ async fn queued_appends_share_a_commit_up_to_its_size_limit() {
         .scan(&chat(), |_| {});
     let expected = 300_usize.div_ceil(COMMIT_BYTES_MAX / (record_bytes + 100));
     let batches = report.segments[0].batches as usize;
-    assert!(
-        (3 + expected..=5 + expected * 4).contains(&batches),
-        "{batches} batches"
-    );
+    assert_eq!(batches, 3 + expected);
 }
 
 #[tokio::test]
@@ -144,6 +141,22 @@ async fn the_checkpoint_command_queue_is_limited() {
     futures_util::future::try_join_all(others).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_hub_with_many_commands_takes_only_one_thread_from_the_others() {
+    let disk = FaultyDisk::default();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    let other = HubName::new("other").unwrap();
+    let other = opened.store.open(&other).await.unwrap();
+    disk.block_syncs(true);
+    let checkpoint = |n| opened.log.checkpoint(Offset(0), vec![save("a", n, 10)]);
+    let blocked: Vec<_> = (0..20).map(checkpoint).collect();
+    disk.wait_for_blocked_sync().await;
+    other.delete_pages(vec![page_id(1)]).await.unwrap();
+    disk.block_syncs(false);
+    futures_util::future::try_join_all(blocked).await.unwrap();
+}
+
 /// Distinguishes a pending command from one that was refused immediately.
 trait PendingCommand: Sized {
     fn pending_or_refused(self) -> Result<Self, StoreError>;
@@ -153,7 +166,7 @@ impl PendingCommand for futures_util::future::BoxFuture<'static, Result<(), Stor
     fn pending_or_refused(mut self) -> Result<Self, StoreError> {
         match futures_util::FutureExt::now_or_never(&mut self) {
             Some(Err(error)) => Err(error),
-            Some(Ok(())) => panic!("the checkpoint thread is blocked"),
+            Some(Ok(())) => panic!("the first command is blocked"),
             None => Ok(self),
         }
     }

@@ -10,7 +10,7 @@ use super::format::copy_directory;
 use super::*;
 
 const HIGH_WATER_FILE: &str = "high-water/chat.mark";
-const FIRST_SEGMENT: &str = "hubs/chat/00000000000000000000.redb";
+const FIRST_SEGMENT: &str = "hubs/chat/00000000000000000000.seg";
 
 /// Returns a copy of the directory. While the store is open, that is what a kill would leave.
 fn snapshot(harness: &Harness) -> Harness {
@@ -126,11 +126,23 @@ async fn a_file_of_an_earlier_epoch_is_a_loss_even_if_it_is_longer() {
     let earlier = snapshot(&harness);
     new_epoch(harness.path(), None, false).unwrap();
     append_each(&harness.open().await.unwrap(), 100..103).await;
-    for file in [FIRST_SEGMENT, "hubs/chat/meta.redb"] {
+    for file in [FIRST_SEGMENT, "hubs/chat/meta"] {
         let harness = snapshot(&harness);
         fs::copy(earlier.path().join(file), harness.path().join(file)).unwrap();
         assert_lost(&harness).await;
     }
+}
+
+#[tokio::test]
+async fn an_older_copy_of_the_checkpoints_is_a_loss() {
+    let harness = Harness::new();
+    let opened = harness.open().await.unwrap();
+    let older = fs::read(harness.hub_path().join("meta")).unwrap();
+    let changes = vec![save("a", 0, 10)];
+    opened.log.checkpoint(Offset(0), changes).await.unwrap();
+    let killed = snapshot(&harness);
+    fs::write(killed.hub_path().join("meta"), older).unwrap();
+    assert_lost(&killed).await;
 }
 
 #[tokio::test]
@@ -224,7 +236,7 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
     opened.close().await;
     let segments = harness.segments();
     assert!(segments.len() > 1);
-    let mut files = vec![Path::new(HIGH_WATER_FILE), Path::new("hubs/chat/meta.redb")];
+    let mut files = vec![Path::new(HIGH_WATER_FILE), Path::new("hubs/chat/meta")];
     files.extend(
         segments
             .iter()
@@ -253,7 +265,7 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
                     bytes[used[random.random_range(0..used.len())]] ^=
                         1 << random.random_range(0..8)
                 }
-                // In redb's header.
+                // In the file's header, or the first frame.
                 3 => {
                     bytes[random.random_range(0..used.len().min(320))] ^=
                         1 << random.random_range(0..8)

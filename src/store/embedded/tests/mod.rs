@@ -1,31 +1,35 @@
 //! Tests of the embedded store: conformance, and disk and machine failures.
 
 mod backup;
+mod crashes;
 mod epoch;
 mod faulty_disk;
 mod format;
 mod full_disk;
 mod hubs;
+mod journal;
 mod kill;
 mod limits;
 mod loss;
 mod old_segments;
+mod page_cache;
 mod pages;
-mod power;
 mod reserve;
+mod torn_tails;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use futures_util::stream::StreamExt as _;
 use oncewire_protocol::log::{
-    Body, BootId, MessageRecord, Offset, Proposer, Published, Record, Time,
+    Body, BootId, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record, Time,
 };
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use tempfile::TempDir;
 
 use super::*;
 use crate::store::conformance::{CheckpointLookup, page, page_id, stored_pages};
-use crate::store::{Checkpoint, CheckpointChange, StoreError};
+use crate::store::{Bounds, Checkpoint, CheckpointChange, StoreError};
 
 impl EmbeddedStore {
     /// Like [`Store::secret`], but blocks.
@@ -91,7 +95,7 @@ impl Harness {
         let mut segments: Vec<_> = std::fs::read_dir(self.hub_path())
             .unwrap()
             .map(|entry| entry.unwrap().path())
-            .filter(|path| !path.ends_with("meta.redb") && !path.ends_with("pages"))
+            .filter(|path| !path.ends_with("meta") && !path.ends_with("pages"))
             .collect();
         segments.sort();
         segments
@@ -123,24 +127,26 @@ impl OpenedHub {
         Ok((end - count..end).map(Offset).collect())
     }
 
-    /// Returns the offset and number of every record in the log.
     async fn numbers(&self) -> Vec<(u64, u64)> {
-        let bounds = self.log.bounds().await.unwrap();
-        let mut tail = self.log.tail(bounds.first);
-        let mut read = Vec::new();
-        while (read.len() as u64) < bounds.end.0 - bounds.first.0 {
-            let page = tail.next().await.unwrap().unwrap();
-            read.extend(
-                page.into_iter()
-                    .map(|(offset, record)| (offset.0, number(&record))),
-            );
-        }
-        read
+        read_numbers(&*self.log).await
     }
 
     async fn close(self) {
         self.store.close().await.unwrap();
     }
+}
+
+/// Returns the offset and number of every record in a log.
+async fn read_numbers(log: &dyn Log) -> Vec<(u64, u64)> {
+    let bounds = log.bounds().await.unwrap();
+    let mut tail = log.tail(bounds.first);
+    let mut read = Vec::new();
+    while (read.len() as u64) < bounds.end.0 - bounds.first.0 {
+        for (offset, record) in tail.next().await.unwrap().unwrap() {
+            read.push((offset.0, number(&record)));
+        }
+    }
+    read
 }
 
 fn chat() -> HubName {
@@ -339,7 +345,7 @@ async fn a_checkpoint_file_is_rewritten_after_most_content_is_deleted() {
         .map(|n| save(&format!("chunk/{n}"), n, 65_000))
         .collect();
     opened.log.checkpoint(Offset(0), large).await.unwrap();
-    let meta = harness.hub_path().join("meta.redb");
+    let meta = harness.hub_path().join("meta");
     let before = meta.metadata().unwrap().len();
     assert!(before > 26_000_000, "{before}");
     let deletes = (1..400)
@@ -362,49 +368,32 @@ async fn a_checkpoint_file_is_rewritten_after_most_content_is_deleted() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn an_idle_checkpoint_file_shrinks_to_150_percent_of_its_content() {
-    const MESSAGES: u64 = 10_000;
-    const CHUNKS: u64 = 1_000;
-    let mut harness = Harness::new();
-    harness.environment.thread_idle_timeout = Duration::from_millis(200);
+async fn a_checkpoint_file_stays_within_twice_its_content_and_a_load_outlasts_compactions() {
+    const ENTRIES: u64 = 40;
+    const ENTRY_BYTES: u64 = 100_000;
+    let harness = Harness::new();
     let opened = harness.open().await.unwrap();
-    for round in 0..3 {
-        for first in (0..MESSAGES).step_by(250) {
-            let messages = (first..first + 250).map(|n| save(&format!("message/{n}"), n, 1_060));
-            let chunks =
-                (first / 10..first / 10 + 25).map(|n| save(&format!("chunk/{n}"), round, 6_600));
-            opened
-                .log
-                .checkpoint(Offset(0), messages.chain(chunks).collect())
-                .await
-                .unwrap();
-        }
-    }
-    let content_bytes = MESSAGES * 1_060 + CHUNKS * 6_600;
-    let meta = harness.hub_path().join("meta.redb");
-    let file_bytes = || meta.metadata().unwrap().len();
-    let wait_until_shrunk = async || {
-        while 2 * file_bytes() > 3 * content_bytes {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let write = |n: u64| {
+        let change = save(&format!("chunk/{}", n % ENTRIES), n, ENTRY_BYTES as usize);
+        opened.log.checkpoint(Offset(0), vec![change])
     };
-    let before = file_bytes();
-    assert!(before > 2 * content_bytes, "{before}: no space to reclaim");
-    wait_until_shrunk().await;
-    opened
-        .log
-        .checkpoint(Offset(0), vec![save("last", 1, 10)])
-        .await
-        .unwrap();
-    drop(opened);
-    let reopened = harness.open().await.unwrap();
-    assert_eq!(
-        reopened.log.list().await.unwrap().len() as u64,
-        MESSAGES + CHUNKS + 1
-    );
-    // The writes have grown the file again.
-    wait_until_shrunk().await;
+    for n in 0..ENTRIES {
+        write(n).await.unwrap();
+    }
+    let mut load = opened.log.load_checkpoints("");
+    let mut loaded = load.next().await.unwrap().unwrap();
+    for n in ENTRIES..4 * ENTRIES {
+        write(n).await.unwrap();
+        let bytes = harness.hub_path().join("meta").metadata().unwrap().len();
+        let bytes_max = 2 * ENTRIES * (ENTRY_BYTES + 100) + meta::COMPACTION_SLACK_BYTES;
+        // A quarter more may be reserved.
+        assert!(bytes <= bytes_max * 5 / 4, "{bytes}");
+    }
+    while let Some(page) = load.next().await {
+        loaded.extend(page.unwrap());
+    }
+    assert_eq!(loaded.len() as u64, ENTRIES);
+    assert!(loaded.iter().all(|(_, old)| old.covered_offset.0 < ENTRIES));
 }
 
 #[tokio::test]

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use super::super::segments::segment;
-use super::faulty_disk::{Faults, FaultyDisk, overwrite};
+use super::faulty_disk::overwrite;
 use super::*;
 
 const RECORDS: u64 = 5;
@@ -23,7 +22,7 @@ async fn harness_with_segments() -> Harness {
 }
 
 fn segment_path(harness: &Harness, number: u64) -> PathBuf {
-    segment::path(&harness.hub_path(), Offset(number))
+    segments::path(&harness.hub_path(), Offset(number))
 }
 
 fn delete_segment(harness: &Harness, number: u64) {
@@ -85,7 +84,6 @@ async fn a_lost_segment_fails_only_its_own_scans_and_can_be_trimmed() {
 
             let harness = harness_with_segments().await;
             let opened = harness.open().await.unwrap();
-            // All segments pass their check, and only the last two stay open.
             opened.numbers().await;
             damage(&harness, lost);
             assert_only_lost(&opened, lost).await;
@@ -94,28 +92,28 @@ async fn a_lost_segment_fails_only_its_own_scans_and_can_be_trimmed() {
 }
 
 #[tokio::test]
-async fn a_damaged_segment_is_not_read_again_until_its_file_changes() {
-    let mut harness = harness_with_segments().await;
+async fn a_damaged_segment_is_read_again_once_its_file_is_put_back() {
+    let harness = harness_with_segments().await;
     let intact = harness.path().join("intact");
     fs::copy(segment_path(&harness, 1), &intact).unwrap();
     flip_bit(&harness, 1);
-    let disk = FaultyDisk::default();
-    harness.environment.disk = Arc::new(disk.clone());
     let opened = harness.open().await.unwrap();
-    let error = scan(&opened, 1).await.unwrap_err();
-
-    // An attempt to open the file would give another error.
-    disk.set_faults(Faults {
-        opens_left: Some(0),
-        ..Faults::default()
-    });
-    for _ in 0..100 {
-        assert_eq!(scan(&opened, 1).await.unwrap_err(), error);
-    }
-    scan(&opened, 2).await.unwrap_err();
-
-    disk.set_faults(Faults::default());
-    assert_eq!(scan(&opened, 2).await, Ok(2), "only damage is remembered");
+    assert!(scan(&opened, 1).await.unwrap_err().is_damaged());
     fs::rename(intact, segment_path(&harness, 1)).unwrap();
     assert_eq!(scan(&opened, 1).await, Ok(1));
+}
+
+#[tokio::test]
+async fn the_index_leads_a_scan_past_the_earlier_part_of_a_segment() {
+    let harness = Harness::new();
+    let opened = harness.open().await.unwrap();
+    opened.append(0..1, RECORD_BYTES).await.unwrap();
+    for number in 1..20 {
+        opened.append(number..number + 1, 30_000).await.unwrap();
+    }
+    flip_bit(&harness, 0);
+    assert!(scan(&opened, 0).await.unwrap_err().is_damaged());
+    for from in 4..20 {
+        assert_eq!(scan(&opened, from).await, Ok(from));
+    }
 }

@@ -187,7 +187,7 @@ async fn removing_a_hub_that_has_lost_its_other_files_removes_its_pages() {
     for segment in harness.segments() {
         fs::remove_file(segment).unwrap();
     }
-    fs::remove_file(harness.hub_path().join("meta.redb")).unwrap();
+    fs::remove_file(harness.hub_path().join("meta")).unwrap();
     remove_hub(harness.path(), &chat()).unwrap();
     assert_eq!(harness.page_file_count(), 0);
 }

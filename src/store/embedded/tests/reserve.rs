@@ -84,6 +84,30 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
 }
 
 #[tokio::test]
+async fn a_large_checkpoint_on_a_full_volume_can_be_replaced_again_and_again() {
+    let harness = Harness::with_disk(FaultyDisk::with_faults(volume(0)));
+    let opened = harness.open().await.unwrap();
+    opened.store.check_space().await;
+    let write = |key: String| {
+        opened
+            .log
+            .checkpoint(Offset(0), vec![save(&key, 0, 200_000)])
+    };
+    for number in 0.. {
+        let offset = Offset(number);
+        let key = CheckpointKey::Message(MessageRef { offset, part: 0 });
+        if write(key.to_string()).await.is_err() {
+            break;
+        }
+    }
+    assert!(disk_usage(harness.path()) > VOLUME_BYTES / 3);
+    // More than the free space in total.
+    for _ in 0..50 {
+        write("chunk/0001".to_owned()).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn pages_are_refused_after_the_records_of_workers_and_before_checkpoints() {
     let harness = Harness {
         durability: Durability::Os,

@@ -13,14 +13,7 @@
 //! ```
 //!
 //! A write starts with the byte 1 if it is a base, which holds the whole set, and with 0 otherwise. Its
-//! changes follow, each in one of these forms:
-//!
-//! ```text
-//! delete  key length (u32), key, the byte 0
-//! save    key length (u32), key, the byte 1, covered offset (u64), content length (u32), content
-//! ```
-//!
-//! The covered offset is the offset of the last log record whose effect the saved entry includes.
+//! changes follow, in the encoding of `store/checkpoint_format.rs`.
 //!
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
 //! atomic across a crash. Their numbers let a reader detect both a missing write, and a duplicate piece that
@@ -28,10 +21,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes};
-use oncewire_protocol::log::Offset;
+use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::store::checkpoint_format::{Change, encode_change};
 use crate::store::{Checkpoint, CheckpointChange};
 
 /// The maximum size of a piece without its header, in bytes.
@@ -50,18 +43,7 @@ pub fn encode_pieces(
 ) -> Vec<Bytes> {
     let mut write = vec![u8::from(is_base)];
     for change in changes {
-        let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = &change;
-        put_length_prefixed(&mut write, key.as_bytes());
-        write.put_u8(matches!(change, CheckpointChange::Save { .. }).into());
-        if let CheckpointChange::Save {
-            covered_offset,
-            bytes,
-            ..
-        } = change
-        {
-            write.put_u64_le(covered_offset.0);
-            put_length_prefixed(&mut write, &bytes);
-        }
+        encode_change(&change, &mut write);
     }
     split(write_number, &write, piece_bytes)
 }
@@ -75,8 +57,8 @@ pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> V
     let mut write =
         Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
     // Append a delete of the empty key. It has no effect, because no part has that key.
-    put_length_prefixed(&mut write, b"");
-    write.put_u8(0);
+    let key = String::new();
+    encode_change(&CheckpointChange::Delete { key }, &mut write);
     split(write_number, &write, piece_bytes)
 }
 
@@ -164,31 +146,12 @@ impl CheckpointSet {
     /// Applies a write's encoded changes. Returns `None` if they are malformed.
     fn apply(&mut self, mut changes: &[u8]) -> Option<()> {
         while !changes.is_empty() {
-            let key = str::from_utf8(get_length_prefixed(&mut changes)?).ok()?;
-            if changes.try_get_u8().ok()? == 0 {
-                self.parts.remove(key);
-                continue;
-            }
-            let covered_offset = Offset(changes.try_get_u64_le().ok()?);
-            let bytes = Bytes::copy_from_slice(get_length_prefixed(&mut changes)?);
-            self.parts.insert(
-                key.to_owned(),
-                Checkpoint {
-                    covered_offset,
-                    bytes,
-                },
-            );
+            let change = Change::decode(&mut changes)?;
+            match change.to_checkpoint() {
+                Some(part) => self.parts.insert(change.key.to_owned(), part),
+                None => self.parts.remove(change.key),
+            };
         }
         Some(())
     }
-}
-
-fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.put_u32_le(bytes.len() as u32);
-    out.put_slice(bytes);
-}
-
-fn get_length_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = bytes.try_get_u32_le().ok()?;
-    bytes.split_off(..length as usize)
 }

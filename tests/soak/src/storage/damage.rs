@@ -101,7 +101,7 @@ impl Damage {
     }
 }
 
-/// Picks a position in a file that is not empty. Most of a database file is unused, so this prefers the
+/// Picks a position in a file that is not empty. Much of a file may be unused, so this prefers the
 /// header, stored messages and other bytes that are not zero.
 fn position(bytes: &[u8], random: &mut SmallRng) -> usize {
     let anywhere = random.random_range(0..bytes.len());

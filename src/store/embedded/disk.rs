@@ -1,9 +1,6 @@
 //! The store's file system interface. Tests replace it to simulate lost unsynced writes, a full disk and
 //! failed syncs.
 
-pub mod backend;
-pub mod redb_file;
-
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -38,14 +35,6 @@ pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
     Ok(entries)
 }
 
-/// Creates a directory and its missing parents, accessible only to the Unix user that creates them.
-pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-}
-
 /// Returns the process-wide histogram of file sync durations, in seconds.
 pub fn sync_duration_histogram() -> &'static Histogram {
     static HISTOGRAM: LazyLock<Histogram> = LazyLock::new(telemetry::duration_histogram);
@@ -65,6 +54,16 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. The change is durable once the directory is synced.
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Creates a directory and its missing parents, accessible only to this Unix user. Each is durable once its
+    /// parent is synced.
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        let mut builder = fs::DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(path)
+    }
+    /// Removes an empty directory. The change is durable once its parent is synced.
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir(path)
+    }
     /// Opens an existing directory. An operation that must not run out of file descriptors halfway calls this
     /// first, and syncs the directory through the returned handle.
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>>;
@@ -118,7 +117,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     fn len(&self) -> io::Result<u64>;
     /// Fills `out` with the bytes at `offset`. Fails if the file is too short.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Writes at an offset within the file.
+    /// Writes at an offset, and extends the file if necessary.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Truncates the file or extends it with zeros. The new space is preallocated if plenty is free.
     fn set_len(&self, len: u64) -> io::Result<()>;
@@ -223,6 +222,14 @@ impl Disk for CachedDirectoryDisk {
         }
     }
 
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.disk.create_directory(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.disk.remove_directory(path)
+    }
+
     fn volume(&self, path: &Path) -> io::Result<Volume> {
         self.disk.volume(path)
     }
@@ -246,9 +253,8 @@ impl DiskFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let old_len = self.len()?;
-        // redb grows a file by doubling its size. On a small volume, preallocating the added half would take
-        // the space that is reserved for other writes. So leave the file sparse if the growth is large
-        // compared with the free space.
+        // On a small volume, preallocating could take the space that is reserved for other writes. So leave the
+        // file sparse if the growth is large compared with the free space.
         let free_bytes = || {
             rustix::fs::fstatvfs(&self.0)
                 .map_or(Volume::UNLIMITED, Volume::from)
@@ -301,7 +307,6 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
 /// Writes and syncs the file at `temp_path(path)`.
 pub fn write_temp_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = disk.create(&temp_path(path))?;
-    file.set_len(bytes.len() as u64)?;
     file.write(0, bytes)?;
     file.sync()
 }

@@ -1,0 +1,461 @@
+//! An append-only file of checksummed frames. Segments, a hub's `meta` and the journal are such files. All
+//! integers are little-endian.
+//!
+//! ```text
+//! file header                                 frame
+//! byte 0..4    `OWFR`                         byte 0..8    the file's id
+//! byte 4..8    format version, now 1          byte 8..16   the number of its first item
+//! byte 8..16   the file's id, random          byte 16..20  its count of items
+//! byte 16..32  a label, for the file's user   byte 20..24  the length of its payload
+//! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
+//! ```
+//!
+//! Items are numbered consecutively across frames. Reserved space may follow the last frame.
+//!
+//! A frame is written only after all earlier ones are durable, so a power failure can tear only the last. An
+//! invalid frame is therefore a torn tail if no valid frame follows it, and damage otherwise. A search for the
+//! file's id finds such frames. Clients don't know the id, so a message can't imitate a frame.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::disk::{Disk, DiskFile, persist_temp_file, temp_path};
+use super::errors::{IoResultExt, damaged, fatal};
+use crate::store::error::{Result, definite, unknown_version};
+use crate::store::{StoreError, StoreErrorCause};
+
+const MAGIC: &[u8; 4] = b"OWFR";
+const VERSION: u32 = 1;
+const FILE_HEADER_BYTES: usize = 40;
+const FRAME_HEADER_BYTES: usize = 24;
+/// The size of the checksum that ends a file header and each frame.
+pub const CHECKSUM_BYTES: usize = 8;
+
+/// The number of bytes that a reader fetches at a time, unless a frame is larger.
+const READ_AHEAD_BYTES: u64 = 128 * 1024;
+/// A file grows in steps of its length divided by this, within the following bounds. A sync is faster if the
+/// file's length has not changed.
+const GROWTH_DIVISOR: u64 = 4;
+const GROWTH_BYTES_MIN: u64 = 32 * 1024;
+const GROWTH_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// The place where a frame starts, or would start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cursor {
+    /// The position in the file, in bytes.
+    pub position: u64,
+    /// The number of the frame's first item.
+    pub number: u64,
+}
+
+impl Cursor {
+    /// Returns the start of a file whose first item has this number.
+    pub fn first(number: u64) -> Self {
+        let position = FILE_HEADER_BYTES as u64;
+        Self { position, number }
+    }
+}
+
+/// A valid frame.
+#[derive(Debug, Clone)]
+pub struct Frame {
+    pub start: Cursor,
+    pub count: u32,
+    /// The whole frame, as it is stored.
+    pub bytes: Bytes,
+}
+
+impl Frame {
+    pub fn payload(&self) -> &[u8] {
+        &self.bytes[FRAME_HEADER_BYTES..self.bytes.len() - CHECKSUM_BYTES]
+    }
+
+    pub fn checksum(&self) -> u64 {
+        checksum_of(&self.bytes)
+    }
+
+    /// Returns the start of the next frame.
+    pub fn end(&self) -> Cursor {
+        Cursor {
+            position: self.start.position + self.bytes.len() as u64,
+            number: self.start.number + u64::from(self.count),
+        }
+    }
+
+    /// Returns the position in the file at which the payload ends.
+    pub fn payload_end(&self) -> u64 {
+        self.end().position - CHECKSUM_BYTES as u64
+    }
+}
+
+/// A frame that is being built.
+pub struct FrameBuffer {
+    /// Space for the frame's header, and then the payload so far. Only append to it.
+    pub bytes: Vec<u8>,
+    pub count: u32,
+}
+
+impl FrameBuffer {
+    /// Creates a frame of `count` items, with space for a payload of `capacity` bytes.
+    pub fn new(count: u32, capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + capacity + CHECKSUM_BYTES);
+        bytes.resize(FRAME_HEADER_BYTES, 0);
+        Self { bytes, count }
+    }
+
+    /// Returns the size that the frame would have in a file, in bytes.
+    pub fn stored_bytes(&self) -> u64 {
+        (self.bytes.len() + CHECKSUM_BYTES) as u64
+    }
+}
+
+/// An open file with a valid header.
+#[derive(Debug)]
+pub struct FrameFile {
+    pub path: PathBuf,
+    pub label: [u64; 2],
+    pub file: Arc<dyn DiskFile>,
+    id: u64,
+    header_checksum: u64,
+}
+
+impl FrameFile {
+    /// Checks the header of a file that has just been `opened`. A missing file counts as damaged.
+    pub fn new(path: &Path, opened: io::Result<Arc<dyn DiskFile>>) -> Result<Arc<Self>> {
+        let file = match opened {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(damaged(path, "the file is missing"));
+            }
+            opened => opened.with_path(path)?,
+        };
+        let mut header = [0; FILE_HEADER_BYTES];
+        match file.read(0, &mut header) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                return Err(damaged(path, "the file is truncated"));
+            }
+            outcome => outcome.with_path(path)?,
+        }
+        if !header.starts_with(MAGIC) || !has_valid_checksum(&header) {
+            return Err(damaged(path, "the file's header is damaged"));
+        }
+        let mut fields = &header[MAGIC.len()..];
+        let version = fields.get_u32_le();
+        if version != VERSION {
+            return Err(unknown_version(path.display(), version, VERSION));
+        }
+        Ok(Arc::new(Self {
+            path: path.to_owned(),
+            file,
+            id: fields.get_u64_le(),
+            label: [fields.get_u64_le(), fields.get_u64_le()],
+            header_checksum: checksum_of(&header),
+        }))
+    }
+}
+
+/// Reads a file's frames in order.
+pub struct FrameReader {
+    pub file: Arc<FrameFile>,
+    /// The end of the last valid frame.
+    pub cursor: Cursor,
+    len: u64,
+    /// The bytes of the file from `buffer_position` on.
+    buffer: Bytes,
+    buffer_position: u64,
+}
+
+impl FrameReader {
+    pub fn new(file: Arc<FrameFile>, cursor: Cursor) -> Result<Self> {
+        Ok(Self {
+            len: file.file.len().with_path(&file.path)?,
+            file,
+            cursor,
+            buffer: Bytes::new(),
+            buffer_position: 0,
+        })
+    }
+
+    /// Returns the next frame, or `None` if no valid frame continues the numbering.
+    pub fn next_frame(&mut self) -> Result<Option<Frame>> {
+        match self.frame_at(self.cursor.position)? {
+            Some(frame) if frame.start == self.cursor => {
+                self.cursor = frame.end();
+                Ok(Some(frame))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Fails if the rest of the file has a valid frame, so that it is more than a torn tail. Call it after
+    /// `next_frame` has returned `None`.
+    pub fn check_tail(&mut self) -> Result<()> {
+        let id = self.file.id.to_le_bytes();
+        let mut position = self.cursor.position;
+        while position + FRAME_HEADER_BYTES as u64 <= self.len {
+            let length = READ_AHEAD_BYTES.min(self.len - position);
+            let Some(chunk) = self.bytes_at(position, length)? else {
+                break;
+            };
+            for index in memchr::memmem::find_iter(&chunk, &id) {
+                if self.frame_at(position + index as u64)?.is_some() {
+                    return Err(self.damage());
+                }
+            }
+            // The chunks overlap, because an id may straddle two.
+            position += length - (id.len() as u64 - 1);
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a frame that should be at the cursor.
+    pub fn damage(&self) -> StoreError {
+        let Cursor { position, number } = self.cursor;
+        let detail = format!("entry {number}, at byte {position}, is damaged or missing");
+        damaged(&self.file.path, detail)
+    }
+
+    fn frame_at(&mut self, position: u64) -> Result<Option<Frame>> {
+        let Some(mut header) = self.bytes_at(position, FRAME_HEADER_BYTES as u64)? else {
+            return Ok(None);
+        };
+        if header.get_u64_le() != self.file.id {
+            return Ok(None);
+        }
+        let number = header.get_u64_le();
+        let count = header.get_u32_le();
+        let length = u64::from(header.get_u32_le()) + (FRAME_HEADER_BYTES + CHECKSUM_BYTES) as u64;
+        let start = Cursor { position, number };
+        match self.bytes_at(position, length)? {
+            Some(bytes) if has_valid_checksum(&bytes) => Ok(Some(Frame {
+                start,
+                count,
+                bytes,
+            })),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns `length` bytes of the file, or `None` if it is too short.
+    fn bytes_at(&mut self, position: u64, length: u64) -> Result<Option<Bytes>> {
+        let end = position + length;
+        while position < self.buffer_position
+            || end > self.buffer_position + self.buffer.len() as u64
+        {
+            if end > self.len {
+                return Ok(None);
+            }
+            let FrameFile { file, path, .. } = &*self.file;
+            let mut buffer =
+                vec![0; length.max(READ_AHEAD_BYTES).min(self.len - position) as usize];
+            if let Err(error) = file.read(position, &mut buffer) {
+                // The writer may have given up reserved space meanwhile.
+                let len = file.len().with_path(path)?;
+                if len >= self.len {
+                    return Err(error).with_path(path);
+                }
+                self.len = len;
+                continue;
+            }
+            self.buffer = buffer.into();
+            self.buffer_position = position;
+        }
+        let start = (position - self.buffer_position) as usize;
+        Ok(Some(self.buffer.slice(start..start + length as usize)))
+    }
+}
+
+/// Appends frames to a file.
+pub struct FrameWriter {
+    pub file: Arc<FrameFile>,
+    /// The end of the last frame.
+    pub end: Cursor,
+    /// The checksum before `end`: that of the last frame, or of the header.
+    pub last_checksum: u64,
+    pub syncer: Arc<Syncer>,
+    /// The file's length with its reserved space.
+    reserved_len: u64,
+}
+
+impl FrameWriter {
+    /// Writes a header with a new id, which invalidates any frames in `file`. Does not sync.
+    pub fn start(
+        path: &Path,
+        file: Arc<dyn DiskFile>,
+        label: [u64; 2],
+        first_number: u64,
+    ) -> Result<Self> {
+        let id = rand::random();
+        let mut header = MAGIC.to_vec();
+        header.put_u32_le(VERSION);
+        header.put_u64_le(id);
+        header.put_u64_le(label[0]);
+        header.put_u64_le(label[1]);
+        let header_checksum = xxh3_64(&header);
+        header.put_u64_le(header_checksum);
+        file.write(0, &header).with_path(path)?;
+        let file = Arc::new(FrameFile {
+            path: path.to_owned(),
+            label,
+            file,
+            id,
+            header_checksum,
+        });
+        Ok(Self::new(
+            file,
+            Cursor::first(first_number),
+            header_checksum,
+        ))
+    }
+
+    /// Creates or replaces a file atomically and durably. `fill` may write frames.
+    pub fn create(
+        disk: &dyn Disk,
+        path: &Path,
+        label: [u64; 2],
+        first_number: u64,
+        fill: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<Self> {
+        let temp = temp_path(path);
+        let create = || {
+            let file = disk.create(&temp).with_path(path)?;
+            let mut writer = Self::start(path, file, label, first_number)?;
+            fill(&mut writer)?;
+            writer.file.file.sync().with_path(path)?;
+            persist_temp_file(disk, path)?;
+            Ok(writer)
+        };
+        create().inspect_err(|_| drop(disk.remove(&temp)))
+    }
+
+    /// Continues a file whose last valid frame ends at `end`. Cuts off what follows, and syncs the rest,
+    /// because a killed process may have left it unsynced.
+    pub fn resume(file: Arc<FrameFile>, end: Cursor) -> Result<Self> {
+        let mut checksum = file.header_checksum.to_le_bytes();
+        if end.position > FILE_HEADER_BYTES as u64 {
+            let position = end.position - CHECKSUM_BYTES as u64;
+            let outcome = file.file.read(position, &mut checksum);
+            outcome.with_path(&file.path)?;
+        }
+        let mut writer = Self::new(file, end, u64::from_le_bytes(checksum));
+        writer.truncate()?;
+        writer.syncer.sync()?;
+        Ok(writer)
+    }
+
+    fn new(file: Arc<FrameFile>, end: Cursor, last_checksum: u64) -> Self {
+        let syncer = Arc::new(Syncer {
+            file: Arc::downgrade(&file),
+            lock: Mutex::default(),
+            failure: OnceLock::new(),
+        });
+        Self {
+            file,
+            end,
+            last_checksum,
+            syncer,
+            reserved_len: end.position,
+        }
+    }
+
+    /// Appends a frame, and reserves space for more. Does not sync. An error is either fatal, or definite
+    /// and leaves `buffer` as it was.
+    pub fn append(&mut self, buffer: &mut FrameBuffer) -> Result<Frame> {
+        self.syncer.check()?;
+        let end = self.end.position + buffer.stored_bytes();
+        if end > self.reserved_len {
+            let len = end + (end / GROWTH_DIVISOR).clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX);
+            // If this fails, the frame alone may still fit.
+            if self.file.file.set_len(len).is_ok() {
+                self.reserved_len = len;
+            }
+        }
+        let error = match self.write(buffer) {
+            Ok(frame) => return Ok(frame),
+            Err(error) => error,
+        };
+        // A write that fails may still have stored the frame.
+        match self.truncate().and_then(|()| self.syncer.sync()) {
+            Ok(()) => Err(error),
+            Err(undo_error) => Err(fatal(format!("{error}; then {undo_error}"))),
+        }
+    }
+
+    /// Like `append`, but reserves no space, and after an error the frame may be in the file.
+    pub fn write(&mut self, buffer: &mut FrameBuffer) -> Result<Frame> {
+        let FrameBuffer { bytes, count } = buffer;
+        let unsealed_len = bytes.len();
+        let Ok(length) = u32::try_from(unsealed_len - FRAME_HEADER_BYTES) else {
+            let bytes = unsealed_len;
+            return Err(definite(StoreErrorCause::TooLarge { bytes }));
+        };
+        let mut header = &mut bytes[..FRAME_HEADER_BYTES];
+        header.put_u64_le(self.file.id);
+        header.put_u64_le(self.end.number);
+        header.put_u32_le(*count);
+        header.put_u32_le(length);
+        let checksum = xxh3_64(bytes);
+        bytes.put_u64_le(checksum);
+        if let Err(error) = self.file.file.write(self.end.position, bytes) {
+            bytes.truncate(unsealed_len);
+            return Err(error).with_path(&self.file.path);
+        }
+        let frame = Frame {
+            start: self.end,
+            count: *count,
+            bytes: std::mem::take(bytes).into(),
+        };
+        self.end = frame.end();
+        self.last_checksum = checksum;
+        Ok(frame)
+    }
+
+    /// Cuts the file off after its last frame. Does not sync.
+    pub fn truncate(&mut self) -> Result<()> {
+        self.reserved_len = self.end.position;
+        let FrameFile { file, path, .. } = &*self.file;
+        file.set_len(self.end.position).with_path(path)
+    }
+}
+
+/// Syncs a file from any thread, without keeping it open.
+///
+/// After a failed sync, the kernel may drop the unwritten data and report success the next time. So the first
+/// failure is fatal, and is repeated from then on.
+pub struct Syncer {
+    file: Weak<FrameFile>,
+    /// Held during a sync, so that no other sync succeeds before a failure has been stored.
+    lock: Mutex<()>,
+    failure: OnceLock<StoreError>,
+}
+
+impl Syncer {
+    /// Makes the file durable. Does nothing once it is closed, so its writer must call this before closing it.
+    pub fn sync(&self) -> Result<()> {
+        let _guard = self.lock.lock();
+        if let Some(file) = self.file.upgrade()
+            && let Err(error) = file.file.sync()
+        {
+            let detail = format!("{}: a sync failed: {error}", file.path.display());
+            self.failure.get_or_init(|| fatal(detail));
+        }
+        self.check()
+    }
+
+    fn check(&self) -> Result<()> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+}
+
+/// Returns the checksum at the end of a frame or a file header.
+fn checksum_of(bytes: &[u8]) -> u64 {
+    (&bytes[bytes.len() - CHECKSUM_BYTES..]).get_u64_le()
+}
+
+fn has_valid_checksum(bytes: &[u8]) -> bool {
+    xxh3_64(&bytes[..bytes.len() - CHECKSUM_BYTES]) == checksum_of(bytes)
+}

@@ -1,0 +1,254 @@
+//! The journal, a write-ahead log that lets the commits of several hubs share one sync.
+//!
+//! A record batch is always written to its own segment first. Instead of syncing each segment, the committer
+//! then copies the batches into one frame of the journal, and syncs only that. The journal is read only when
+//! the store is opened, to write the batches again in case the power has failed. See `replay.rs`.
+//!
+//! There are two files. When one is full, the other takes over, and the full one is recycled in the background:
+//! its segments are synced, and a new header invalidates its frames. The header lies in one sector, so it is
+//! replaced atomically. If neither file can take a frame, the segments are synced instead.
+//!
+//! A file's label holds the journal's id and the file's length. A damaged journal is replaced by one with a new
+//! id. A hub stores that id before it uses the journal, and removes it when it is closed. So each hub can tell
+//! whether it may have lost records. See [`WriteCache`](super::meta::WriteCache).
+
+mod replay;
+
+pub use replay::{Entry, StoredJournal};
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::directory::{DataDirectory, JOURNAL_FILES};
+use super::disk::{Disk, DiskFile, remove_if_present};
+use super::errors::IoResultExt;
+use super::frames::{FrameBuffer, FrameWriter, Syncer};
+use super::pool::Pool;
+use super::space::{Priority, SpaceTracker};
+use crate::store::StoreError;
+use crate::store::error::Result;
+use crate::telemetry::LogThrottle;
+
+/// The length of a file that has never been full, in bytes. It grows by `GROWTH_FACTOR` whenever it was.
+const FILE_BYTES_MIN: u64 = 32 * 1024;
+const GROWTH_FACTOR: u64 = 8;
+/// The maximum length of each file, in bytes.
+pub const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// On a small volume, a file is also limited to the reserve of free space divided by this.
+const RESERVE_DIVISOR: u64 = 16;
+
+/// The journal of an open store.
+pub struct Journal {
+    pub id: u64,
+    /// Each is locked while it is written or recycled.
+    files: [Mutex<JournalFile>; 2],
+    /// The index of the file that takes the next frame.
+    active: Mutex<usize>,
+    file_bytes_max: u64,
+    space: Arc<SpaceTracker>,
+    failure_log_throttle: LogThrottle,
+}
+
+struct JournalFile {
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
+    len: u64,
+    /// `None` if the file must be recycled before it takes more frames.
+    writer: Option<FrameWriter>,
+    /// True from the request to recycle the file until the end of that attempt.
+    is_recycling: bool,
+    /// The segments that have batches in the file, by the address of their syncer.
+    segments: HashMap<usize, Arc<Syncer>>,
+}
+
+impl Journal {
+    /// Replays the stored journal into the segments, and empties it. Creates a new one if it is missing or
+    /// damaged, and returns `None` if there is no space for that.
+    ///
+    /// # Errors
+    /// Fails if the journal can't be read, or a segment can't be written. The journal is then unchanged.
+    pub fn open(
+        directory: &DataDirectory,
+        space: &Arc<SpaceTracker>,
+        file_bytes_max: u64,
+    ) -> Result<Option<Self>> {
+        let disk = &**directory.disk();
+        let stored = StoredJournal::read(directory)?;
+        stored.replay(disk, space)?;
+        let paths = JOURNAL_FILES.map(|name| directory.path().join(name));
+        let len = FILE_BYTES_MIN.min(file_bytes_max);
+        let id = match stored.id.map_or_else(|| create(disk, &paths, len), Ok) {
+            Ok(id) => id,
+            Err(error) if error.is_full() => {
+                tracing::warn!(%error, "no journal can be created: hubs sync separately until a restart");
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        let journal = Self {
+            id,
+            files: [
+                Mutex::new(JournalFile::open(disk, &paths[0])?),
+                Mutex::new(JournalFile::open(disk, &paths[1])?),
+            ],
+            active: Mutex::default(),
+            file_bytes_max,
+            space: Arc::clone(space),
+            failure_log_throttle: LogThrottle::new("the journal could not be written", ""),
+        };
+        journal.empty();
+        Ok(Some(journal))
+    }
+
+    /// Makes batches durable that have been written to their segments. Each comes with its segment's syncer.
+    /// Returns false if the journal can't take them now. `pool` recycles the files that are full.
+    pub fn commit(self: &Arc<Self>, batches: &[(&Entry, &Arc<Syncer>)], pool: &Pool) -> bool {
+        let capacity = batches.iter().map(|(entry, _)| entry.encoded_bytes()).sum();
+        let mut buffer = FrameBuffer::new(1, capacity);
+        if buffer.stored_bytes() + capacity as u64 > self.len_max() {
+            return false;
+        }
+        for (entry, _) in batches {
+            entry.encode(&mut buffer.bytes);
+        }
+        let mut active = self.active.lock();
+        for index in [*active, 1 - *active] {
+            let Some(mut file) = self.files[index].try_lock() else {
+                continue;
+            };
+            match file.append(&mut buffer) {
+                Ok(true) => {
+                    for &(_, syncer) in batches {
+                        let segment = file.segments.entry(Arc::as_ptr(syncer).addr());
+                        segment.or_insert_with(|| Arc::clone(syncer));
+                    }
+                    *active = index;
+                    return true;
+                }
+                Ok(false) => {}
+                Err(error) => {
+                    self.warn(&error);
+                    return false;
+                }
+            }
+            if !std::mem::replace(&mut file.is_recycling, true) {
+                let journal = Arc::clone(self);
+                let len = (file.len * GROWTH_FACTOR).min(self.len_max());
+                drop(file);
+                pool.spawn(move || journal.recycle(index, len));
+            }
+        }
+        false
+    }
+
+    /// Recycles both files, and shrinks them. Blocks the calling thread.
+    pub fn empty(&self) {
+        for (index, file) in self.files.iter().enumerate() {
+            let len = FILE_BYTES_MIN.min(self.file_bytes_max);
+            let is_empty = file.lock().is_empty_with_len(len);
+            if !is_empty {
+                self.recycle(index, len);
+            }
+        }
+    }
+
+    fn recycle(&self, index: usize, len: u64) {
+        let mut file = self.files[index].lock();
+        // A larger file is only faster, so it takes no space that publishes couldn't.
+        let claim = self
+            .space
+            .claim(Priority::Publish, len.saturating_sub(file.len));
+        let len = if claim.is_ok() {
+            len
+        } else {
+            len.min(file.len)
+        };
+        if let Err(error) = file.recycle(self.id, len) {
+            self.warn(&error);
+        }
+        file.is_recycling = false;
+    }
+
+    fn len_max(&self) -> u64 {
+        let share = self.space.reserve_bytes() / RESERVE_DIVISOR;
+        self.file_bytes_max.min(share)
+    }
+
+    fn warn(&self, error: &StoreError) {
+        if self.failure_log_throttle.should_log(Instant::now()) {
+            tracing::warn!(%error, "the journal can't be written, so hubs sync separately");
+        }
+    }
+}
+
+impl JournalFile {
+    fn open(disk: &dyn Disk, path: &Path) -> Result<Self> {
+        let file = disk.open(path).with_path(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            len: file.len().with_path(path)?,
+            file,
+            writer: None,
+            is_recycling: false,
+            segments: HashMap::new(),
+        })
+    }
+
+    fn is_empty_with_len(&self, len: u64) -> bool {
+        self.writer.is_some() && self.segments.is_empty() && self.len == len
+    }
+
+    /// Writes and syncs a frame. Returns false if the file is full. After that or an error, it takes no more.
+    fn append(&mut self, buffer: &mut FrameBuffer) -> Result<bool> {
+        let Some(mut writer) = self.writer.take() else {
+            return Ok(false);
+        };
+        if writer.end.position + buffer.stored_bytes() > self.len {
+            return Ok(false);
+        }
+        writer.write(buffer)?;
+        writer.syncer.sync()?;
+        self.writer = Some(writer);
+        Ok(true)
+    }
+
+    /// Syncs the file's segments, and then empties it. It gets the length `len` if that is possible.
+    fn recycle(&mut self, journal_id: u64, len: u64) -> Result<()> {
+        self.writer = None;
+        for syncer in self.segments.values() {
+            syncer.sync()?;
+        }
+        self.segments.clear();
+        // At no time may the file be shorter than its label says.
+        if len > self.len && self.file.set_len(len).is_ok() {
+            self.len = len;
+        }
+        self.file.sync().with_path(&self.path)?;
+        let len = len.min(self.len);
+        let writer = FrameWriter::start(&self.path, Arc::clone(&self.file), [journal_id, len], 0)?;
+        writer.syncer.sync()?;
+        if len < self.len {
+            self.len = len;
+            self.file.set_len(len).with_path(&self.path)?;
+        }
+        self.writer = Some(writer);
+        Ok(())
+    }
+}
+
+/// Replaces the journal's files by empty ones of `len` bytes, and returns their new id.
+fn create(disk: &dyn Disk, paths: &[PathBuf], len: u64) -> Result<u64> {
+    let id = rand::random();
+    for path in paths {
+        remove_if_present(disk, path).with_path(path)?;
+    }
+    for path in paths {
+        let reserve = |writer: &mut FrameWriter| writer.file.file.set_len(len).with_path(path);
+        FrameWriter::create(disk, path, [id, len], 0, reserve)?;
+    }
+    Ok(id)
+}

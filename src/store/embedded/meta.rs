@@ -1,0 +1,372 @@
+//! A hub's `meta` file, which holds its checkpoint entries and the [`State`] of its log. It is always synced,
+//! whatever the hub's durability.
+//!
+//! Each frame is one atomic write. Its payload is the length of the new state, u32 LE, that state in JSON, and
+//! checkpoint changes in the encoding of `store/checkpoint_format.rs`. Memory holds only where each entry is.
+//!
+//! When replaced and deleted entries take too much space, the file is compacted: a copy of the live entries
+//! replaces it. Only the last frame of such a copy has a state, so a truncated copy is recognized.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use oncewire_protocol::log::LogEpoch;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::disk::Disk;
+use super::errors::{IoResultExt, damaged, fatal};
+use super::frames::{Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter};
+use super::space::{CompactionRoom, Priority, SpaceTracker};
+use crate::store::checkpoint_format::{
+    Change, encode_change, get_length_prefixed, put_length_prefixed,
+};
+use crate::store::error::{Result, definite};
+use crate::store::{Checkpoint, CheckpointChange, StoreErrorCause};
+
+/// The file's name in its hub's directory.
+pub const META_FILE: &str = "meta";
+
+/// The file is compacted when it exceeds twice its live entries by this many bytes.
+pub const COMPACTION_SLACK_BYTES: u64 = 1024 * 1024;
+/// While disk space is low, the file is compacted when its dead entries reach the size of the live ones, or the
+/// reserve divided by this. But they must have at least `LOW_SPACE_DEAD_BYTES_MIN`.
+const LOW_SPACE_RESERVE_DIVISOR: u64 = 16;
+const LOW_SPACE_DEAD_BYTES_MIN: u64 = 32 * 1024;
+/// A frame of a copy ends with the entry that reaches this size, in bytes.
+const COPY_FRAME_BYTES: u64 = 256 * 1024;
+
+/// What is stored about a log besides its records and checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    pub epoch: u128,
+    /// The number of writes to the file, including those before compactions.
+    pub writes: u64,
+    /// True while the log is a backup that has not started its own epoch.
+    pub is_backup: bool,
+    /// An offset that the synced log has reached. `None` until the log has a segment.
+    pub synced_end: Option<u64>,
+    /// The time since which the hub had been empty and unused when the log ended at `synced_end`, in ms.
+    pub empty_since: Option<u64>,
+    /// Where the log's unsynced writes are. `None` if there can be none.
+    pub unsynced: Option<WriteCache>,
+}
+
+/// What keeps the writes to a segment until it is synced.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteCache {
+    /// The boot id of the kernel that has them in its page cache, if the system has boot ids.
+    pub boot_id: Option<String>,
+    /// The id of the journal that has copies. `None` if the hub's durability is `os`.
+    pub journal_id: Option<u64>,
+}
+
+impl WriteCache {
+    /// Returns true if `current` still has all writes that were given to this cache.
+    pub fn survives_in(&self, current: &Self) -> bool {
+        let is_same_boot = self.boot_id.is_some() && self.boot_id == current.boot_id;
+        let is_same_journal = self.journal_id.is_some() && self.journal_id == current.journal_id;
+        is_same_boot || is_same_journal
+    }
+}
+
+/// The place of an encoded checkpoint entry in the file.
+#[derive(Debug, Clone, Copy)]
+struct Location {
+    position: u64,
+    length: usize,
+    /// The XXH3 of the entry, so that it can be verified without its frame.
+    checksum: u64,
+}
+
+/// The live entries of a file.
+#[derive(Default)]
+struct Index {
+    locations: BTreeMap<Box<str>, Location>,
+    live_bytes: u64,
+}
+
+impl Index {
+    /// Applies the changes of a frame, and returns its encoded state. Returns `None` if it is malformed.
+    fn apply<'a>(&mut self, frame: &'a Frame) -> Option<&'a [u8]> {
+        let mut rest = frame.payload();
+        let state = get_length_prefixed(&mut rest)?;
+        while !rest.is_empty() {
+            let start = rest;
+            let change = Change::decode(&mut rest)?;
+            let length = start.len() - rest.len();
+            let replaced = if change.saved.is_some() {
+                let location = Location {
+                    position: frame.payload_end() - start.len() as u64,
+                    length,
+                    checksum: xxh3_64(&start[..length]),
+                };
+                self.live_bytes += length as u64;
+                self.locations.insert(change.key.into(), location)
+            } else {
+                self.locations.remove(change.key)
+            };
+            self.live_bytes -= replaced.map_or(0, |location| location.length as u64);
+        }
+        Some(state)
+    }
+
+    fn snapshot(&self, file: &Arc<FrameFile>, state: State, prefix: &str) -> Snapshot {
+        let range = (Bound::Included(prefix), Bound::Unbounded);
+        let entries = self.locations.range::<str, _>(range);
+        let entries = entries.take_while(|(key, _)| key.starts_with(prefix));
+        Snapshot {
+            state,
+            file: Arc::clone(file),
+            locations: entries.map(|(_, location)| *location).collect(),
+        }
+    }
+}
+
+/// A `meta` file that has been read and verified, but not changed.
+pub struct StoredMeta {
+    pub state: State,
+    index: Index,
+    file: Arc<FrameFile>,
+    end: Cursor,
+}
+
+impl StoredMeta {
+    /// Reads the file in a hub's directory. Ignores a torn tail.
+    pub fn read(disk: &dyn Disk, directory: &Path) -> Result<Self> {
+        let path = directory.join(META_FILE);
+        let file = FrameFile::new(&path, disk.open_read_only(&path))?;
+        let mut reader = FrameReader::new(Arc::clone(&file), Cursor::first(0))?;
+        let mut index = Index::default();
+        let mut state = Vec::new();
+        while let Some(frame) = reader.next_frame()? {
+            let malformed = || damaged(&path, "a checkpoint is malformed");
+            state = index.apply(&frame).ok_or_else(malformed)?.to_vec();
+        }
+        reader.check_tail()?;
+        Ok(Self {
+            state: serde_json::from_slice(&state).map_err(|_| reader.damage())?,
+            index,
+            file,
+            end: reader.cursor,
+        })
+    }
+
+    /// Returns the entries whose keys start with `prefix`.
+    pub fn snapshot(&self, prefix: &str) -> Snapshot {
+        self.index.snapshot(&self.file, self.state.clone(), prefix)
+    }
+}
+
+/// A state and checkpoint entries as of one moment. Later writes and compactions don't affect it.
+pub struct Snapshot {
+    pub state: State,
+    file: Arc<FrameFile>,
+    /// In key order.
+    locations: Vec<Location>,
+}
+
+impl Snapshot {
+    /// Reads the entries with their keys, in key order.
+    pub fn entries(&self) -> impl Iterator<Item = Result<(String, Checkpoint)>> {
+        self.locations.iter().map(|location| {
+            let encoded = self.read(location)?;
+            let change = Change::decode(&mut &encoded[..]);
+            let entry =
+                change.and_then(|change| Some((change.key.to_owned(), change.to_checkpoint()?)));
+            entry.ok_or_else(|| damaged(&self.file.path, "a checkpoint is malformed"))
+        })
+    }
+
+    /// Writes the snapshot durably as the `meta` of another directory.
+    pub fn copy_to(&self, disk: &dyn Disk, directory: &Path) -> Result<()> {
+        let entries = self.locations.iter().map(|location| self.read(location));
+        write_file(disk, directory, &self.state, entries).map(drop)
+    }
+
+    fn read(&self, location: &Location) -> Result<Vec<u8>> {
+        let FrameFile { file, path, .. } = &*self.file;
+        let mut encoded = vec![0; location.length];
+        let outcome = file.read(location.position, &mut encoded);
+        outcome.with_path(path)?;
+        if xxh3_64(&encoded) != location.checksum {
+            let detail = format!("the checkpoint at byte {} is damaged", location.position);
+            return Err(damaged(path, detail));
+        }
+        Ok(encoded)
+    }
+}
+
+/// A `meta` file that is open for writing.
+pub struct Meta {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// Never locked during I/O.
+    state: Mutex<State>,
+    /// `None` after `close`.
+    open_file: Mutex<Option<OpenFile>>,
+}
+
+struct OpenFile {
+    writer: FrameWriter,
+    index: Index,
+    room: CompactionRoom,
+}
+
+impl Meta {
+    /// Creates the file with a new epoch, replacing any existing one.
+    pub fn create(disk: &dyn Disk, directory: &Path) -> Result<()> {
+        let state = State {
+            epoch: rand::random(),
+            writes: 0,
+            is_backup: false,
+            synced_end: None,
+            empty_since: None,
+            unsynced: None,
+        };
+        write_file(disk, directory, &state, std::iter::empty()).map(drop)
+    }
+
+    /// Continues `stored`, the file in `directory`.
+    pub fn resume(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        stored: StoredMeta,
+        space: &Arc<SpaceTracker>,
+    ) -> Result<Self> {
+        let path = &stored.file.path;
+        let file = FrameFile::new(path, disk.open(path))?;
+        let open_file = OpenFile {
+            writer: FrameWriter::resume(file, stored.end)?,
+            room: CompactionRoom::new(space, stored.index.live_bytes),
+            index: stored.index,
+        };
+        Ok(Self {
+            disk,
+            directory: directory.to_owned(),
+            state: Mutex::new(stored.state),
+            open_file: Mutex::new(Some(open_file)),
+        })
+    }
+
+    pub fn state(&self) -> State {
+        self.state.lock().clone()
+    }
+
+    pub fn epoch(&self) -> LogEpoch {
+        LogEpoch(self.state.lock().epoch)
+    }
+
+    /// Returns the entries whose keys start with `prefix`. Works even after `close`.
+    pub fn snapshot(&self, prefix: &str) -> Result<Snapshot> {
+        match &*self.open_file.lock() {
+            Some(OpenFile { writer, index, .. }) => {
+                Ok(index.snapshot(&writer.file, self.state(), prefix))
+            }
+            None => Ok(StoredMeta::read(&*self.disk, &self.directory)?.snapshot(prefix)),
+        }
+    }
+
+    /// Changes the state and the entries, atomically and durably. Writes nothing if nothing changes. An error is
+    /// either definite or fatal.
+    pub fn write(
+        &self,
+        update: impl FnOnce(&mut State),
+        changes: &[CheckpointChange],
+    ) -> Result<()> {
+        let mut guard = self.open_file.lock();
+        let Some(open_file) = &mut *guard else {
+            return Err(definite(StoreErrorCause::Closed));
+        };
+        let mut state = self.state();
+        update(&mut state);
+        if changes.is_empty() && state == self.state() {
+            return Ok(());
+        }
+        state.writes += 1;
+        let mut buffer = start_frame(Some(&state))?;
+        for change in changes {
+            encode_change(change, &mut buffer.bytes);
+        }
+        let frame = open_file.writer.append(&mut buffer)?;
+        open_file.writer.syncer.sync()?;
+        open_file.index.apply(&frame);
+        open_file.room.resize(open_file.index.live_bytes);
+        *self.state.lock() = state;
+        Ok(())
+    }
+
+    /// Compacts the file if that is due and there is space for the copy. See [`COMPACTION_SLACK_BYTES`] for
+    /// `slack_bytes`. Only a fatal error is returned. After any other, the old file stays in use.
+    pub fn compact_if_due(&self, space: &SpaceTracker, slack_bytes: u64) -> Result<()> {
+        let mut guard = self.open_file.lock();
+        let Some(OpenFile { writer, index, .. }) = &mut *guard else {
+            return Ok(());
+        };
+        let live_bytes = index.live_bytes;
+        let dead_bytes_max = if space.is_low() {
+            let share = space.reserve_bytes() / LOW_SPACE_RESERVE_DIVISOR;
+            live_bytes.min(share).max(LOW_SPACE_DEAD_BYTES_MIN)
+        } else {
+            live_bytes + slack_bytes
+        };
+        if writer.end.position - live_bytes <= dead_bytes_max {
+            return Ok(());
+        }
+        let Ok(_claim) = space.claim(Priority::Checkpoint, live_bytes) else {
+            return Ok(());
+        };
+        let snapshot = index.snapshot(&writer.file, self.state(), "");
+        let entries = snapshot.locations.iter().map(|entry| snapshot.read(entry));
+        match write_file(&*self.disk, &self.directory, &snapshot.state, entries) {
+            Ok(copy) => (*writer, *index) = copy,
+            Err(error) if error.is_fatal() => return Err(error),
+            Err(error) => tracing::warn!(%error, "the checkpoint file could not be compacted"),
+        }
+        Ok(())
+    }
+
+    /// Gives up the reserved space, and closes the file.
+    pub fn close(&self) {
+        if let Some(mut open_file) = self.open_file.lock().take() {
+            // Reserved space that stays does no harm.
+            let _ = open_file.writer.truncate();
+        }
+    }
+}
+
+/// Creates or replaces the file in `directory`, with a state and encoded entries.
+fn write_file(
+    disk: &dyn Disk,
+    directory: &Path,
+    state: &State,
+    entries: impl Iterator<Item = Result<Vec<u8>>>,
+) -> Result<(FrameWriter, Index)> {
+    let mut index = Index::default();
+    let fill = |writer: &mut FrameWriter| {
+        let mut entries = entries.peekable();
+        while entries.peek().is_some() {
+            let mut buffer = start_frame(None)?;
+            while buffer.stored_bytes() < COPY_FRAME_BYTES
+                && let Some(entry) = entries.next()
+            {
+                buffer.bytes.extend_from_slice(&entry?);
+            }
+            index.apply(&writer.write(&mut buffer)?);
+        }
+        writer.write(&mut start_frame(Some(state))?).map(drop)
+    };
+    let writer = FrameWriter::create(disk, &directory.join(META_FILE), [0; 2], 0, fill)?;
+    Ok((writer, index))
+}
+
+/// Returns a frame that has a state, if one is given, and no changes yet.
+fn start_frame(state: Option<&State>) -> Result<FrameBuffer> {
+    let encoded = state.map(serde_json::to_vec).transpose().map_err(fatal)?;
+    let mut buffer = FrameBuffer::new(1, 0);
+    put_length_prefixed(&mut buffer.bytes, &encoded.unwrap_or_default());
+    Ok(buffer)
+}

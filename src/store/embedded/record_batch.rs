@@ -1,0 +1,53 @@
+//! A record batch: the records of one commit, stored as one frame of a segment. The frame's items are the
+//! records, and their numbers are the offsets. Its payload has for each record its length, u32 LE, and then the
+//! record in the encoding of `oncewire_protocol::log`.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use oncewire_protocol::log::{Offset, Record};
+
+use super::errors::damaged;
+use super::frames::{Frame, FrameBuffer};
+use crate::store::RecordPage;
+use crate::store::checkpoint_format::get_length_prefixed;
+use crate::store::error::Result;
+
+/// The size of a record's length, in bytes.
+pub const LENGTH_BYTES: usize = 4;
+
+/// Adds a record to a batch and returns true, unless the batch would then exceed `bytes_max`. The first record
+/// is always added.
+pub fn push(batch: &mut FrameBuffer, record: &Record, bytes_max: usize) -> bool {
+    let bytes = &mut batch.bytes;
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+    record.encode_to(bytes);
+    if batch.count > 0 && bytes.len() > bytes_max {
+        bytes.truncate(start);
+        return false;
+    }
+    // The length fits in a u32, because an append fails earlier if a record exceeds 1 GiB.
+    let length = (bytes.len() - start - LENGTH_BYTES) as u32;
+    bytes[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    batch.count += 1;
+    true
+}
+
+/// Decodes the records of a batch from the offset `from` on. `path` is used only in errors. Each record has its
+/// own allocation, so retaining one does not retain the whole batch.
+pub fn decode(path: &Path, batch: &Frame, from: Offset) -> Result<RecordPage> {
+    let mut payload = batch.payload();
+    let mut page = RecordPage::new();
+    for offset in batch.start.number..batch.end().number {
+        let Some(bytes) = get_length_prefixed(&mut payload) else {
+            return Err(damaged(path, format!("no record at offset {offset}")));
+        };
+        if offset >= from.0 {
+            let record = Record::decode(bytes)
+                .map_err(|error| damaged(path, format!("offset {offset}: {error}")))?;
+            page.push((Offset(offset), Arc::new(record)));
+        }
+    }
+    Ok(page)
+}

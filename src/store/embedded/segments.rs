@@ -1,0 +1,353 @@
+//! The segments of a hub's log. Each is a file of record batches, named after its base: its first offset.
+//!
+//! ```text
+//!   sealed, only read            active, written
+//! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
+//! ```
+//!
+//! A segment's sparse index is kept only in memory. The writer and the readers extend it as they pass batches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use oncewire_protocol::log::Offset;
+use parking_lot::Mutex;
+
+use super::disk::{Disk, remove_if_present, sync_file};
+use super::errors::{damaged, io_error};
+use super::frames::{Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter};
+use super::record_batch;
+use crate::store::error::{Result, definite};
+use crate::store::{RecordPage, StoreErrorCause};
+
+/// A read stops after the batch that reaches one of these limits.
+const READ_RECORDS_MAX: u64 = 1024;
+const READ_BYTES_MAX: usize = 1024 * 1024;
+/// The minimum distance between two entries of an index, in bytes of the segment.
+const INDEX_INTERVAL_BYTES: u64 = 64 * 1024;
+
+const SUFFIX: &str = ".seg";
+const NAME_DIGITS: usize = 20;
+
+/// Returns the path of the segment that starts at `base`.
+pub fn path(directory: &Path, base: Offset) -> PathBuf {
+    directory.join(format!("{:0NAME_DIGITS$}{SUFFIX}", base.0))
+}
+
+/// Parses the base offset from a file name. Returns `None` if it is not a segment's name.
+pub fn parse_base(name: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(SUFFIX)?;
+    let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if is_number {
+        digits.parse().ok().map(Offset)
+    } else {
+        None
+    }
+}
+
+/// Returns true if `name` looks like a segment's name, but its number has the wrong length or is too large.
+pub fn is_malformed_name(name: &str) -> bool {
+    let digits = name.strip_suffix(SUFFIX).unwrap_or_default();
+    parse_base(name).is_none()
+        && !digits.is_empty()
+        && digits.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// All segments of a hub, for reading and trimming.
+#[derive(Debug)]
+pub struct SegmentList {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// The segments by base. Never locked during I/O.
+    segments: Mutex<BTreeMap<Offset, Segment>>,
+    /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
+    pin_count: Mutex<usize>,
+}
+
+#[derive(Debug, Default)]
+struct Segment {
+    /// The starts of some batches, in order.
+    index: Vec<Cursor>,
+    /// The file, while it is active. A sealed segment is opened for each read.
+    file: Option<Arc<FrameFile>>,
+}
+
+/// A guard that prevents the removal of segments until it is dropped.
+pub struct PinGuard<'a>(&'a SegmentList);
+
+impl Drop for PinGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.pin_count.lock() -= 1;
+    }
+}
+
+impl SegmentList {
+    /// Returns the list of the segments that start at `bases`, without touching the disk.
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        bases: impl IntoIterator<Item = Offset>,
+    ) -> Self {
+        let segments = bases.into_iter().map(|base| (base, Segment::default()));
+        Self {
+            disk,
+            directory: directory.to_owned(),
+            segments: Mutex::new(segments.collect()),
+            pin_count: Mutex::default(),
+        }
+    }
+
+    /// Returns the log's first offset.
+    pub fn first(&self) -> Offset {
+        let segments = self.segments.lock();
+        segments.keys().next().copied().unwrap_or_default()
+    }
+
+    /// Returns the base offsets of all segments.
+    pub fn bases(&self) -> BTreeSet<Offset> {
+        self.segments.lock().keys().copied().collect()
+    }
+
+    /// Passes all batches of the segment at `base` to `visit`, and returns their end. Ignores a torn tail.
+    pub fn scan(&self, base: Offset, mut visit: impl FnMut(&Frame)) -> Result<Cursor> {
+        let mut reader = self.reader(base, base)?;
+        while let Some(batch) = reader.next_frame()? {
+            self.add_to_index(base, batch.start);
+            visit(&batch);
+        }
+        reader.check_tail()?;
+        Ok(reader.cursor)
+    }
+
+    /// Reads a non-empty page of the records in `from..end`, starting at `from`.
+    pub fn read(&self, from: Offset, end: Offset) -> Result<RecordPage> {
+        let (base, _) = self.locate(from)?;
+        let path = path(&self.directory, base);
+        let mut page = RecordPage::new();
+        for batch in self.read_batches(from, end)? {
+            page.append(&mut record_batch::decode(&path, &batch, from)?);
+        }
+        page.retain(|(offset, _)| *offset < end);
+        Ok(page)
+    }
+
+    /// Reads one or more batches of one segment that start before `end`. The first has the record at `from`.
+    pub fn read_batches(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
+        let outcome = self.read_located(from, end);
+        if outcome.is_err() {
+            // If the segment was trimmed during the read, report the trim instead.
+            self.locate(from)?;
+        }
+        outcome
+    }
+
+    fn read_located(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
+        let (base, next_base) = self.locate(from)?;
+        let end = end.min(next_base).0.min(from.0 + READ_RECORDS_MAX);
+        let mut reader = self.reader(base, from)?;
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        while reader.cursor.number < end
+            && bytes < READ_BYTES_MAX
+            && let Some(batch) = reader.next_frame()?
+        {
+            if batch.end().number > next_base.0 {
+                return Err(damaged(&reader.file.path, "it overlaps the next segment"));
+            }
+            self.add_to_index(base, batch.start);
+            if batch.end().number > from.0 {
+                bytes += batch.bytes.len();
+                batches.push(batch);
+            }
+        }
+        if batches.is_empty() {
+            return Err(reader.damage());
+        }
+        Ok(batches)
+    }
+
+    /// Returns the base of the segment that contains `offset`, and that of the next, or else the largest
+    /// offset. Fails if the segment has been trimmed.
+    fn locate(&self, offset: Offset) -> Result<(Offset, Offset)> {
+        let segments = self.segments.lock();
+        let Some((&base, _)) = segments.range(..=offset).next_back() else {
+            let first = segments.keys().next().map_or(0, |first| first.0);
+            return Err(definite(StoreErrorCause::Trimmed { first }));
+        };
+        let next = segments.range(base..).nth(1);
+        Ok((base, next.map_or(Offset(u64::MAX), |(next, _)| *next)))
+    }
+
+    /// Returns a reader of the segment at `base`, at the last indexed batch that does not start after `from`.
+    fn reader(&self, base: Offset, from: Offset) -> Result<FrameReader> {
+        let mut cursor = Cursor::first(base.0);
+        let mut open_file = None;
+        if let Some(Segment { index, file }) = self.segments.lock().get(&base) {
+            let earlier = &index[..index.partition_point(|entry| entry.number <= from.0)];
+            cursor = earlier.last().copied().unwrap_or(cursor);
+            open_file.clone_from(file);
+        }
+        let file = match open_file {
+            Some(file) => file,
+            None => {
+                let path = path(&self.directory, base);
+                FrameFile::new(&path, self.disk.open_read_only(&path))?
+            }
+        };
+        FrameReader::new(file, cursor)
+    }
+
+    fn add_to_index(&self, base: Offset, start: Cursor) {
+        if let Some(Segment { index, .. }) = self.segments.lock().get_mut(&base) {
+            let last_position = index.last().map_or(0, |last| last.position);
+            if start.position >= last_position + INDEX_INTERVAL_BYTES {
+                index.push(start);
+            }
+        }
+    }
+
+    /// Prevents the removal of segments until the guard is dropped, so that a backup can copy them. Until
+    /// then, `trim` does nothing. The segments that it would have removed stay until `trim` is called again.
+    pub fn pin(&self) -> PinGuard<'_> {
+        *self.pin_count.lock() += 1;
+        PinGuard(self)
+    }
+
+    /// Returns true if a sealed segment lies entirely before `offset`.
+    pub fn has_segment_before(&self, offset: Offset) -> bool {
+        let segments = self.segments.lock();
+        segments.keys().nth(1).is_some_and(|next| *next <= offset)
+    }
+
+    /// Removes the sealed segments that lie entirely before `before`. Does nothing while a `PinGuard` exists.
+    pub fn trim(&self, before: Offset) -> Result<()> {
+        loop {
+            // Hold this lock during the removal, so that no segment disappears after `pin` has returned.
+            let pin_count = self.pin_count.lock();
+            if *pin_count > 0 || !self.has_segment_before(before) {
+                return Ok(());
+            }
+            let Some((base, segment)) = self.segments.lock().pop_first() else {
+                return Ok(());
+            };
+            let path = path(&self.directory, base);
+            // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
+            if let Err(error) = remove_if_present(&*self.disk, &path)
+                .and_then(|()| self.disk.sync_directory(&self.directory))
+            {
+                if path.exists() {
+                    self.segments.lock().insert(base, segment);
+                }
+                return Err(io_error(&path, &error));
+            }
+        }
+    }
+
+    /// Syncs all segments to disk.
+    pub fn sync_all(&self) -> Result<()> {
+        for base in self.bases() {
+            sync_file(&*self.disk, &path(&self.directory, base))?;
+        }
+        Ok(())
+    }
+
+    /// Sets the open file of the segment at `base`, and adds that segment if it is new.
+    fn set_file(&self, base: Offset, file: Option<Arc<FrameFile>>) {
+        self.segments.lock().entry(base).or_default().file = file;
+    }
+}
+
+/// The segment that receives appends.
+pub struct ActiveSegment {
+    pub base: Offset,
+    pub writer: FrameWriter,
+    list: Arc<SegmentList>,
+}
+
+impl ActiveSegment {
+    /// Creates an empty segment, and adds it to `list`.
+    pub fn create(list: &Arc<SegmentList>, base: Offset) -> Result<Self> {
+        let path = path(&list.directory, base);
+        let writer = FrameWriter::create(&*list.disk, &path, [0; 2], base.0, |_| Ok(()))?;
+        Ok(Self::new(list, base, writer))
+    }
+
+    /// Continues the last segment of `list`. `end` is the result of its scan.
+    pub fn resume(list: &Arc<SegmentList>, base: Offset, end: Cursor) -> Result<Self> {
+        let path = path(&list.directory, base);
+        let file = FrameFile::new(&path, list.disk.open(&path))?;
+        Ok(Self::new(list, base, FrameWriter::resume(file, end)?))
+    }
+
+    fn new(list: &Arc<SegmentList>, base: Offset, writer: FrameWriter) -> Self {
+        list.set_file(base, Some(Arc::clone(&writer.file)));
+        let list = Arc::clone(list);
+        Self { base, writer, list }
+    }
+
+    /// Returns the offset after the last record.
+    pub fn end(&self) -> Offset {
+        Offset(self.writer.end.number)
+    }
+
+    /// Appends a batch. See [`FrameWriter::append`].
+    pub fn append(&mut self, batch: &mut FrameBuffer) -> Result<Frame> {
+        let batch = self.writer.append(batch)?;
+        self.list.add_to_index(self.base, batch.start);
+        Ok(batch)
+    }
+
+    /// Seals the segment, unless it is empty, and continues in a new one. `must_sync` is false if the log may
+    /// lose records in a power failure. After an error that is not fatal, the segment is still active.
+    pub fn roll(&mut self, must_sync: bool) -> Result<()> {
+        if self.end() == self.base {
+            return Ok(());
+        }
+        self.writer.truncate()?;
+        if must_sync {
+            self.writer.syncer.sync()?;
+        }
+        let next = Self::create(&self.list, self.end())?;
+        // The sealed segment may have been trimmed already.
+        if let Some(sealed) = self.list.segments.lock().get_mut(&self.base) {
+            sealed.file = None;
+        }
+        *self = next;
+        Ok(())
+    }
+
+    /// Gives up the reserved space, and syncs and closes the file.
+    pub fn close(mut self) -> Result<()> {
+        let truncated = self.writer.truncate();
+        let synced = self.writer.syncer.sync();
+        self.list.set_file(self.base, None);
+        synced.and(truncated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_segment_is_named_by_its_first_offset() {
+        assert_eq!(
+            path(Path::new("hub"), Offset(42)),
+            Path::new("hub/00000000000000000042.seg")
+        );
+        assert_eq!(parse_base("00000000000000000042.seg"), Some(Offset(42)));
+        assert_eq!(
+            parse_base("18446744073709551615.seg"),
+            Some(Offset(u64::MAX))
+        );
+        for other in [
+            "meta",
+            "42.seg",
+            "00000000000000000042.seg.tmp",
+            "+0000000000000000042.seg",
+        ] {
+            assert_eq!(parse_base(other), None, "{other}");
+        }
+    }
+}
