@@ -46,6 +46,9 @@ pub struct PeersArgs {
     /// Limit the subscribers of every scenario, for a quick trial.
     #[arg(long, default_value_t = CLIENTS_MAX as u16, value_parser = clap::value_parser!(u16).range(1..))]
     subscribers_max: u16,
+    /// Set TCP_QUICKACK on the clients' sockets, so that no server is charged for the clients' TCP acknowledgements.
+    #[arg(long, conflicts_with = "write_docs")]
+    quick_ack: bool,
     /// Start no further round that would end after this many seconds of measuring [default: no limit].
     #[arg(long, value_parser = parse_seconds, value_name = "SECONDS")]
     time_limit: Option<Duration>,
@@ -115,6 +118,7 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
         server_core: args.schedule.server_core,
         window,
         subscribers_max: args.subscribers_max.into(),
+        has_quick_acks: args.quick_ack,
     };
     let commit =
         output_of(Command::new("git").args(["describe", "--always", "--dirty", "--exclude=*"]));

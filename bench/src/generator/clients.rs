@@ -33,6 +33,7 @@ pub struct Clients {
     clients: Slab<Client>,
     replies: Vec<u8>,
     tls: Option<tls::Connector>,
+    has_quick_acks: bool,
     plaintext: Vec<u8>,
 }
 
@@ -74,6 +75,7 @@ impl Clients {
             clients: Slab::new(),
             replies: Vec::new(),
             tls: None,
+            has_quick_acks: false,
             plaintext: Vec::new(),
         })
     }
@@ -81,6 +83,14 @@ impl Clients {
     /// Makes the clients that are opened from now on use TLS.
     pub fn use_tls(&mut self, connector: tls::Connector) {
         self.tls = Some(connector);
+    }
+
+    /// Makes the clients' kernel go on acknowledging segments when they are read, after a client has sent something.
+    ///
+    /// Otherwise Linux takes the connection for an interactive one, and acknowledges every second segment as it
+    /// arrives. On loopback that happens inside the server's write, and counts as the server's CPU time.
+    pub fn use_quick_acks(&mut self) {
+        self.has_quick_acks = true;
     }
 
     /// Connects a client and sends its handshake. [`Downstream::Connected`] signals its completion.
@@ -255,7 +265,13 @@ impl Clients {
     /// # Errors
     /// Fails if the connection is closed, or the server reads nothing for [`STALL_TIMEOUT`].
     pub fn send(&self, key: usize, frames: &[u8]) -> Result<()> {
-        self.clients[key].write(frames)
+        let client = &self.clients[key];
+        client.write(frames)?;
+        if self.has_quick_acks && !frames.is_empty() {
+            #[cfg(target_os = "linux")]
+            SockRef::from(&client.socket).set_tcp_quickack(true)?;
+        }
+        Ok(())
     }
 
     /// Closes a client with a TCP reset, which leaves no port in `TIME_WAIT`.

@@ -96,6 +96,11 @@ impl Fleet {
         })
     }
 
+    /// See [`Clients::use_quick_acks`].
+    pub fn use_quick_acks(&mut self) {
+        self.sockets.use_quick_acks();
+    }
+
     /// Returns the number of subscribers.
     pub fn subscribers(&self) -> usize {
         usize::from(self.shape.groups) * self.shape.group_size

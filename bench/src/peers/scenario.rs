@@ -64,6 +64,8 @@ pub struct Plan {
     pub window: Window,
     /// Limits the number of subscribers in every scenario.
     pub subscribers_max: usize,
+    /// See [`Fleet::use_quick_acks`].
+    pub has_quick_acks: bool,
 }
 
 impl Scenario {
@@ -111,6 +113,9 @@ impl Scenario {
             shape,
             running.tls.clone(),
         )?;
+        if plan.has_quick_acks {
+            fleet.use_quick_acks();
+        }
         let subscribers = fleet.subscribers();
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
