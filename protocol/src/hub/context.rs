@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::apply::burst::OpenBurst;
 use super::apply::messages::MessageSource;
 use super::features::history::cache::RewindCache;
 use super::features::history::check::RewindCheck;
@@ -29,7 +30,7 @@ use crate::log::{
     Proposer, Record, RewindError, Time,
 };
 use crate::session::{
-    Account, MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox, UserRates,
+    Account, MemoryBudget, Outbox, RateLimits, Session, SharedMessage, SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
@@ -142,7 +143,8 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Delivers the record's message number `part` to all members of a group except `excluded`.
+    /// Delivers the record's message number `part` to all members of a group except `excluded`. While a burst is open,
+    /// only the publisher gets it at once.
     pub fn fan_out(
         &mut self,
         source: MessageSource<'_>,
@@ -156,12 +158,26 @@ impl<'a> ApplyContext<'a> {
         };
         let has_history =
             |group: &GroupName| self.state.rules.history_rule(group.as_str()).is_some();
-        if let Some(outboxes) = self.sessions.group_outboxes(group, excluded)
-            && let Some(message) =
-                source.build(message_ref, self.record.time, has_history, self.budget)
+        let Some(outboxes) = self.sessions.group_outboxes(group, excluded) else {
+            return;
+        };
+        let Some(message) = source.build(message_ref, self.record.time, has_history, self.budget)
+        else {
+            return;
+        };
+        let Some(burst) = &mut self.effects.burst else {
+            let outboxes = outboxes.filter(|(key, _)| Some(*key) != excluded);
+            return self.effects.deliver(&message, outboxes);
+        };
+        drop(outboxes);
+        burst.messages.push(Arc::clone(&message));
+        if let Some(key) = burst.publisher
+            && excluded != Some(key)
+            && let Some(publisher) = self.sessions.peek(key)
+            && publisher.groups.contains(group)
         {
-            self.effects
-                .deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
+            let outboxes = [(key, &publisher.outbox)].into_iter();
+            self.effects.deliver(&message, outboxes);
         }
     }
 
@@ -288,30 +304,61 @@ pub struct Effects {
     /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
     pub overflowed: Vec<SessionKey>,
     pub stats: Stats,
+    /// While this is set, a fan-out adds its message to the burst instead of to the members' outboxes.
+    pub burst: Option<OpenBurst>,
     /// Lets rewinds that deliver the same history message share one copy of it.
     rewound: RewindCache,
 }
 
 impl Effects {
-    /// Adds a message to each outbox, and collects the writers to wake and the outboxes that overflow.
+    /// Adds a message to each outbox.
     fn deliver<'a>(
         &mut self,
         message: &Arc<SharedMessage>,
         outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
     ) {
+        let socket_count = self.fill_outboxes(outboxes, |outbox| outbox.deliver(message));
+        self.stats
+            .outgoing
+            .add(socket_count, socket_count * message.content_bytes());
+    }
+
+    /// Ends the open burst, if any, and adds it to the outbox of each member of its group but the publisher.
+    pub fn deliver_burst(&mut self, sessions: &SessionTable) {
+        let Some(open) = self.burst.take() else {
+            return;
+        };
+        let Some(members) = sessions.groups().get(&open.group) else {
+            return;
+        };
+        let outboxes = members.iter().map(|(key, outbox)| (*key, outbox));
+        let outboxes = outboxes.filter(|(key, _)| Some(*key) != open.publisher);
+        let burst = Arc::new(open.messages);
+        let socket_count = self.fill_outboxes(outboxes, |outbox| outbox.deliver_burst(&burst));
+        self.stats.outgoing.add(
+            socket_count * burst.messages().len(),
+            socket_count * burst.content_bytes(),
+        );
+    }
+
+    /// Calls `deliver` on each outbox, and collects the writers to wake and the outboxes that overflow. Returns the
+    /// number of outboxes that have a socket.
+    fn fill_outboxes<'a>(
+        &mut self,
+        outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
+        deliver: impl Fn(&mut Outbox) -> Option<Waker>,
+    ) -> usize {
         let mut socket_count = 0;
         for (key, outbox) in outboxes {
             let mut outbox = outbox.lock();
             socket_count += usize::from(outbox.is_attached());
             let was_over_limits = outbox.is_over_limits();
-            self.wakers.extend(outbox.deliver(message));
+            self.wakers.extend(deliver(&mut outbox));
             if outbox.is_over_limits() && !was_over_limits {
                 self.overflowed.push(key);
             }
         }
-        self.stats
-            .outgoing
-            .add(socket_count, socket_count * message.content_bytes());
+        socket_count
     }
 }
 

@@ -113,6 +113,7 @@ use crate::log::{
 };
 use crate::session::{Charge, CloseRequest, MemoryBudget, RateLimits, UserRates};
 use crate::wire::Close;
+use apply::burst::{OpenBurst, is_same_burst};
 use apply::class::{RecordClass, classify};
 use apply::progress::{BulkApply, Progress};
 use apply::scheduler::{RECORD_STEPS, Scheduler};
@@ -427,8 +428,18 @@ impl Hub {
                 let Some((offset, record, recipients)) = next else {
                     break;
                 };
+                let next = self.scheduler.peek();
+                let is_burst_continued = next.is_some_and(|next| is_same_burst(&record, next));
+                if is_burst_continued {
+                    self.open_burst(&record);
+                }
                 if !self.state.is_validated(offset) {
                     self.fold_record(now, offset, record, recipients);
+                }
+                if let Some(burst) = &self.effects.burst
+                    && (!is_burst_continued || burst.messages.is_full())
+                {
+                    self.effects.deliver_burst(&self.sessions);
                 }
                 steps = steps.saturating_sub(
                     RECORD_STEPS + self.sessions.take_steps() + self.state.take_steps(),
@@ -436,11 +447,23 @@ impl Hub {
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
+        self.effects.deliver_burst(&self.sessions);
         if has_applied {
             self.state_charge.set(self.state.application_bytes());
             self.backpressure.update_charge(&self.state);
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
+        }
+    }
+
+    /// Starts a burst with `record`, unless one is open. There are no bursts while checkpoints cover some members
+    /// but not others, or while single deliveries are traced.
+    fn open_burst(&mut self, record: &Record) {
+        if self.effects.burst.is_none()
+            && !self.sessions.is_catching_up()
+            && self.observer.is_none()
+        {
+            self.effects.burst = OpenBurst::new(record, &self.sessions);
         }
     }
 

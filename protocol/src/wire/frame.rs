@@ -32,6 +32,7 @@ pub enum Opcode {
 }
 
 /// Appends the header of an unfragmented message.
+#[inline(always)]
 pub fn write_frame_header(opcode: Opcode, payload_bytes: usize, out: &mut impl BufMut) {
     out.put_u8(FIN_BIT | opcode as u8);
     write_length(payload_bytes, out);
@@ -51,6 +52,7 @@ pub(super) fn write_fragment_header(
 
 /// Appends the payload length in the shortest of its three forms. The values 126 and 127 announce a 16-bit
 /// and a 64-bit length.
+#[inline(always)]
 fn write_length(payload_bytes: usize, out: &mut impl BufMut) {
     match payload_bytes {
         0..=125 => out.put_u8(payload_bytes as u8),

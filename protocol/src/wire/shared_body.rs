@@ -12,7 +12,7 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::frame::write_fragment_header;
 use super::limits::FRAME_PAYLOAD_BYTES_MAX;
-use super::{Opcode, SequenceId, frame_header_bytes, write_frame_header};
+use super::{Opcode, SequenceId, write_frame_header};
 
 /// A message encoded once for all receivers with the same encoding. Writing it for one receiver takes only a
 /// frame header, an optional sequence id and a copy. `Debug` shows the size, never the content.
@@ -41,9 +41,8 @@ const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
 /// The protobuf tag of the sequence id within a data message: field 4, varint.
 const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
-/// The most bytes that precede the shared body: a frame header, [`JSON_SEQUENCE_ID`], the longest `u64` and a
-/// comma.
-const PREFIX_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
+/// [`JSON_SEQUENCE_ID`], with room for the longest `u64`. Wherever the digits end, a comma follows them.
+const JSON_PREFIX_TEMPLATE: &[u8; 35] = b"{\"sequenceId\":,,,,,,,,,,,,,,,,,,,,,";
 
 impl SharedBody {
     pub(super) fn json(object: Bytes) -> Self {
@@ -96,14 +95,8 @@ impl SharedBody {
             }
             return;
         }
-        // Build the prefix on the stack, because `out` would check its capacity for each small piece.
-        let mut prefix = [0; PREFIX_BYTES_MAX];
-        let mut unfilled = &mut prefix[..];
-        write_frame_header(self.opcode(), payload_bytes, &mut unfilled);
-        self.write_prefix(sequence_id, &mut unfilled);
-        let prefix_bytes = PREFIX_BYTES_MAX - unfilled.len();
-        out.reserve(frame_header_bytes(payload_bytes) + payload_bytes);
-        out.extend_from_slice(&prefix[..prefix_bytes]);
+        write_frame_header(self.opcode(), payload_bytes, out);
+        self.write_prefix(sequence_id, out);
         out.extend_from_slice(shared);
         self.write_suffix(sequence_id, out);
     }
@@ -153,13 +146,10 @@ impl SharedBody {
 
     /// Appends the bytes that precede the shared body: for JSON the sequence id, if any, and for protobuf the
     /// tag and length of the data message.
-    fn write_prefix(&self, sequence_id: Option<SequenceId>, out: &mut impl BufMut) {
+    #[inline(always)]
+    fn write_prefix(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         match (self.format, sequence_id) {
-            (BodyFormat::Json, Some(id)) => {
-                out.put_slice(JSON_SEQUENCE_ID);
-                out.put_slice(itoa::Buffer::new().format(id).as_bytes());
-                out.put_u8(b',');
-            }
+            (BodyFormat::Json, Some(id)) => write_json_prefix(id, out),
             (BodyFormat::Protobuf, id) => {
                 out.put_u8(PROTOBUF_DATA_MESSAGE);
                 encode_varint(self.data_bytes(id), out);
@@ -288,6 +278,21 @@ impl Buf for UnwrittenBytes {
                 self.pieces.pop_front();
             }
         }
+    }
+}
+
+/// Appends `{"sequenceId":ID,`. This runs for each delivery, so it copies a template of a fixed size and writes the
+/// digits in place, which needs no call to `memcpy`.
+#[inline(always)]
+fn write_json_prefix(id: SequenceId, out: &mut BytesMut) {
+    let digits_start = out.len() + JSON_SEQUENCE_ID.len();
+    let digits_end = digits_start + decimal_digits(id);
+    out.extend_from_slice(JSON_PREFIX_TEMPLATE);
+    out.truncate(digits_end + 1);
+    let mut rest = id;
+    for digit in out[digits_start..digits_end].iter_mut().rev() {
+        *digit = b'0' + (rest % 10) as u8;
+        rest /= 10;
     }
 }
 

@@ -476,7 +476,7 @@ config_tables! {
         /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until
         /// the client has caught up.
         ///
-        /// Cost: 16 bytes of memory each, plus one copy of the message for all sessions.
+        /// Cost: up to 24 bytes of memory each, plus one copy of the message for all sessions.
         ///
         /// Danger: exceeding it ends the session with close code 1008. The official clients acknowledge only
         /// once a second, and the Java client every 5 seconds.

@@ -7,6 +7,7 @@
 
 mod appends;
 pub mod bulk;
+pub mod burst;
 pub mod class;
 pub mod messages;
 pub mod progress;

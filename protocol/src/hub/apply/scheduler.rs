@@ -54,6 +54,11 @@ impl Scheduler {
         self.pending.is_empty() && self.bulk.is_none()
     }
 
+    /// Returns the first waiting record.
+    pub fn peek(&self) -> Option<&Record> {
+        self.pending.front().map(|(_, record)| &**record)
+    }
+
     /// Dequeues the next record, with the sessions that it selects. The list is empty if the record does not
     /// address sessions by a `Selection`, or if the fold has already passed its offset. Returns `None` if no
     /// record is waiting, or if the search for those sessions has used up `steps`. The next call then

@@ -4,6 +4,7 @@ mod ack_floor;
 mod append_failures;
 mod audit;
 mod backpressure;
+mod bursts;
 mod checkpoints;
 mod cluster;
 mod commands;

@@ -19,6 +19,7 @@
 //! ```
 
 mod counts;
+mod entries;
 mod observer;
 mod ping;
 mod resume_check;
@@ -34,13 +35,14 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-use super::limits::shrink_if_empty;
 use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
 use crate::log::SequenceIdGenerator;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 use counts::Departures;
+use entries::{Entries, Removed};
 use resume_check::ResumeCheck;
 
+pub use entries::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst};
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
@@ -77,14 +79,6 @@ const REQUEST_BYTES: usize = 256;
 /// message. Without the cap, sessions could avoid eviction by sharing their messages widely. A session without
 /// a socket gets no discount, because it is not about to release its messages.
 const SHARED_DISCOUNT_MAX: usize = 16;
-
-/// An unacknowledged message. An entry takes 16 bytes.
-#[derive(Debug)]
-struct Entry {
-    id: SequenceId,
-    /// `None` if the message had expired when it was due to be sent.
-    message: Option<Arc<SharedMessage>>,
-}
 
 /// A control message that is waiting to be written, such as an ack, a pong or `Connected`.
 #[derive(Debug)]
@@ -165,7 +159,7 @@ impl Reply {
 #[derive(Debug)]
 #[repr(C)]
 pub struct Outbox {
-    entries: VecDeque<Entry>,
+    entries: Entries,
     ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the position of the next one.
     delivery_count: u64,
@@ -242,7 +236,7 @@ impl Outbox {
             ack_floor_tracker: AckFloorTracker::default(),
             departures: Departures::default(),
             unanswered_pings: 0,
-            entries: VecDeque::new(),
+            entries: Entries::default(),
             content_bytes: 0,
             delivery_count: 0,
             cursor: 0,
@@ -277,16 +271,10 @@ impl Outbox {
     ) -> Self {
         let mut outbox = Self::new(subprotocol, limits, request_limits);
         outbox.ids = ids;
-        outbox.entries = unacknowledged
-            .map(|(id, message)| Entry {
-                id,
-                message: Some(message),
-            })
-            .collect();
-        outbox.content_bytes = outbox
-            .unacknowledged()
-            .map(|(_, message)| message.content_bytes())
-            .sum();
+        for (id, message) in unacknowledged {
+            outbox.content_bytes += message.content_bytes();
+            outbox.entries.push(id, message);
+        }
         outbox.delivery_count = outbox.entries.len() as u64;
         outbox
     }
@@ -308,7 +296,7 @@ impl Outbox {
 
     /// Returns the memory of the entry buffer and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<Entry>() + self.requests * REQUEST_BYTES
+        self.entries.memory_bytes() + self.requests * REQUEST_BYTES
     }
 
     /// Sets the tracker that notifies the hub when the ack floor needs to be written to the log.
@@ -323,8 +311,8 @@ impl Outbox {
         if !self.subprotocol.is_reliable() || self.is_freed {
             return None;
         }
-        match self.entries.iter().find(|entry| entry.message.is_some()) {
-            Some(first) => Some(first.id - 1),
+        match self.first_unacknowledged() {
+            Some((first, _)) => Some(first - 1),
             None => Some(self.ids.last()),
         }
     }
@@ -404,9 +392,7 @@ impl Outbox {
     /// Iterates over the unacknowledged messages, oldest first. Skips those that had expired when they were
     /// due to be sent.
     pub fn unacknowledged(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
-        self.entries
-            .iter()
-            .filter_map(|entry| Some((entry.id, entry.message.as_ref()?)))
+        self.entries.messages()
     }
 
     /// Returns the oldest unacknowledged message and its id.
@@ -424,14 +410,37 @@ impl Outbox {
             return None;
         }
         self.content_bytes += message.content_bytes();
-        let old_capacity = self.entries.capacity();
-        self.entries.push_back(Entry {
-            id,
-            message: Some(Arc::clone(message)),
-        });
-        if self.entries.capacity() != old_capacity {
+        let old_memory_bytes = self.entries.memory_bytes();
+        self.entries.push(id, Arc::clone(message));
+        if self.entries.memory_bytes() != old_memory_bytes {
             self.update_charge();
         }
+        self.writer_waker.take()
+    }
+
+    /// Like calling [`Outbox::deliver`] for each message of `burst`, but keeps only one reference to the burst, or
+    /// one more for each jump of the ids.
+    pub fn deliver_burst(&mut self, burst: &Arc<Burst>) -> Option<Waker> {
+        let messages = burst.messages();
+        let mut first_id = self.ids.next(messages.first()?.payload_bytes());
+        let mut start = 0;
+        for (index, message) in messages.iter().enumerate().skip(1) {
+            let id = self.ids.next(message.payload_bytes());
+            if id != first_id + (index - start) as u64 {
+                self.entries.push_range(first_id, burst, start..index);
+                first_id = id;
+                start = index;
+            }
+        }
+        self.entries
+            .push_range(first_id, burst, start..messages.len());
+        self.delivery_count += messages.len() as u64;
+        if self.is_freed {
+            self.free();
+            return None;
+        }
+        self.content_bytes += burst.content_bytes();
+        self.update_charge();
         self.writer_waker.take()
     }
 
@@ -529,14 +538,13 @@ impl Outbox {
         } else {
             1
         };
-        for (_, message) in self.unacknowledged() {
-            let holders = Arc::strong_count(message);
+        self.entries.visit_held(|message, holders| {
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
             usage += Usage {
                 bytes,
                 weight: bytes.div_ceil(holders.min(discount_max)),
             };
-        }
+        });
         usage
     }
 
@@ -625,7 +633,7 @@ impl Outbox {
     pub fn free(&mut self) {
         self.is_freed = true;
         self.departures.discarded += self.entries.len() as u64;
-        self.entries = VecDeque::new();
+        self.entries = Entries::default();
         self.content_bytes = 0;
         self.cursor = 0;
         self.update_charge();
@@ -666,13 +674,7 @@ impl Outbox {
         if !self.subprotocol.is_reliable() {
             return;
         }
-        while let Some(front) = self.entries.front() {
-            if front.id > id && front.message.is_some() {
-                break;
-            }
-            self.drop_front();
-            self.departures.removed += 1;
-        }
+        self.drop_up_to(id);
         if self.restored_up_to.is_some_and(|last| id >= last) {
             self.restored_up_to = None;
         }
@@ -846,25 +848,30 @@ impl Outbox {
     }
 
     fn shrink_if_empty(&mut self) {
-        shrink_if_empty(&mut self.entries);
+        self.entries.shrink_if_empty();
         self.update_charge();
     }
 
-    /// Removes the first entry. If its message had expired, counts it in `departures.expired`.
-    fn drop_front(&mut self) {
-        if let Some(entry) = self.entries.pop_front() {
-            if let Some(message) = entry.message {
-                self.subtract_content(&message);
-            } else {
-                self.departures.expired += 1;
-                self.departures.has_unlogged_expiry = true;
-            }
-            self.cursor = self.cursor.saturating_sub(1);
+    /// Removes the entries up to and including `id`, and the entries of expired messages right after them.
+    fn drop_up_to(&mut self, id: SequenceId) {
+        while let Some(removed) = self.entries.pop_run(id) {
+            let count = match removed {
+                Removed::Expired => {
+                    self.departures.expired += 1;
+                    self.departures.has_unlogged_expiry = true;
+                    1
+                }
+                Removed::Messages {
+                    count,
+                    content_bytes,
+                } => {
+                    self.content_bytes -= content_bytes;
+                    count
+                }
+            };
+            self.departures.removed += count as u64;
+            self.cursor = self.cursor.saturating_sub(count);
         }
-    }
-
-    fn subtract_content(&mut self, message: &SharedMessage) {
-        self.content_bytes -= message.content_bytes();
     }
 
     /// Returns true if the pending requests and replies are below their limits, so that the socket may be

@@ -104,35 +104,27 @@ impl Outbox {
                 break;
             }
             let position = self.cursor_position();
-            let Some(entry) = self.entries.get_mut(self.cursor) else {
+            let Some(entry) = self.entries.get(self.cursor) else {
                 break;
             };
             let is_reliable = self.subprotocol.is_reliable();
-            match entry
-                .message
-                .take_if(|message| is_reliable && message.is_expired(now))
-            {
-                Some(expired) => {
-                    self.subtract_content(&expired);
-                    self.ack_floor_tracker.on_expired(expired.content_bytes());
+            let encoding = self.subprotocol.encoding();
+            match entry.message {
+                None => {}
+                Some(message) if is_reliable && message.is_expired(now) => {
+                    self.content_bytes -= message.content_bytes();
+                    self.ack_floor_tracker.on_expired(message.content_bytes());
+                    self.entries.expire(self.cursor);
                 }
-                None => {
-                    // Skip a stream's terminal message for a raw client, which could not tell it from an
-                    // empty part.
-                    if let Some(message) = &entry.message
-                        && (is_reliable
-                            || self.subprotocol.encoding() != Encoding::Raw
-                            || !message.is_stream_end())
-                    {
-                        let id = self.subprotocol.is_reliable().then_some(entry.id);
-                        message
-                            .body(self.subprotocol.encoding())
-                            .write_message(id, out);
-                        sent.push(SentItem {
-                            end: out.len(),
-                            item: Item::Delivery(position),
-                        });
-                    }
+                // A raw client could not tell a stream's terminal message from an empty part.
+                Some(message) if encoding == Encoding::Raw && message.is_stream_end() => {}
+                Some(message) => {
+                    let id = is_reliable.then_some(entry.id);
+                    message.body(encoding).write_message(id, out);
+                    sent.push(SentItem {
+                        end: out.len(),
+                        item: Item::Delivery(position),
+                    });
                 }
             }
             self.cursor += 1;
@@ -180,7 +172,7 @@ impl Outbox {
         if self.should_abort_write(attach_id, waker) {
             return Poll::Ready(None);
         }
-        let message = self.entries.front().and_then(|entry| entry.message.clone());
+        let message = self.entries.get(0).and_then(|entry| entry.message.cloned());
         if message.is_some() {
             self.cursor = 1;
         }
@@ -222,7 +214,6 @@ impl Outbox {
             || self.content_bytes > self.limits.bytes_max / 2;
         let is_sendable = entry
             .message
-            .as_ref()
             .is_some_and(|message| !message.is_expired(now));
         is_sendable && !check.try_send(now, entry.id, is_urgent)
     }
@@ -254,7 +245,7 @@ impl Outbox {
         let index = position.checked_sub(self.base_position())?;
         let entry = self.entries.get(index as usize)?;
         let id = self.subprotocol.is_reliable().then_some(entry.id);
-        let body = entry.message.as_ref()?.body(self.subprotocol.encoding());
+        let body = entry.message?.body(self.subprotocol.encoding());
         Some(body.message_remainder(id, remaining_bytes))
     }
 
@@ -310,11 +301,11 @@ impl Outbox {
             // Free the buffer: most sessions get no reply after their `Connected` message.
             self.replies = VecDeque::new();
         }
-        if !self.subprotocol.is_reliable() {
-            while self.cursor > 0 {
-                self.drop_front();
-                self.departures.removed += 1;
-            }
+        if !self.subprotocol.is_reliable()
+            && let Some(index) = self.cursor.checked_sub(1)
+            && let Some(last_written) = self.entries.get(index)
+        {
+            self.drop_up_to(last_written.id);
         }
         self.shrink_if_empty();
         self.wake_reader();
@@ -324,14 +315,7 @@ impl Outbox {
     /// if there were any.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
-        while self
-            .entries
-            .front()
-            .is_some_and(|entry| entry.message.is_none())
-        {
-            self.drop_front();
-            self.departures.removed += 1;
-        }
+        self.drop_up_to(0);
         if self.entries.len() < messages {
             self.ack_floor_tracker
                 .on_freed(messages - self.entries.len(), 0, &self.limits);

@@ -23,11 +23,6 @@ const REQUEST_LIMITS: RequestLimits = RequestLimits {
 };
 
 #[test]
-fn an_entry_takes_at_most_16_bytes() {
-    assert!(size_of::<Entry>() <= 16);
-}
-
-#[test]
 fn redelivery_repeats_ids_and_bytes_in_order() {
     let mut outbox = reliable_outbox();
     let attach_id = outbox.attach();
@@ -622,10 +617,50 @@ fn queue_memory_is_released_after_a_burst() {
     (0..1000).for_each(|n| drop(outbox.reply(ack(n))));
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW).len(), 2000);
     outbox.sequence_ack(attach_id, u64::MAX);
+    assert!(outbox.entries.memory_bytes() == 0 && outbox.replies.capacity() <= IDLE_CAPACITY_MAX);
+}
+
+#[test]
+fn members_share_a_burst_until_each_has_acknowledged_all_of_it() {
+    let burst = burst_of(["a", "bb", "ccc"]);
+    let mut outboxes = [reliable_outbox(), reliable_outbox()];
+    for outbox in &mut outboxes {
+        let _ = outbox.deliver_burst(&burst);
+    }
+    let first = Arc::downgrade(&burst.messages()[0]);
+    assert_eq!(first.strong_count(), 1, "the outboxes refer to the burst");
+    drop(burst);
+    let [fast, slow] = &mut outboxes;
+    let shared_bytes = slow.usage().bytes;
+    fast.acknowledge(3);
+    slow.acknowledge(2);
+    assert_eq!((slow.message_count(), slow.content_bytes()), (1, 3));
     assert!(
-        outbox.entries.capacity() <= IDLE_CAPACITY_MAX
-            && outbox.replies.capacity() <= IDLE_CAPACITY_MAX
+        slow.usage().bytes >= 2 * shared_bytes - 3,
+        "the last holder pays for all three messages"
     );
+    slow.acknowledge(3);
+    assert_eq!(first.strong_count(), 0);
+}
+
+#[test]
+fn a_freed_outbox_counts_a_burst_and_keeps_none_of_it() {
+    let mut outbox = reliable_outbox();
+    outbox.free();
+    let burst = burst_of(["a", "b", "c"]);
+    assert!(outbox.deliver_burst(&burst).is_none());
+    assert_eq!(Arc::strong_count(&burst), 1);
+    let counts = outbox.counts();
+    assert_eq!((counts.delivered, counts.ended_unacknowledged), (3, 3));
+    assert_eq!((outbox.ids.last(), outbox.content_bytes()), (3, 0));
+}
+
+fn burst_of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Arc<Burst> {
+    let mut burst = Burst::default();
+    for text in texts {
+        burst.push(shared_message(text));
+    }
+    Arc::new(burst)
 }
 
 fn reliable_outbox() -> Outbox {

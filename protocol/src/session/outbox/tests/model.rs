@@ -33,6 +33,8 @@ proptest! {
 enum Step {
     /// Delivers messages: their count, their size in bytes, and an optional time-to-live in milliseconds.
     Deliver(usize, usize, Option<u64>),
+    /// Delivers messages of these sizes as one burst.
+    DeliverBurst(Vec<usize>),
     Reply,
     Ping,
     SequenceAck(AckTarget),
@@ -65,6 +67,8 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (1usize..4, 0usize..300, option::weighted(0.3, 0u64..50))
             .prop_map(|(messages, bytes, ttl_ms)| Step::Deliver(messages, bytes, ttl_ms)),
         1 => (50usize..200).prop_map(|messages| Step::Deliver(messages, 1, None)),
+        4 => vec(0usize..300, 1..6).prop_map(Step::DeliverBurst),
+        1 => vec(0usize..9, 50..=BURST_MESSAGES_MAX).prop_map(Step::DeliverBurst),
         3 => Just(Step::Reply),
         2 => Just(Step::Ping),
         3 => acked.prop_map(Step::SequenceAck),
@@ -154,6 +158,15 @@ impl World {
             Step::Deliver(messages, bytes, ttl_ms) => {
                 (0..messages).for_each(|_| self.deliver(bytes, ttl_ms));
             }
+            Step::DeliverBurst(sizes) => {
+                let payloads: Vec<_> = sizes.iter().map(|bytes| "x".repeat(*bytes)).collect();
+                let burst = super::burst_of(payloads.iter().map(String::as_str));
+                let woken = self.outbox.deliver_burst(&burst);
+                for payload in payloads {
+                    self.record_delivery(payload, None);
+                }
+                self.check_wake(woken);
+            }
             Step::Reply => {
                 self.acks += 1;
                 let woken = self.outbox.reply(Downstream::Ack {
@@ -196,7 +209,9 @@ impl World {
             .map(|delivery| delivery.payload.len())
             .sum();
         assert_eq!(self.outbox.content_bytes(), content_bytes);
-        assert!(self.outbox.message_count() >= retained.count());
+        assert!(self.outbox.message_count() >= retained.clone().count());
+        let ids = self.outbox.unacknowledged().map(|(id, _)| id);
+        assert!(ids.eq(retained.map(|delivery| delivery.id)));
     }
 
     /// Checks that the client finally receives every deliverable message, and that nothing else is retained.
@@ -233,13 +248,18 @@ impl World {
             expires_at,
             &budget,
         ));
+        self.record_delivery(payload, expires_at);
+        self.check_wake(woken);
+    }
+
+    fn record_delivery(&mut self, payload: String, expires_at: Option<Time>) {
         let last = self.deliveries.last().map_or(0, |delivery| delivery.id);
         let is_jump = self.sizes_since_jump.len() == 128
             || self.sizes_since_jump.iter().sum::<usize>() >= 4 * 1024 * 1024;
         if is_jump {
             self.sizes_since_jump.clear();
         }
-        self.sizes_since_jump.push(bytes);
+        self.sizes_since_jump.push(payload.len());
         let id = last + if is_jump { 301 } else { 1 };
         if self.is_attached {
             self.queue.push_back(Item::Delivery(self.deliveries.len()));
@@ -250,7 +270,6 @@ impl World {
             expires_at,
             is_retained: true,
         });
-        self.check_wake(woken);
     }
 
     fn sequence_ack(&mut self, acked: &AckTarget) {

@@ -1,0 +1,268 @@
+//! The messages of an outbox, stored as runs.
+//!
+//! A run is a single message, or a range of a [`Burst`] whose sequence ids are consecutive. So a burst costs each
+//! member of a group one reference, and one sequence ack releases it.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::SharedMessage;
+use crate::session::limits::shrink_if_empty;
+use crate::wire::SequenceId;
+
+/// The most messages in a burst.
+pub const BURST_MESSAGES_MAX: usize = 128;
+/// The payload and metadata bytes at which a burst is full. An outbox keeps a whole burst in memory until its last
+/// message is acknowledged, so this limits what it can hold beyond its own limits.
+pub const BURST_BYTES_MAX: usize = 64 * 1024;
+
+/// Consecutive messages that all of their receivers share. None of them may have a time-to-live, because they are
+/// only freed together.
+#[derive(Debug, Default)]
+pub struct Burst {
+    messages: Vec<Arc<SharedMessage>>,
+    content_bytes: usize,
+}
+
+impl Burst {
+    /// Adds a message. The burst must not be full.
+    pub fn push(&mut self, message: Arc<SharedMessage>) {
+        debug_assert!(!self.is_full());
+        self.content_bytes += message.content_bytes();
+        self.messages.push(message);
+    }
+
+    /// Returns true if the burst has reached [`BURST_MESSAGES_MAX`] or [`BURST_BYTES_MAX`].
+    pub fn is_full(&self) -> bool {
+        self.messages.len() >= BURST_MESSAGES_MAX || self.content_bytes >= BURST_BYTES_MAX
+    }
+
+    /// Returns the messages, oldest first.
+    pub fn messages(&self) -> &[Arc<SharedMessage>] {
+        &self.messages
+    }
+
+    /// Returns the size of all payloads and metadata, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        self.content_bytes
+    }
+}
+
+/// An unacknowledged message.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Entry<'a> {
+    pub id: SequenceId,
+    /// `None` if the message had expired when it was due to be sent.
+    pub message: Option<&'a Arc<SharedMessage>>,
+}
+
+/// The entries that [`Entries::pop_run`] has removed.
+pub(super) enum Removed {
+    /// One entry, whose message had expired.
+    Expired,
+    Messages {
+        count: usize,
+        content_bytes: usize,
+    },
+}
+
+/// One or more entries with consecutive ids.
+#[derive(Debug)]
+struct Run {
+    first_id: SequenceId,
+    content: RunContent,
+}
+
+#[derive(Debug)]
+enum RunContent {
+    Expired,
+    Single(Arc<SharedMessage>),
+    Range(Arc<Burst>, Range<u8>),
+}
+
+impl Run {
+    fn messages(&self) -> &[Arc<SharedMessage>] {
+        match &self.content {
+            RunContent::Expired => &[],
+            RunContent::Single(message) => std::slice::from_ref(message),
+            RunContent::Range(burst, range) => {
+                &burst.messages[usize::from(range.start)..usize::from(range.end)]
+            }
+        }
+    }
+
+    /// Returns the number of entries.
+    fn len(&self) -> usize {
+        match &self.content {
+            RunContent::Expired | RunContent::Single(_) => 1,
+            RunContent::Range(_, range) => range.len(),
+        }
+    }
+}
+
+/// A run's index among the runs, and the index of its first entry among all entries.
+#[derive(Debug, Clone, Copy, Default)]
+struct Place {
+    run: usize,
+    first_entry: usize,
+}
+
+/// A queue of entries in ascending order of their ids.
+#[derive(Debug, Default)]
+pub(super) struct Entries {
+    runs: VecDeque<Run>,
+    /// The number of entries in all runs.
+    len: usize,
+    /// The run that was looked up last. The next lookup starts there, and is nearly always for the next entry.
+    last_place: Cell<Place>,
+}
+
+impl Entries {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the memory of the queue in bytes, without the messages.
+    pub fn memory_bytes(&self) -> usize {
+        self.runs.capacity() * size_of::<Run>()
+    }
+
+    pub fn push(&mut self, id: SequenceId, message: Arc<SharedMessage>) {
+        self.push_run(id, RunContent::Single(message));
+    }
+
+    /// Appends the messages in `range` of `burst`, which must not be empty, with ids that count up from `first_id`.
+    pub fn push_range(&mut self, first_id: SequenceId, burst: &Arc<Burst>, range: Range<usize>) {
+        const { assert!(BURST_MESSAGES_MAX <= u8::MAX as usize) };
+        let range = range.start as u8..range.end as u8;
+        self.push_run(first_id, RunContent::Range(Arc::clone(burst), range));
+    }
+
+    fn push_run(&mut self, first_id: SequenceId, content: RunContent) {
+        let run = Run { first_id, content };
+        self.len += run.len();
+        self.runs.push_back(run);
+    }
+
+    #[inline]
+    pub fn get(&self, index: usize) -> Option<Entry<'_>> {
+        let place = self.find(index)?;
+        let run = &self.runs[place.run];
+        let index_in_run = index - place.first_entry;
+        Some(Entry {
+            id: run.first_id + index_in_run as u64,
+            message: run.messages().get(index_in_run),
+        })
+    }
+
+    /// Drops the message of an entry that was added with [`Entries::push`], and keeps the entry.
+    pub fn expire(&mut self, index: usize) {
+        if let Some(place) = self.find(index) {
+            debug_assert!(matches!(
+                self.runs[place.run].content,
+                RunContent::Single(_)
+            ));
+            self.runs[place.run].content = RunContent::Expired;
+        }
+    }
+
+    /// Returns the place of the run that has the entry at `index`.
+    #[inline]
+    fn find(&self, index: usize) -> Option<Place> {
+        if index >= self.len {
+            return None;
+        }
+        let mut place = self.last_place.get();
+        while index < place.first_entry {
+            place.run -= 1;
+            place.first_entry -= self.runs[place.run].len();
+        }
+        while index >= place.first_entry + self.runs[place.run].len() {
+            place.first_entry += self.runs[place.run].len();
+            place.run += 1;
+        }
+        self.last_place.set(place);
+        Some(place)
+    }
+
+    /// Removes the entries of the first run that have an id up to `id_max`. An expired entry is removed whatever its
+    /// id. Returns `None` if there is nothing to remove.
+    pub fn pop_run(&mut self, id_max: SequenceId) -> Option<Removed> {
+        let run = self.runs.front_mut()?;
+        if let RunContent::Expired = run.content {
+            self.runs.pop_front();
+            self.on_removed(1, 1);
+            return Some(Removed::Expired);
+        }
+        let last_index = id_max.checked_sub(run.first_id)?;
+        let count = last_index.min(run.len() as u64 - 1) as usize + 1;
+        let removed = &run.messages()[..count];
+        let content_bytes = removed.iter().map(|message| message.content_bytes()).sum();
+        match &mut run.content {
+            RunContent::Range(_, range) if count < range.len() => {
+                range.start += count as u8;
+                run.first_id += count as u64;
+                self.on_removed(0, count);
+            }
+            _ => {
+                self.runs.pop_front();
+                self.on_removed(1, count);
+            }
+        }
+        Some(Removed::Messages {
+            count,
+            content_bytes,
+        })
+    }
+
+    /// Accounts for runs and entries that were removed from the first run.
+    fn on_removed(&mut self, runs: usize, entries: usize) {
+        self.len -= entries;
+        let place = self.last_place.get_mut();
+        if place.run > 0 {
+            place.run -= runs;
+            place.first_entry -= entries;
+        }
+    }
+
+    /// Frees the buffer if it is empty and large.
+    pub fn shrink_if_empty(&mut self) {
+        shrink_if_empty(&mut self.runs);
+    }
+
+    /// Iterates over the messages that have not expired, oldest first.
+    pub fn messages(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
+        self.runs
+            .iter()
+            .flat_map(|run| (run.first_id..).zip(run.messages()))
+    }
+
+    /// Calls `visit` with each message that this queue keeps in memory, and the number of references that keep it
+    /// there. That includes the acknowledged part of a burst.
+    pub fn visit_held(&self, mut visit: impl FnMut(&SharedMessage, usize)) {
+        for run in &self.runs {
+            match &run.content {
+                RunContent::Expired => {}
+                RunContent::Single(message) => visit(message, Arc::strong_count(message)),
+                RunContent::Range(burst, _) => {
+                    for message in &burst.messages {
+                        let other_references = Arc::strong_count(message) - 1;
+                        visit(message, Arc::strong_count(burst) + other_references);
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_takes_at_most_24_bytes() {
+        assert!(size_of::<Run>() <= 24);
+    }
+}
