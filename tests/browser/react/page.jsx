@@ -15,7 +15,7 @@ const HOOKS = {
   messages: (group, options) => useMessages(group, { fetchHistory, ...options }),
   stream: useStream,
   presence: usePresence,
-  chat: (id) => useOncewireChat({ id, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) }),
+  chat: (id, options) => useOncewireChat({ id, ...options, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) }),
   plainChat(id) {
     const { client } = useConnection();
     const transport = useMemo(() => new OncewireChatTransport({ client }), [client]);

@@ -5,6 +5,7 @@ import { cp, mkdtemp, rm } from "node:fs/promises";
 import { createRequire } from "node:module";
 import path from "node:path";
 
+import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Gateway } from "../../sdk/js/support/gateway.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { fetchRest, serviceOf } from "../../sdk/js/support/service.js";
@@ -125,6 +126,15 @@ export class Scene {
 
   completed(count) {
     return until(`${count} completed jobs`, async () => (await this.rest("GET", "subscriptions/answers")).completed === count);
+  }
+
+  /** Connects a client that may publish. */
+  async publisher(t, userId) {
+    const { url } = await serviceOf(this.gateway).getClientAccessToken({ userId, roles: ["webpubsub.sendToGroup"] });
+    const client = new OncewireClient({ getUrl: () => url });
+    t.after(() => client.close());
+    await client.start();
+    return client;
   }
 
   async clientUrl(userId) {

@@ -7,13 +7,13 @@ import { type MessagesOptions, type MessagesResult, useMessages } from "../react
 import { useConnection, useLatest } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import { useGate } from "./gate.js";
-import { type RequestOptions, Room } from "./room.js";
+import { type RequestOptions, Room, type TrustOptions } from "./room.js";
 import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./turns.js";
 
 const NO_TURNS: Turn[] = [];
 
 /** The options of `useOncewireChat`. */
-export interface ChatOptions extends RequestOptions, MessagesOptions, Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
+export interface ChatOptions extends RequestOptions, TrustOptions, MessagesOptions, Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
   /** The name of the chat's group, which needs history. */
   id: string;
 }

@@ -1,6 +1,6 @@
 /** The entry point `oncewire-client/ai`. */
 export { AnswerError, ChatRequestError } from "./errors.js";
 export { type ChatOptions, type ChatResult, useOncewireChat } from "./hook.js";
-export type { RequestOptions } from "./room.js";
+export type { RequestOptions, TrustOptions } from "./room.js";
 export { OncewireChatTransport, type TransportOptions } from "./transport.js";
 export type { AnswerStatus, ChatMessage } from "./turns.js";

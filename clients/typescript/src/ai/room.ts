@@ -27,7 +27,16 @@ export interface RequestOptions {
   fetch?: typeof fetch;
 }
 
-export interface RoomOptions extends RequestOptions {
+/** Whose messages in the group count. */
+export interface TrustOptions {
+  /**
+   * The users under which your server or workers connect, if they publish over a WebSocket. The messages of other users are
+   * ignored, so that they can't forge questions, answers or Stops. Those without a user, as from the REST API, always count.
+   */
+  trustedUserIds?: readonly string[];
+}
+
+export interface RoomOptions extends RequestOptions, TrustOptions {
   /** True if the caller shows the room's text instead of the chunks, so that a response can outlast a failed attempt. */
   replacesAttempts?: boolean;
 }
@@ -66,9 +75,11 @@ export class Room {
   readonly turns = (): Turn[] => {
     const entries = this.#source.snapshot().messages;
     if (this.#cache?.entries !== entries) {
-      const published = new Set(entries.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
+      const { trustedUserIds = [] } = this.#options();
+      const trusted = entries.filter(({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId));
+      const published = new Set(trusted.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
       this.#asked = this.#asked.filter(({ answerId }) => !published.has(answerId));
-      this.#cache = { entries, turns: toTurns(entries, this.#asked, this.#stopped) };
+      this.#cache = { entries, turns: toTurns(trusted, this.#asked, this.#stopped) };
     }
     return this.#cache.turns;
   };

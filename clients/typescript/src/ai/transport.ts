@@ -3,13 +3,13 @@ import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 
 import type { OncewireClient } from "../index.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
-import { type RequestOptions, Room } from "./room.js";
+import { type RequestOptions, Room, type TrustOptions } from "./room.js";
 
 /** The chats that a transport remembers for `stop`. */
 const ROOMS_MAX = 100;
 
 /** The options of `OncewireChatTransport`. */
-export interface TransportOptions extends RequestOptions {
+export interface TransportOptions extends RequestOptions, TrustOptions {
   /** The client that joins the chats' groups, such as that of `useConnection()`. */
   client: OncewireClient;
   /** How many of the group's last messages are searched for the answer to resume. Default: 50. */

@@ -27,7 +27,7 @@ export interface Turn {
   readonly status: AnswerStatus;
 }
 
-/** `asked` and `stopped` are what this page has sent, and the group may not have yet. */
+/** `entries` must be those of trusted publishers. `asked` and `stopped` are what this page has sent, and the group may not have yet. */
 export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, stopped: Iterable<string>): Turn[] {
   const questions = new Map<string, Question>();
   const streams = new Map<string, StreamText>();
