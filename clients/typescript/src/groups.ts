@@ -5,47 +5,43 @@
  * Only a group of the token, which the session may lack the right to join, is rewound by the new session's URL instead.
  */
 import { ignore } from "./async.js";
-import { Cursor, epochOf, type Overlap, type Place, revisionOf, rewindAfter } from "./cursor.js";
+import { epochOf, type Place, revisionOf, rewindAfter } from "./cursor.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { ConnectedFrame, MessageFrame, Metadata, Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
+import {
+  hasStarted,
+  isInternal,
+  isJoining,
+  isKeptByInbox,
+  type Membership,
+  newMembership,
+  newReader,
+  type Reader,
+  readersOf,
+  type Rejoined,
+  type Rewind,
+  rewindOf,
+  type Sink,
+  type StoredMembership,
+  toStored,
+} from "./membership.js";
 import type { Request, Requests } from "./requests.js";
 
 const KEY_PREFIX = "membership/";
 const PLACE_KEY_PREFIX = "place/";
 const EPOCH_KEY = "epoch";
 
-/** The start of a handle whose join has no ack yet. It gets no message that history keeps. */
-const NOT_STARTED = Infinity;
-
 /** The largest count of a rewind. */
 const REWIND_ALL = "1000";
 
-export interface Rejoined {
-  group: string;
-  /** True if history has filled the gap between the two sessions. False means that messages may be missing. */
-  complete: boolean;
-  /** Set if the gateway refused the join. The client is no longer in the group. */
-  error?: Error;
-}
+type JoinFrame = Extract<Upstream, { type: "joinGroup" | "leaveGroup" }>;
 
 export interface JoinOptions {
   /** Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. Default: the group's `rewind_on_join`. */
   rewind?: string;
   /** The member's state for watchers, up to 1 KiB. A session has one for each group, and keeps it if a join has none. */
   metadata?: Metadata;
-}
-
-/** Where a handle's messages go. */
-export interface Sink {
-  /** Set for the companion group of a presence, which is no concern of the application's. */
-  readonly isInternal?: boolean;
-  onJoined(response: Response): void;
-  onMessage(frame: MessageFrame, bytes: number): void;
-  /** Messages may be missing. */
-  onGap(): void;
-  /** The gateway has refused a join, or without an error, the client has stopped. */
-  onEnd(error?: Error): void;
 }
 
 /** A handle's share in a group. */
@@ -66,53 +62,6 @@ export interface InboxNews {
   frame?: MessageFrame;
   /** Stores the cursor as it was after this message. Call it in the same step as the watermark passes the message. */
   onPassed?(): void;
-}
-
-/** One consumer of a group: a handle, or the inbox. */
-interface Reader {
-  /** Absent if the reader is the inbox. */
-  readonly sink?: Sink;
-  readonly cursor: Cursor;
-  /** True once a join has succeeded. Otherwise the reader is in the group by the token or the server, or its join is under way. */
-  isJoined: boolean;
-  /** The rewind that the application has asked for. */
-  rewind?: string;
-  /** The revision of its first join. */
-  joinedAt?: number;
-  /** Of the messages that history keeps, it gets only those after this sequence id and revision. */
-  start: { sequenceId: number; revision: number };
-  /** The number of messages that its last rewind has yet to bring. */
-  awaited: number;
-}
-
-/** The messages of one reader's rewind: those after a sequence id that precede the revision of the join. */
-interface Replay {
-  after: number;
-  revision: number;
-  reader?: Reader;
-}
-
-/** What the session has to do with one group. */
-interface Membership {
-  readonly name: string;
-  readonly handles: Set<Reader>;
-  inbox?: Reader;
-  isInToken: boolean;
-  /** True if the session may be in the group on behalf of handles, also those of an earlier page. */
-  isHeld: boolean;
-  hasHistory?: boolean;
-  metadata?: Metadata;
-  /** Oldest first. */
-  replays: Replay[];
-  /** The joins that have no outcome. */
-  readonly joins: Map<Request, Reader>;
-  /** Set from a new session's start until all readers have continued. */
-  rejoined?: Rejoined;
-}
-
-interface StoredMembership extends Pick<Membership, "isInToken" | "isHeld" | "hasHistory" | "metadata"> {
-  inbox?: Pick<Reader, "isJoined" | "start"> & { epoch?: string; overlap?: Overlap };
-  replays: { after: number; revision: number; isForInbox: boolean }[];
 }
 
 export class Groups {
@@ -148,14 +97,14 @@ export class Groups {
 
   /** With `isBehind`, the application has processed messages that the store does not know of, so the stored places are useless. */
   restore(stored: Stored, requests: Request[], isBehind: boolean): void {
-    for (const [name, { inbox, replays, ...rest }] of stored.list<StoredMembership>(KEY_PREFIX)) {
+    for (const [name, { inbox, rewinds, ...rest }] of stored.list<StoredMembership>(KEY_PREFIX)) {
       const membership = Object.assign(this.#membership(name), rest);
       if (inbox) {
         const reader = Object.assign(this.#inboxOf(membership), { isJoined: inbox.isJoined, start: inbox.start });
         const place = isBehind ? undefined : stored.get<Place>(PLACE_KEY_PREFIX + name);
         Object.assign(reader.cursor, { epoch: inbox.epoch, overlap: inbox.overlap, place });
       }
-      membership.replays = replays.map(({ after, revision, isForInbox }) => ({ after, revision, reader: isForInbox ? membership.inbox : undefined }));
+      membership.rewinds = rewinds.map(({ isForInbox, ...range }) => ({ ...range, reader: isForInbox ? membership.inbox : undefined }));
       if (isBehind) this.#storePlace(membership);
     }
     this.#restoredJoins = new WeakSet(requests);
@@ -247,7 +196,10 @@ export class Groups {
     this.#latest = { sequenceId, revision };
     if (membership.isInToken) this.#onTokenMessage(revision);
     const place = inbox?.cursor.place;
-    return { frame: news, onPassed: place && (() => membership.inbox === inbox && this.#journal.set(PLACE_KEY_PREFIX + group, place)) };
+    const storePlace = () => {
+      if (membership.inbox === inbox) this.#journal.set(PLACE_KEY_PREFIX + group, place);
+    };
+    return { frame: news, onPassed: place && storePlace };
   }
 
   /** Learns the epoch from a position in any response. */
@@ -266,9 +218,14 @@ export class Groups {
     if (frame.type !== "joinGroup") return;
     const reader = membership.joins.get(request);
     membership.joins.delete(request);
-    if (!response.error) membership.metadata = frame.metadata ?? membership.metadata;
-    if (reader && response.error) this.#onRefused(membership, reader, request, frame.rewind, response);
-    else if (reader) this.#onJoined(membership, reader, request, frame.rewind, response, receivedId);
+    if (response.error) {
+      const error = new RefusedError(response.error.name, response.error.message ?? "", response.position);
+      if (reader && request.isRejoin) this.#onRejoinRefused(membership, reader, frame, error);
+      else if (reader) this.#onJoinRefused(membership, reader, frame, error);
+    } else {
+      membership.metadata = frame.metadata ?? membership.metadata;
+      if (reader) this.#onJoined(membership, reader, request, frame.rewind, response, receivedId);
+    }
     this.#store(membership);
     this.#reportRejoin(membership);
     this.#sweepSoon();
@@ -277,20 +234,22 @@ export class Groups {
   /** With `hasGap`, the inbox has dropped messages, so its cursors no longer say what the application has. */
   onSessionLost(hasGap: boolean): void {
     for (const membership of this.#memberships.values()) {
-      const isRejoining = membership.rejoined !== undefined || (membership.isInToken && this.#opening !== undefined);
+      const isRejoining = membership.rejoined !== undefined || this.#opening !== undefined;
       // Messages arrive in the order of the log, so a later one shows that nothing before it is missing.
-      const isCaughtUp = !isRejoining && membership.joins.size === 0 && membership.replays.every(({ after }) => after < this.#latest.sequenceId);
+      const haveRewindsBegun = membership.rewinds.every(({ after }) => after < this.#latest.sequenceId);
+      const isCaughtUp = !isRejoining && membership.joins.size === 0 && haveRewindsBegun;
       for (const reader of readersOf(membership)) {
         const { cursor } = reader;
         if (hasGap && !reader.sink) cursor.reset();
-        if (isCaughtUp && !this.#opening && cursor.place && (reader.isJoined || membership.isInToken)) cursor.advanceTo(this.#latest.revision - 1);
+        const wasMember = reader.isJoined || membership.isInToken;
+        if (isCaughtUp && wasMember && cursor.place) cursor.advanceTo(this.#latest.revision - 1);
         cursor.epoch ??= this.#epoch;
         cursor.onSessionLost();
-        if (reader.start.sequenceId !== NOT_STARTED) reader.start = { sequenceId: 0, revision: 0 };
+        if (hasStarted(reader)) reader.start = { sequenceId: 0, revision: 0 };
         reader.awaited = 0;
       }
       for (const request of membership.joins.keys()) if (request.isRejoin) membership.joins.delete(request);
-      membership.replays = [];
+      membership.rewinds = [];
       this.#store(membership);
       this.#storePlace(membership);
     }
@@ -322,19 +281,20 @@ export class Groups {
   /** Continues the groups of a lost session. `groups` are the token's, and `rewind` is the result of `rewindOfToken`. */
   onNewSession({ position, rewound = 0, complete }: ConnectedFrame, groups: string[], rewind: string | undefined): void {
     this.onPosition(position);
+    // All that is kept need not reach back to the lost session.
+    const outcome = { position, complete: rewind !== REWIND_ALL && complete };
     const inToken = new Set(groups);
     for (const name of inToken) this.#membership(name);
     for (const membership of this.#memberships.values()) {
       const wasInToken = membership.isInToken;
-      membership.isInToken = inToken.has(membership.name) && ![...membership.handles].some(({ sink }) => sink?.isInternal);
+      membership.isInToken = inToken.has(membership.name) && !isInternal(membership);
       if (membership.isInToken) this.#inboxOf(membership);
       for (const reader of readersOf(membership)) {
         // A handle that asks for no rewind gets that of the token's group.
-        if (membership.isInToken && reader.rewind === undefined && reader.start.sequenceId === NOT_STARTED) reader.start.sequenceId = 0;
-        if (reader.isJoined) this.#rejoin(membership, reader);
-        else if (reader.start.sequenceId === NOT_STARTED) continue;
-        else if (wasInToken && !membership.isInToken && reader.sink) this.#rejoin(membership, reader);
-        else this.#continueUnjoined(membership, reader, { position, complete: rewind !== REWIND_ALL && complete }, rewind, wasInToken);
+        if (membership.isInToken && reader.rewind === undefined && !hasStarted(reader)) reader.start.sequenceId = 0;
+        const hasLostToken = wasInToken && !membership.isInToken && reader.sink !== undefined;
+        if (reader.isJoined || (hasLostToken && hasStarted(reader))) this.#rejoin(membership, reader);
+        else if (hasStarted(reader)) this.#continueUnjoined(membership, reader, outcome, rewind, wasInToken);
       }
       membership.isHeld = membership.handles.size > 0;
       this.#store(membership);
@@ -383,17 +343,16 @@ export class Groups {
   }
 
   /** Returns what is new to a reader in a message. That is nothing if the message precedes its start, or is in another's rewind. */
-  #accept({ replays }: Membership, reader: Reader, frame: MessageFrame, revision: number): MessageFrame | undefined {
+  #accept(membership: Membership, reader: Reader, frame: MessageFrame, revision: number): MessageFrame | undefined {
     if (frame.sequenceId <= reader.start.sequenceId || revision <= reader.start.revision) return undefined;
-    const latest = replays.filter(({ after }) => after < frame.sequenceId).pop();
-    const replay = latest && revision <= latest.revision ? latest : undefined;
-    if (replay && replay.reader !== reader) return undefined;
+    const rewind = rewindOf(membership, frame.sequenceId, revision);
+    if (rewind && rewind.reader !== reader) return undefined;
     // A count or a time that is asked for again in a new session may no longer reach back to the first join.
     if (!reader.cursor.place && revision > (reader.joinedAt ?? Infinity)) reader.sink?.onGap();
     const news = reader.cursor.accept(frame, revision);
-    if (replay) {
+    if (rewind) {
       reader.awaited--;
-      if (reader.awaited === 0) reader.cursor.advanceTo(replay.revision);
+      if (reader.awaited === 0) reader.cursor.advanceTo(rewind.revision);
     }
     return news;
   }
@@ -401,28 +360,34 @@ export class Groups {
   #onJoined(membership: Membership, reader: Reader, request: Request, rewind: string | undefined, response: Response, receivedId: number): void {
     const { position, rewound = 0, rewoundAfter, complete } = response;
     const { cursor, sink } = reader;
-    const isFirst = !reader.isJoined && !request.isRejoin;
-    const isStarted = reader.start.sequenceId !== NOT_STARTED;
+    const { isRejoin } = request;
+    const isFirst = !reader.isJoined && !isRejoin;
+    const wasStarted = hasStarted(reader);
     reader.isJoined = true;
     membership.isHeld ||= sink !== undefined;
     membership.hasHistory = position !== undefined;
-    if (request.isRejoin && complete !== true) this.#noteGap(membership, reader);
+    if (isRejoin && complete !== true) this.#noteGap(membership, reader);
     if (isFirst) reader.rewind = rewind;
-    if (!isStarted) reader.start = { sequenceId: 0, revision: 0 };
+    if (!wasStarted) reader.start = { sequenceId: 0, revision: 0 };
+
     if (position !== undefined) {
       const revision = revisionOf(position);
       if (isFirst) reader.joinedAt = revision;
+      if (isRejoin && !cursor.isContinuedAt(position)) cursor.reset();
+      cursor.epoch = epochOf(position);
+
       // An ack precedes its rewind, unless it is the answer to a repeated request.
       const after = rewoundAfter ?? (response.duplicate ? 0 : receivedId);
-      if (request.isRejoin && !cursor.isContinuedAt(position)) cursor.reset();
-      cursor.epoch = epochOf(position);
       // The messages that precede the rewind are in it too, or were not asked for.
-      if (request.isRejoin ? rewind !== "0" : !isStarted) reader.start = { sequenceId: after, revision: sink && rewound === 0 ? revision : 0 };
+      const skipsEarlier = isRejoin ? rewind !== "0" : !wasStarted;
+      if (skipsEarlier) reader.start = { sequenceId: after, revision: sink && rewound === 0 ? revision : 0 };
+
+      const beginsHere = isFirst && !cursor.place && !this.#restoredJoins.has(request);
       if (rewound > 0) {
-        if (!request.isRejoin) cursor.overlap = undefined;
+        if (!isRejoin) cursor.overlap = undefined;
         reader.awaited += rewound;
-        this.#addReplay(membership, { after, revision, reader });
-      } else if (request.isRejoin || (isFirst && !cursor.place && !this.#restoredJoins.has(request))) {
+        this.#addRewind(membership, { after, revision, reader });
+      } else if (isRejoin || beginsHere) {
         cursor.advanceTo(revision);
         if (!sink) this.#storePlace(membership);
       }
@@ -430,28 +395,31 @@ export class Groups {
     if (isFirst) sink?.onJoined(response);
   }
 
-  #addReplay(membership: Membership, replay: Replay): void {
-    const replays = [...membership.replays, replay].sort((one, other) => one.revision - other.revision);
-    while (replays[1] && replays[1].after <= this.#owner.storedId()) replays.shift();
-    membership.replays = replays;
+  #addRewind(membership: Membership, rewind: Rewind): void {
+    const rewinds = [...membership.rewinds, rewind].sort((one, other) => one.revision - other.revision);
+    while (rewinds[1] && rewinds[1].after <= this.#owner.storedId()) rewinds.shift();
+    membership.rewinds = rewinds;
   }
 
-  /** A rejoin asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
-  #onRefused(membership: Membership, reader: Reader, request: Request, rewind: string | undefined, response: Response): void {
-    const { position } = response;
-    const error = new RefusedError(response.error!.name, response.error!.message ?? "", position);
+  #onJoinRefused(membership: Membership, reader: Reader, frame: JoinFrame, error: RefusedError): void {
     const { cursor, sink } = reader;
-    if (!request.isRejoin) {
-      if (!sink && !membership.isInToken && !reader.isJoined && !cursor.place) this.#removeIdleInbox(membership);
-      if (!sink) return;
-      const { frame } = request;
-      const asksNothing = rewind === undefined && "metadata" in frame && frame.metadata === undefined;
-      if (error.code === "Forbidden" && membership.isInToken && asksNothing) return this.#followInbox(membership, reader);
-      this.#release(membership, reader);
-      return sink.onEnd(error);
+    if (!sink) {
+      const wasMember = membership.isInToken || reader.isJoined || cursor.place !== undefined;
+      if (!wasMember) this.#removeIdleInbox(membership);
+      return;
     }
-    const isLeaving = this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === membership.name).length > 0;
-    if (sink ? !membership.handles.has(reader) : isLeaving || membership.inbox !== reader) return;
+    const asksNothing = frame.rewind === undefined && "metadata" in frame && frame.metadata === undefined;
+    if (error.code === "Forbidden" && membership.isInToken && asksNothing) return this.#followInbox(membership, reader);
+    this.#release(membership, reader);
+    sink.onEnd(error);
+  }
+
+  /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
+  #onRejoinRefused(membership: Membership, reader: Reader, { rewind }: JoinFrame, error: RefusedError): void {
+    const { position } = error;
+    const { cursor, sink } = reader;
+    const hasLeft = sink ? !membership.handles.has(reader) : membership.inbox !== reader || this.#isLeaving(membership);
+    if (hasLeft) return;
     this.#noteGap(membership, reader);
     if (rewind !== undefined && ["Compacted", "BadRequest"].includes(error.code)) {
       // A log with another epoch, or with fewer records, may be a restored copy, whose messages the application has had.
@@ -469,7 +437,7 @@ export class Groups {
 
   /** Starts a handle of a token's group that the session has no right to join. */
   #followInbox(membership: Membership, reader: Reader): void {
-    if (reader.start.sequenceId === NOT_STARTED) {
+    if (!hasStarted(reader)) {
       reader.start.sequenceId = 0;
       Object.assign(reader.cursor, { epoch: membership.inbox?.cursor.epoch, place: membership.inbox?.cursor.place });
     }
@@ -509,10 +477,11 @@ export class Groups {
     const { cursor } = reader;
     const isContinued = position !== undefined && cursor.epoch !== undefined && cursor.isContinuedAt(position);
     // A handle that was opened since the last session has nothing to continue.
-    const isNew = [...membership.joins.values()].includes(reader) && reader.sink !== undefined && !cursor.place;
+    const isNew = isJoining(membership, reader) && reader.sink !== undefined && !cursor.place;
     if (wasInToken && membership.isInToken && !isNew) {
       membership.rejoined ??= { group: membership.name, complete: true };
-      if (!isContinued || rewind === undefined || !complete || !cursor.place?.isExact) this.#noteGap(membership, reader);
+      const isGapFilled = isContinued && rewind !== undefined && complete && cursor.place?.isExact;
+      if (!isGapFilled) this.#noteGap(membership, reader);
     }
     if (!isContinued) cursor.reset();
     cursor.epoch = this.#epoch;
@@ -559,11 +528,11 @@ export class Groups {
   }
 
   #reportRejoin(membership: Membership): void {
-    const { rejoined, joins, handles } = membership;
+    const { rejoined, joins } = membership;
     if (!rejoined || [...joins.keys()].some(({ isRejoin }) => isRejoin)) return;
     if (this.#mayLackHistory(membership)) return;
     membership.rejoined = undefined;
-    this.#owner.onRejoined(rejoined, [...handles].some(({ sink }) => sink?.isInternal));
+    this.#owner.onRejoined(rejoined, isInternal(membership));
   }
 
   /** Only a new member gets the list of a presence, or `rewind_on_join`. So a handle that wants either may have to leave first. */
@@ -572,7 +541,7 @@ export class Groups {
     const mustJoinAnew = reader.sink?.isInternal || (isHeld && reader.rewind === undefined && hasHistory !== false);
     membership.isHeld = true;
     if (reader.sink?.isInternal) this.#removeInbox(membership);
-    const isFirst = handles.values().next().value === reader && !this.#isKeptByInbox(membership);
+    const isFirst = handles.values().next().value === reader && !isKeptByInbox(membership);
     if (mustJoinAnew && isFirst) this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
     this.#store(membership);
     membership.joins.set(this.#requests.submit(frame, { scope: "process" }), reader);
@@ -599,19 +568,18 @@ export class Groups {
 
   #sweep(membership: Membership): void {
     const { name, isHeld, handles } = membership;
-    if (!isHeld || handles.size > 0 || this.#isKeptByInbox(membership)) return;
-    if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === name).length > 0) return;
+    if (!isHeld || handles.size > 0 || isKeptByInbox(membership) || this.#isLeaving(membership)) return;
     this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
   }
 
-  #isKeptByInbox({ inbox, isInToken, joins }: Membership): boolean {
-    return inbox !== undefined && (isInToken || inbox.isJoined || [...joins.values()].includes(inbox));
+  #isLeaving({ name }: Membership): boolean {
+    return this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === name).length > 0;
   }
 
   /** Removes the inbox from a group, unless it is about to join. */
   #removeIdleInbox(membership: Membership): void {
-    const { inbox, joins } = membership;
-    if (!inbox || ![...joins.values()].includes(inbox)) return this.#removeInbox(membership);
+    const { inbox } = membership;
+    if (!inbox || !isJoining(membership, inbox)) return this.#removeInbox(membership);
     Object.assign(inbox, newReader());
     membership.isInToken = false;
     this.#storePlace(membership);
@@ -627,7 +595,7 @@ export class Groups {
   #membership(name: string): Membership {
     let membership = this.#memberships.get(name);
     if (!membership) {
-      membership = { name, handles: new Set(), isInToken: false, isHeld: false, replays: [], joins: new Map() };
+      membership = newMembership(name);
       this.#memberships.set(name, membership);
     }
     return membership;
@@ -639,25 +607,15 @@ export class Groups {
 
   /** Stores a membership, or forgets it if nobody has a use for it. */
   #store(membership: Membership): void {
-    const { name, inbox, isInToken, isHeld, hasHistory, metadata } = membership;
+    const { name, inbox, isHeld } = membership;
     if (!inbox && !isHeld && membership.joins.size + membership.handles.size === 0) {
       this.#memberships.delete(name);
       return this.#journal.set(KEY_PREFIX + name, undefined);
     }
-    const replays = membership.replays.map(({ after, revision, reader }) => ({ after, revision, isForInbox: reader === inbox }));
-    const reader = inbox && { isJoined: inbox.isJoined, start: inbox.start, epoch: inbox.cursor.epoch, overlap: inbox.cursor.overlap };
-    this.#journal.set(KEY_PREFIX + name, { inbox: reader, isInToken, isHeld, hasHistory, metadata, replays } satisfies StoredMembership);
+    this.#journal.set(KEY_PREFIX + name, toStored(membership));
   }
 
   #storePlace({ name, inbox }: Membership): void {
     this.#journal.set(PLACE_KEY_PREFIX + name, inbox?.cursor.place);
   }
-}
-
-function newReader(sink?: Sink, rewind?: string): Reader {
-  return { sink, rewind, cursor: new Cursor(), isJoined: false, start: { sequenceId: sink ? NOT_STARTED : 0, revision: 0 }, awaited: 0 };
-}
-
-function readersOf({ inbox, handles }: Membership): Reader[] {
-  return inbox ? [inbox, ...handles] : [...handles];
 }

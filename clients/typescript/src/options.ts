@@ -1,6 +1,6 @@
 /** The options, results and events of `OncewireClient`. */
 import type { Downstream, Metadata, Upstream } from "./frames.js";
-import type { Rejoined } from "./groups.js";
+import type { Rejoined } from "./membership.js";
 import type { Backlog, Message } from "./inbox.js";
 import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";

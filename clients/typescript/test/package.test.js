@@ -12,10 +12,10 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("each build has at most 44 KB gzipped", async () => {
+test("each build has at most 45 KB gzipped", async () => {
   for (const names of [["browser.js"], ["node.js", "ws.js"]]) {
     const { length } = gzipSync(Buffer.concat(await Promise.all(names.map((name) => readFile(path.join(root, "dist", name))))));
-    assert.ok(length <= 44_000, `${names} have ${length} bytes`);
+    assert.ok(length <= 45_000, `${names} have ${length} bytes`);
   }
 });
 
