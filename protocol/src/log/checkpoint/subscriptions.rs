@@ -219,6 +219,10 @@ pub struct Worker {
     /// The producer epoch under which the worker settles. The worker is removed when that is fenced.
     #[n(6)]
     pub producer: Option<ProducerEpoch>,
+    /// The time at which a lease of the session ran out, unless one has been renewed or completed since. The
+    /// worker may be frozen.
+    #[n(7)]
+    pub unresponsive_since: Option<Time>,
 }
 
 /// The totals of a subscription since its creation.

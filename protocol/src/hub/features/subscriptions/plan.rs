@@ -316,8 +316,8 @@ impl Planner<'_> {
             if bytes > record_bytes_max(self.ctx.config) && !messages.is_empty() {
                 break;
             }
-            let is_exclusive = subscription.is_exclusive(message);
-            if picker.pick(message.backlog_bytes(), is_exclusive).is_none() {
+            let attempt = subscription.next_attempt(message);
+            if picker.pick(message.backlog_bytes(), attempt).is_none() {
                 if expected_credit == 0 {
                     break;
                 }

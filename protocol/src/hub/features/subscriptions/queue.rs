@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use super::backlog::Backlog;
 use super::parked::Parked;
-use super::workers::Workers;
+use super::workers::{Attempt, Workers};
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
     Item, Lease, MessageKey, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget,
@@ -369,7 +369,7 @@ impl Subscription {
         let mut picker = self.workers.picker(assigned.spares_worker);
         let mut lessees = Vec::new();
         for queued in assigned.messages.iter().take(self.lease_room()) {
-            let Some(worker) = picker.pick(queued.backlog_bytes(), self.is_exclusive(queued))
+            let Some(worker) = picker.pick(queued.backlog_bytes(), self.next_attempt(queued))
             else {
                 break;
             };
@@ -382,10 +382,13 @@ impl Subscription {
         lessees
     }
 
-    /// Like `needs_exclusive_lease`, for a message that may also be waiting.
-    pub fn is_exclusive(&self, queued: &QueuedMessage) -> bool {
-        let delayed = self.delayed.by_place().get(&queued.origin);
-        delayed.is_some_and(|message| self.needs_exclusive_lease(message))
+    /// Returns the kind of the next attempt of a delayed or waiting message.
+    pub fn next_attempt(&self, queued: &QueuedMessage) -> Attempt {
+        match self.delayed.by_place().get(&queued.origin) {
+            Some(message) if self.needs_exclusive_lease(message) => Attempt::Exclusive,
+            Some(message) if message.has_expired => Attempt::AfterExpiry,
+            Some(_) | None => Attempt::Ordinary,
+        }
     }
 
     /// Takes a delayed message, or else the first waiting one. Returns `None` if it may not be leased.
@@ -443,6 +446,10 @@ impl Subscription {
         };
         if settlement.outcome != Outcome::Renew {
             self.ended_leases.push(settlement.delivery.key);
+        }
+        // An abandonment proves nothing, because the gateway makes one when a job's stream times out.
+        if matches!(settlement.outcome, Outcome::Renew | Outcome::Complete) {
+            self.workers.mark_responsive(&lease);
         }
         if let Some(text) = &settlement.reason
             && settlement.outcome != Outcome::Complete
@@ -509,6 +516,7 @@ impl Subscription {
         }
         for mut lease in self.end_leases(|lease| lease.message.time <= advanced.expired_through) {
             self.counts.expired_leases += 1;
+            self.workers.mark_unresponsive(&lease, time);
             lease.message.has_expired = true;
             self.abandon(lease, None, time);
         }

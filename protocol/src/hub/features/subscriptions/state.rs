@@ -641,6 +641,7 @@ impl Subscriptions {
                     bytes_max: *bytes_max,
                     name: name.clone(),
                     producer: entry.record.producer,
+                    unresponsive_since: None,
                 };
                 self.update(subscription, |found| found.workers.add(worker));
             }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
 
-use crate::log::{Lease, Offset, Worker};
+use crate::log::{Lease, Offset, Time, Worker};
 use crate::wire::ConnectionId;
 
 /// The maximum number of workers of a subscription. All gateways must ignore the same records, so changing
@@ -16,9 +16,22 @@ pub struct Workers {
     queue: VecDeque<Worker>,
     /// The connection ids of the workers in `queue` that are sessions and not pulls.
     sessions: BTreeSet<ConnectionId>,
+    /// Those of `sessions` whose workers are unresponsive, so that a settlement need not search `queue`.
+    unresponsive: BTreeSet<ConnectionId>,
     /// The leases of each session that has any. Leases stay when the session's worker leaves, and count
     /// against its credit again if the session subscribes again.
     loads: BTreeMap<ConnectionId, Load>,
+}
+
+/// The kinds of delivery attempts that differ in their choice of a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// No lease of the message has run out. It goes to the next worker.
+    Ordinary,
+    /// A lease of the message has run out. It goes to an unresponsive worker only if no other can take it.
+    AfterExpiry,
+    /// Like `AfterExpiry`, but it needs a worker without any lease.
+    Exclusive,
 }
 
 /// The number and size of a worker's leases.
@@ -54,9 +67,15 @@ impl Workers {
             .iter()
             .filter_map(|worker| worker.connection_id.clone())
             .collect();
+        let unresponsive = queue
+            .iter()
+            .filter(|worker| worker.unresponsive_since.is_some())
+            .filter_map(|worker| worker.connection_id.clone())
+            .collect();
         Self {
             queue: queue.iter().cloned().collect(),
             sessions,
+            unresponsive,
             loads: BTreeMap::new(),
         }
     }
@@ -107,6 +126,7 @@ impl Workers {
             }
             if let Some(id) = &worker.connection_id {
                 self.sessions.remove(id);
+                self.unresponsive.remove(id);
             }
             removed.push(worker.clone());
             false
@@ -122,6 +142,33 @@ impl Workers {
             let worker = index.and_then(|index| self.queue.remove(index));
             self.queue
                 .extend(worker.filter(|worker| worker.connection_id.is_some()));
+        }
+    }
+
+    /// Notes that `lease` has run out at `time`.
+    pub fn mark_unresponsive(&mut self, lease: &Lease, time: Time) {
+        if let Some(id) = &lease.connection_id
+            && self.sessions.contains(id)
+            && self.unresponsive.insert(id.clone())
+        {
+            self.set_unresponsive_since(id, Some(time));
+        }
+    }
+
+    /// Notes that `lease` has been renewed or completed.
+    pub fn mark_responsive(&mut self, lease: &Lease) {
+        if let Some(id) = &lease.connection_id
+            && self.unresponsive.remove(id)
+        {
+            self.set_unresponsive_since(id, None);
+        }
+    }
+
+    fn set_unresponsive_since(&mut self, id: &ConnectionId, since: Option<Time>) {
+        for worker in &mut self.queue {
+            if worker.connection_id.as_ref() == Some(id) {
+                worker.unresponsive_since = since;
+            }
         }
     }
 
@@ -182,6 +229,7 @@ impl Workers {
             workers: self,
             unserved: self.queue.iter(),
             served: VecDeque::new(),
+            passed_over: VecDeque::new(),
             spared: spared.map(|worker| worker.joined),
             exclusive: BTreeSet::new(),
         }
@@ -198,6 +246,8 @@ pub struct Picker<'a> {
     /// The workers that `pick` has chosen, each with its load including the messages it was chosen for. They
     /// get further turns once `unserved` is exhausted.
     served: VecDeque<(&'a Worker, Load)>,
+    /// The unresponsive workers that `pick` has passed over, with their loads. They keep their turns.
+    passed_over: VecDeque<(&'a Worker, Load)>,
     /// The id of the worker that may get only an exclusive lease.
     spared: Option<Offset>,
     /// The ids of the workers that have been chosen for an exclusive lease.
@@ -208,29 +258,69 @@ impl<'a> Picker<'a> {
     /// Returns the next worker that may get a message of `bytes` bytes, and counts that message against the
     /// worker in later picks. Returns `None` if no worker is left. An exclusive lease goes to a worker without
     /// any. A worker that can't take an ordinary one is not tried again by this picker.
-    pub fn pick(&mut self, bytes: u32, is_exclusive: bool) -> Option<&'a Worker> {
-        if is_exclusive {
-            return self.pick_idle();
+    pub fn pick(&mut self, bytes: u32, attempt: Attempt) -> Option<&'a Worker> {
+        match attempt {
+            Attempt::Ordinary => self.pick_next(bytes),
+            Attempt::AfterExpiry => self
+                .pick_responsive(bytes)
+                .or_else(|| self.pick_next(bytes)),
+            Attempt::Exclusive => self.pick_idle(),
         }
+    }
+
+    fn pick_next(&mut self, bytes: u32) -> Option<&'a Worker> {
         loop {
-            let (worker, load) = match self.unserved.next() {
-                Some(worker) => (worker, self.workers.load_of(worker)),
-                None => self.served.pop_front()?,
-            };
-            let id = worker.joined;
-            let is_taken = self.spared == Some(id) || self.exclusive.contains(&id);
-            if !is_taken && load.allows(worker, bytes) {
-                self.served.push_back((worker, load.plus(bytes)));
+            let (worker, load) = self.passed_over.pop_front().or_else(|| self.next_turn())?;
+            if self.try_serve(worker, load, bytes) {
+                return Some(worker);
+            }
+        }
+    }
+
+    fn pick_responsive(&mut self, bytes: u32) -> Option<&'a Worker> {
+        loop {
+            let (worker, load) = self.next_turn()?;
+            if worker.unresponsive_since.is_some() {
+                self.passed_over.push_back((worker, load));
+            } else if self.try_serve(worker, load, bytes) {
                 return Some(worker);
             }
         }
     }
 
     fn pick_idle(&mut self) -> Option<&'a Worker> {
-        let worker = self.unserved.clone().find(|worker| {
-            self.workers.load_of(worker).leases == 0 && !self.exclusive.contains(&worker.joined)
-        })?;
-        self.exclusive.insert(worker.joined);
-        Some(worker)
+        let unserved = self.unserved.clone();
+        let unserved = unserved.map(|worker| (worker, self.workers.load_of(worker)));
+        let mut chosen = None;
+        for (worker, load) in self.passed_over.iter().copied().chain(unserved) {
+            if load.leases > 0 || self.exclusive.contains(&worker.joined) {
+                continue;
+            }
+            if worker.unresponsive_since.is_none() {
+                chosen = Some(worker);
+                break;
+            }
+            chosen.get_or_insert(worker);
+        }
+        self.exclusive.insert(chosen?.joined);
+        chosen
+    }
+
+    fn next_turn(&mut self) -> Option<(&'a Worker, Load)> {
+        match self.unserved.next() {
+            Some(worker) => Some((worker, self.workers.load_of(worker))),
+            None => self.served.pop_front(),
+        }
+    }
+
+    /// Counts a message of `bytes` bytes against `worker`. Returns false instead if the worker may not get it.
+    fn try_serve(&mut self, worker: &'a Worker, load: Load, bytes: u32) -> bool {
+        let id = worker.joined;
+        let is_taken = self.spared == Some(id) || self.exclusive.contains(&id);
+        if is_taken || !load.allows(worker, bytes) {
+            return false;
+        }
+        self.served.push_back((worker, load.plus(bytes)));
+        true
     }
 }

@@ -268,3 +268,67 @@ fn earlier_attempts_and_those_of_messages_whose_leases_never_ran_out_share_a_wor
         assert_eq!(summaries(&world.pull("q", 9)), ["0/2", "1/2", "2/1"]);
     }
 }
+
+#[test]
+fn retries_avoid_a_frozen_worker_although_it_is_its_turn() {
+    // With 2, the retry is the last attempt, and needs an exclusive lease.
+    for deliveries_max in [2, 5] {
+        let mut world = with_deliveries_max(deliveries_max);
+        let frozen = world.open("frozen");
+        let healthy = world.open("healthy");
+        world.add_worker("frozen", 9, u64::MAX);
+        world.add_worker("healthy", 9, u64::MAX);
+        world.publish_numbers(0..2, 0);
+        let finished = world.jobs_of(&healthy);
+        world
+            .execute(settle_all(&finished, Outcome::Complete))
+            .unwrap();
+
+        world.pass_ms(ACK_WAIT_MS);
+        assert_eq!(summaries(&world.jobs_of(&frozen)), ["0/1"]);
+        assert_eq!(summaries(&world.jobs_of(&healthy)), ["1/1", "0/2"]);
+    }
+}
+
+#[test]
+fn a_worker_whose_lease_ran_out_gets_the_retries_that_no_other_can_take() {
+    let mut world = with_deliveries_max(5);
+    let slow = world.open("slow");
+    let other = world.open("other");
+    world.add_worker("slow", 9, u64::MAX);
+    world.publish_numbers(0..3, 0);
+    world.add_worker("other", 2, u64::MAX);
+
+    world.pass_ms(ACK_WAIT_MS);
+    assert_eq!(summaries(&world.jobs_of(&other)), ["0/2", "1/2"]);
+    assert_eq!(summaries(&world.jobs_of(&slow)[3..]), ["2/2"]);
+}
+
+#[test]
+fn a_worker_is_avoided_until_it_renews_or_completes_a_lease() {
+    for (outcome, retries) in [
+        (Outcome::Renew, 1),
+        (Outcome::Complete, 1),
+        (Outcome::DeadLetter, 0),
+    ] {
+        let mut world = with_deliveries_max(5);
+        let slow = world.open("slow");
+        world.open("other");
+        world.add_worker("slow", 9, u64::MAX);
+        world.publish_to("g", "0");
+        world.pass_ms(ACK_WAIT_MS);
+        let retry = world.jobs_of(&slow)[1].settle(outcome);
+        world.execute(retry).unwrap();
+        world.execute(purge(MessageState::Leased)).unwrap();
+
+        // This lease runs out at a pull, while it is the turn of `slow`.
+        world.start_pull("q", 1);
+        world.commit_all();
+        world.publish_numbers(1..3, 0);
+        let first = world.jobs_of(&slow)[2].settle(Outcome::DeadLetter);
+        world.execute(first).unwrap();
+        world.add_worker("other", 9, u64::MAX);
+        world.pass_ms(ACK_WAIT_MS);
+        assert_eq!(world.jobs_of(&slow)[3..].len(), retries, "{outcome:?}");
+    }
+}

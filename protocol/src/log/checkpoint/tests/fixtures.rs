@@ -300,6 +300,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
                 name_hash: 6,
                 serial: 7,
             }),
+            unresponsive_since: None,
         }],
     }
 }

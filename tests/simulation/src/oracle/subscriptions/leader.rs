@@ -121,6 +121,9 @@ impl Subscriptions {
                 .lease()
                 .is_some_and(|lease| lease.until <= advanced.expired_through)
             {
+                if let Some(worker) = stored.lessee_among(&mut queue.workers) {
+                    worker.unresponsive_since.get_or_insert(time);
+                }
                 stored.has_expired = true;
                 stored.abandon(&queue.settings, &mut queue.counts, None, time);
                 queue.counts.expired_leases += 1;
@@ -222,13 +225,20 @@ impl Turns {
             return None;
         }
         if is_exclusive {
-            let mut workers = self.workers.iter();
-            return workers
-                .find(|worker| queue.leases_of(worker).next().is_none())
+            return self
+                .workers
+                .iter()
+                .filter(|worker| queue.leases_of(worker).next().is_none())
+                .min_by_key(|worker| worker.unresponsive_since.is_some())
                 .cloned();
         }
+        let is_responsive = |worker: &Worker| worker.unresponsive_since.is_none();
         loop {
-            let worker = self.workers.pop_front()?;
+            let mut index = 0;
+            if stored.has_expired {
+                index = self.workers.iter().position(is_responsive).unwrap_or(0);
+            }
+            let worker = self.workers.remove(index)?;
             if self.spared != Some(worker.joined) && queue.has_credit(&worker, &stored.message) {
                 self.workers.push_back(worker.clone());
                 return Some(worker);

@@ -370,6 +370,7 @@ impl Subscriptions {
                 bytes_max: *bytes_max,
                 name: name.clone(),
                 producer: applied.record.producer,
+                unresponsive_since: None,
             }),
             WorkerChange::Leave { worker: joined, .. } => {
                 workers.retain(|worker| worker.joined != *joined)
@@ -405,6 +406,11 @@ impl Subscriptions {
                     .is_some_and(|lease| lease.id == settlement.delivery)
             })
             .ok_or("a transaction settles a lease twice")?;
+        if matches!(settlement.outcome, Outcome::Renew | Outcome::Complete)
+            && let Some(worker) = stored.lessee_among(&mut queue.workers)
+        {
+            worker.unresponsive_since = None;
+        }
         if let Some(text) = &settlement.reason {
             stored.reason = Some(Reason {
                 place,

@@ -261,6 +261,14 @@ impl Stored {
         Some(lease)
     }
 
+    /// Returns the present worker of the session that has its lease, if any.
+    pub fn lessee_among<'a>(&self, workers: &'a mut [Worker]) -> Option<&'a mut Worker> {
+        let session = self.lease()?.worker.connection_id.as_ref()?;
+        workers
+            .iter_mut()
+            .find(|worker| worker.connection_id.as_ref() == Some(session))
+    }
+
     /// Ends a failed attempt.
     pub fn abandon(
         &mut self,
