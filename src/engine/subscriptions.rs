@@ -9,14 +9,18 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::{CommandId, Hub, Input, PullRequest, SubscriptionStatus};
-use oncewire_protocol::log::{LogEpoch, ProducerEpoch, SubscriptionError, Time};
+use oncewire_protocol::hub::{
+    Action, CommandId, Hub, Input, PullRequest, PullResult, SubscriptionStatus,
+};
+use oncewire_protocol::log::{
+    DeliveryId, LogEpoch, ProducerEpoch, Settlement, SubscriptionError, Time,
+};
 use oncewire_protocol::session::Pool;
-use oncewire_protocol::wire::{HubName, Message, SubscriptionName, WorkerName};
+use oncewire_protocol::wire::{HubName, Message, Outcome, SubscriptionName, WorkerName};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::task::{HubMessage, Inbox, send_from_drop};
+use super::task::{HubMessage, send_from_drop};
 use super::{CommandError, Engine, HubHandle};
 use crate::config::Config;
 use crate::store::Log;
@@ -59,8 +63,8 @@ impl Engine {
     /// `worker` is the name that operators see. If `producer` is given, the pull lasts only while that producer
     /// epoch is current.
     ///
-    /// Dropping the future ends the pull. If messages were already assigned to it, they stay leased until
-    /// their leases expire.
+    /// Dropping the future ends the pull. Messages that are leased to it before the log shows its end are
+    /// abandoned without a delay. That counts as an attempt.
     ///
     /// # Errors
     /// Fails if there are too many pulls, the subscription does not exist, the producer epoch is not current,
@@ -99,23 +103,21 @@ impl Engine {
             worker,
             producer,
         };
-        let (reply, mut reply_rx) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         inbox
             .send(HubMessage::Pull(Box::new(request), reply))
             .await
             .map_err(|_| CommandError::Unavailable)?;
-        let mut guard = CancelPullOnDrop(Some((inbox, id)));
-        let outcome = match drain_token.run_until_cancelled(&mut reply_rx).await {
-            Some(outcome) => {
-                guard.0 = None;
-                outcome
-            }
-            None => {
-                drop(guard);
-                reply_rx.await
-            }
+        let mut pull = PendingPull {
+            hub,
+            id,
+            reply: Some(reply_rx),
         };
-        Ok(outcome.map_err(|_| CommandError::Unavailable)??)
+        if let Some(outcome) = drain_token.run_until_cancelled(pull.outcome()).await {
+            return Ok(outcome?);
+        }
+        send_from_drop(inbox, Input::CancelPull(id));
+        Ok(pull.outcome().await?)
     }
 
     /// Sets up the storage for a hub's backlogs, and returns the highest `backlog_bytes_max` that one of its
@@ -219,13 +221,61 @@ fn all_subscriptions(hub: &Hub) -> Vec<SubscriptionStatus> {
     hub.subscriptions(None, usize::MAX)
 }
 
-/// Cancels the pull that it contains, if any, so that no message is leased to a caller that has gone.
-struct CancelPullOnDrop<'a>(Option<(&'a Inbox, CommandId)>);
+/// A pull that the hub has been given. If it is dropped unanswered, its caller has gone.
+struct PendingPull<'a> {
+    hub: &'a HubHandle,
+    id: CommandId,
+    /// `None` once the answer has been taken.
+    reply: Option<oneshot::Receiver<PullResult>>,
+}
 
-impl Drop for CancelPullOnDrop<'_> {
+impl PendingPull<'_> {
+    /// Waits for the hub's answer. It is safe to cancel.
+    async fn outcome(&mut self) -> PullResult {
+        let reply = self.reply.as_mut().ok_or(CommandError::Unavailable)?;
+        let outcome = reply.await;
+        self.reply = None;
+        outcome.map_err(|_| CommandError::Unavailable)?
+    }
+}
+
+impl Drop for PendingPull<'_> {
     fn drop(&mut self) {
-        if let Some((inbox, id)) = self.0 {
-            send_from_drop(inbox, Input::CancelPull(id));
+        let Some(reply) = self.reply.take() else {
+            return;
+        };
+        send_from_drop(&self.hub.0.inbox, Input::CancelPull(self.id));
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(abandon_unreceived(self.hub.clone(), reply));
         }
     }
+}
+
+/// Gives back what a cancelled pull still gets. Those messages would otherwise wait for the end of their leases.
+async fn abandon_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>) {
+    let Ok(Ok(messages)) = reply.await else {
+        return;
+    };
+    let settlements: Vec<Settlement> = messages
+        .iter()
+        .filter_map(|(message, _)| abandonment_of(message))
+        .collect();
+    if settlements.is_empty() {
+        return;
+    }
+    // If this fails, the leases run out.
+    let _ = hub
+        .execute(Action::transact(Vec::new(), settlements), None)
+        .await;
+}
+
+fn abandonment_of(message: &Message) -> Option<Settlement> {
+    let delivery = message.delivery()?;
+    Some(Settlement {
+        subscription: SubscriptionName::new(&delivery.subscription).ok()?,
+        delivery: DeliveryId::parse(&delivery.id)?,
+        outcome: Outcome::Abandon,
+        delay_seconds: Some(0),
+        reason: Some("The caller of the pull had gone.".to_owned()),
+    })
 }

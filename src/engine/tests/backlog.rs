@@ -284,6 +284,21 @@ async fn a_missing_page_is_reported_until_its_jobs_are_given_up() {
 }
 
 #[tokio::test]
+async fn a_job_that_is_leased_to_a_pull_whose_caller_has_gone_is_delivered_again() {
+    let fixture = Queue::in_memory().await;
+    let status = async || fixture.hub.subscription(&queue()).await.unwrap().unwrap();
+    let mut unread = Box::pin(fixture.pull());
+    tokio::select! {
+        _ = &mut unread => unreachable!("there is no job yet"),
+        () = eventually(async || status().await.workers == 1) => {}
+    }
+    fixture.send("jobs", "a").await;
+    eventually(async || status().await.leased == 1).await;
+    drop(unread);
+    assert_eq!(fixture.pull().await.payload.bytes, "a");
+}
+
+#[tokio::test]
 async fn a_page_that_a_listing_omits_is_not_lost() {
     let directory = directory_with_page().await;
     let faults = Faults {
