@@ -14,7 +14,7 @@ use oncewire_protocol::hub::{
 };
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
 use oncewire_protocol::wire::limits::STREAM_PARTS_MAX;
-use oncewire_protocol::wire::{ErrorName, StreamError, SubscriptionName};
+use oncewire_protocol::wire::{ErrorName, HubName, StreamError, SubscriptionName};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -30,6 +30,8 @@ use crate::identity::Forbidden;
 const FILTER_TARGET: &str = "filter";
 /// The code of errors about a lease that has ended.
 const STALE_CODE: &str = "Error.Delivery.Stale";
+/// The code of errors about a subscription that does not exist.
+const NO_SUBSCRIPTION_CODE: &str = "Error.Subscription.NotExisted";
 /// The maximum number of characters of a filter that an error quotes.
 const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 
@@ -286,6 +288,23 @@ impl RestError {
         self
     }
 
+    /// If the error says that a subscription does not exist, adds its `name`, and how to create it in `hub`.
+    pub(super) fn with_subscription(
+        mut self,
+        hub: &HubName,
+        name: Option<&SubscriptionName>,
+    ) -> Self {
+        if self.code == NO_SUBSCRIPTION_CODE
+            && let Some(name) = name
+        {
+            self.message = format!(
+                "Subscription `{name}` is not found. Create it with PUT /api/hubs/{hub}/subscriptions/{name}."
+            )
+            .into();
+        }
+        self
+    }
+
     /// Creates a response with `Repeatability-Result: rejected`, for a repeatable request that is refused
     /// because of its `Repeatability-*` headers, as when it was first sent too long ago.
     pub(super) fn repeatability_rejected(
@@ -416,7 +435,8 @@ impl From<ReadHistoryError> for RestError {
                 StatusCode::NOT_FOUND,
                 "Error.History.NotKept",
                 "History",
-                "The group has no history rule, and the hub has no log_retention_seconds.",
+                "The group keeps no history. Add a [[hubs.\"NAME\".history]] section that matches it to the \
+                 gateway's configuration, or set log_retention_seconds.",
             ),
             ReadHistoryError::Unavailable => Self::unavailable(),
         }
@@ -433,9 +453,7 @@ impl From<SubscriptionError> for RestError {
                 "A lease has run out or was already settled, or its subscription does not exist. Nothing was \
                  settled or published.",
             ),
-            SubscriptionError::NotFound => {
-                Self::not_found("Error.Subscription.NotExisted", "Subscription")
-            }
+            SubscriptionError::NotFound => Self::not_found(NO_SUBSCRIPTION_CODE, "Subscription"),
             SubscriptionError::TooManyWorkers => Self::too_many_requests(
                 "Subscription",
                 format!(

@@ -266,7 +266,11 @@ impl RouterState {
             charge: Mutex::new(charge),
         };
         let operation = operations::run(&self.api, &request, body, audit);
-        let mut response = SpanIds::scope(span, operation).await.into_response();
+        let result = SpanIds::scope(span, operation).await;
+        let call = &request.call;
+        let mut response = result
+            .map_err(|error| error.with_subscription(&call.hub, call.subscription().ok()))
+            .into_response();
         if request.repeatability.is_some() {
             dedup::set_result_header(&mut response);
         }

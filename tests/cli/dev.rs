@@ -60,7 +60,7 @@ fn with_a_file_the_hubs_have_its_rules_and_follow_its_changes() {
     assert_exits(
         run(&dev, "listen lobby --hub shop --rewind 1"),
         1,
-        r#"[[hubs."shop".history]]"#,
+        r#"[[hubs."NAME".history]]"#,
     );
     let watch = "listen lobby!presence --count 1";
     assert_exits(run(&dev, watch), 1, "has no presence rule");

@@ -71,7 +71,10 @@ pub enum RewindError {
     #[error("a rewind may ask for at most {REWIND_MESSAGES_MAX} messages")]
     TooMany,
     /// No history rule matches any of the groups.
-    #[error("the group keeps no history")]
+    #[error(
+        "the group keeps no history; add a [[hubs.\"NAME\".history]] section that matches it to the \
+         gateway's configuration"
+    )]
     NoHistory,
     /// The requested messages exceed half of the free space in the session's outbox, by count or by bytes.
     #[error("the rewind would take more than half of the free space in the connection's outbox")]

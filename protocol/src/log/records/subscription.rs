@@ -361,7 +361,9 @@ pub enum SubscriptionError {
     )]
     Stale,
     /// There is no such subscription.
-    #[error("The subscription does not exist.")]
+    #[error(
+        "The subscription does not exist. Create it with PUT /api/hubs/HUB/subscriptions/NAME."
+    )]
     NotFound,
     /// The subscription has reached its limit of workers.
     #[error("The subscription has reached its limit of workers.")]

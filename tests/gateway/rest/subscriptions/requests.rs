@@ -52,6 +52,17 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
 }
 
 #[tokio::test]
+async fn the_error_for_a_missing_subscription_names_it_and_says_how_to_create_it() {
+    let gateway = Gateway::start().await;
+    let api = Api::new([gateway.address()]);
+    let pull = api.request("POST", "subscriptions/jobs/:pull", &Value::Null);
+    assert_eq!(
+        pull.send().await.json()["message"],
+        "Subscription `jobs` is not found. Create it with PUT /api/hubs/chat/subscriptions/jobs."
+    );
+}
+
+#[tokio::test]
 async fn a_missing_subscription_gets_the_same_responses_with_and_without_its_hub() {
     let gateway = Gateway::start().await;
     let api = Api::new([gateway.address()]);

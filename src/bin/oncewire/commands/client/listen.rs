@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
-use oncewire_client::{Client, ErrorName};
+use oncewire_client::Client;
 use oncewire_protocol::log::Rewind;
-use oncewire_protocol::wire::{GroupName, HubName, SequenceId};
+use oncewire_protocol::wire::{GroupName, SequenceId};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
@@ -106,29 +106,12 @@ async fn join(
         Some(rewind) => client.join_with_rewind(group, &rewind.to_string()).await,
         None => client.join(group).await,
     };
-    let ack = result.map_err(|error| {
-        let is_rewind_refused =
-            args.rewind.is_some() && error.name() == Some(ErrorName::BadRequest);
-        let advice = if is_rewind_refused {
-            history_advice(&args.connection)
-        } else {
-            String::new()
-        };
-        escaped_failure(format!("can't join {group}: {error}{advice}"))
-    })?;
+    let ack = result.map_err(|error| escaped_failure(format!("can't join {group}: {error}")))?;
     if ack.rewind.is_some_and(|rewind| !rewind.is_complete) {
         print_notice("the rewind is incomplete: its oldest messages are missing");
     }
     print_notice(&format!("listening to {group}"));
     Ok(ack.rewind.and_then(|rewind| rewind.after))
-}
-
-/// Returns the sentence that tells the user how to turn history on for the hub.
-fn history_advice(connection: &ConnectionArgs) -> String {
-    let hub = connection.hub.as_ref().map_or("NAME", HubName::as_str);
-    format!(
-        " To keep history, add a [[hubs.\"{hub}\".history]] section to the gateway's configuration"
-    )
 }
 
 /// Waits until standard output is a pipe whose reader has closed it, and returns `Some`. This lets `oncewire
