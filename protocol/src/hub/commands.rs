@@ -63,7 +63,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
     }
     if let Action::Add { groups, .. } = &action
-        && !ctx.state.rules.allows_watches(groups)
+        && !ctx.state.rules.are_presence_suffixes_valid(groups)
     {
         return respond(ctx, command, Err(CommandError::NoPresenceRule));
     }

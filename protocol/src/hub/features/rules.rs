@@ -176,7 +176,7 @@ impl HubRules {
     /// # Errors
     /// Fails if the name ends in [`PRESENCE_SUFFIX`] or in the suffix of a rule, but no rule makes it a companion
     /// group. Its members would wait for presence messages that never come.
-    pub fn check_watch(&self, group: &GroupName) -> Result<(), AckError> {
+    pub fn check_presence_suffix(&self, group: &GroupName) -> Result<(), AckError> {
         let name = group.as_str();
         let mut suffixes = self.rules.presence.iter().map(|rule| &rule.suffix);
         let watched = name
@@ -201,9 +201,11 @@ impl HubRules {
         Err(AckError::new(ErrorName::BadRequest, message))
     }
 
-    /// Returns true if each of `groups` passes [`HubRules::check_watch`].
-    pub fn allows_watches(&self, groups: &[GroupName]) -> bool {
-        groups.iter().all(|group| self.check_watch(group).is_ok())
+    /// Returns true if each of `groups` passes [`HubRules::check_presence_suffix`].
+    pub fn are_presence_suffixes_valid(&self, groups: &[GroupName]) -> bool {
+        groups
+            .iter()
+            .all(|group| self.check_presence_suffix(group).is_ok())
     }
 
     pub fn message_ids(&self) -> Option<&MessageIdRules> {

@@ -44,7 +44,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::TooManyGroups);
     }
     let groups: Vec<GroupName> = groups.into_iter().collect();
-    if !ctx.state.rules.allows_watches(&groups) {
+    if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
         return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
     }
     let rewind = match ctx
