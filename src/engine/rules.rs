@@ -207,10 +207,6 @@ impl Engine {
                 }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
-                    if !is_blank && status.rules.loses_data_to(&wanted.rules) {
-                        let data = deleted_data(&status.rules, &wanted.rules);
-                        tracing::warn!(hub = %name, "the new rules delete {data}; only `oncewire dev` does that unasked");
-                    }
                     hub.execute(action, None).await?;
                 }
             }
@@ -243,7 +239,7 @@ impl Engine {
         WantedRules {
             rules,
             is_agreed: true,
-            may_delete: config.confirms_rule_changes,
+            may_delete: false,
         }
     }
 

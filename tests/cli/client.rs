@@ -24,7 +24,7 @@ impl Dev {
         Self::start_in(directory, &["--config", "oncewire.toml"])
     }
 
-    fn start_in(directory: tempfile::TempDir, flags: &[&str]) -> Self {
+    pub fn start_in(directory: tempfile::TempDir, flags: &[&str]) -> Self {
         let address = oncewire_test_nats::free_address().unwrap().to_string();
         let running = RunningProcess::start(
             oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags),

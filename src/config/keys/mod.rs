@@ -395,15 +395,10 @@ config_tables! {
         #[serde(skip)]
         is_key_public: bool = false;
 
-        /// True if a change of rules may delete data without `oncewire rules apply`, as with the `dev`
-        /// command without a file. Not a key of the TOML file.
-        #[serde(skip)]
-        confirms_rule_changes: bool = false;
-
         /// True if every hub gets history and presence in all groups, as with the `dev` command without a
         /// file. Not a key of the TOML file.
         #[serde(skip)]
-        has_demo_rules_everywhere: bool = false;
+        all_hubs_have_history_and_presence: bool = false;
 
         /// The metadata key whose value is a message's id, in any letter case. A hub publishes each id of an
         /// owner once, and refuses other content under it. The default key works besides any other, which

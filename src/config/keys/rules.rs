@@ -53,7 +53,9 @@ impl Config {
             presence: self.presence_rules(hub),
             presence_events: self.presence_event_rules(hub),
         };
-        if self.has_demo_rules_everywhere || self.demo && hub.eq_ignore_ascii_case(DEMO_HUB) {
+        if self.all_hubs_have_history_and_presence
+            || self.demo && hub.eq_ignore_ascii_case(DEMO_HUB)
+        {
             self.add_demo_rules(&mut rules, self.hub_history_bytes_max(hub));
         }
         rules

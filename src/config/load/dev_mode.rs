@@ -7,7 +7,7 @@ use crate::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Secre
 /// The two ways to run `oncewire dev`. Both use publicly known keys, and so serve only this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DevMode {
-    /// Every hub has history and presence, and a change of rules needs no confirmation.
+    /// Every hub has history and presence.
     WithoutFile,
     /// The hubs have the file's rules, as with `serve`.
     WithFile,
@@ -25,8 +25,7 @@ impl DevMode {
         config.allowed_origins.clear();
         config.is_key_public = true;
         config.demo = true;
-        config.has_demo_rules_everywhere = self == Self::WithoutFile;
-        config.confirms_rule_changes = self == Self::WithoutFile;
+        config.all_hubs_have_history_and_presence = self == Self::WithoutFile;
 
         let usual_address = Config::default().default_listen;
         let listen = on_loopback(config.listen.unwrap_or(usual_address));

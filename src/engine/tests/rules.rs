@@ -528,21 +528,6 @@ async fn the_default_rules_need_a_confirmation_only_once_the_hub_has_an_id() {
     assert_eq!(send().await, CommandOutcome::Duplicate);
 }
 
-#[tokio::test]
-async fn a_development_gateway_confirms_a_destructive_change_by_itself() {
-    let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
-    assert!(!is_duplicate(&engine).await);
-    reload(
-        &engine,
-        Config {
-            confirms_rule_changes: true,
-            ..without_ids()
-        },
-    )
-    .await;
-    assert!(!is_duplicate(&engine).await);
-}
-
 /// A store whose log refuses new rules while the flag is set, as if even its reserve were used up.
 #[derive(Clone, Default)]
 struct FullStore(Arc<(MemoryStore, AtomicBool)>);

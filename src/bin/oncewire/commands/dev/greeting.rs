@@ -72,7 +72,7 @@ pub fn format_greeting(
              \x20 browsers:            open {base_url} once and accept the warning, or import the file\n"
         );
     }
-    if config.has_demo_rules_everywhere {
+    if config.all_hubs_have_history_and_presence {
         greeting.push_str(RULES);
     }
     let program = command_name();

@@ -27,8 +27,10 @@ pub const NOTES: &str = "\
 The development key is public, so this gateway listens on loopback only.
 
 Without --config, all groups of every hub have history and presence. With it, the hubs have the
-file's rules, and a change that deletes data needs `oncewire rules apply`, as with `serve`. The
-file's access_key, admin_key, public_urls and allowed_origins are ignored.";
+file's rules, and its access_key, admin_key, public_urls and allowed_origins are ignored.
+
+As with `serve`, a hub keeps its earlier rules if the new ones would delete data. To change them
+anyway, run `oncewire rules apply`.";
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
