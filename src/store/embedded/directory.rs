@@ -424,14 +424,14 @@ impl DataDirectory {
         }
         self.disk.sync_directory(path).with_path(path)?;
         self.disk.remove(&path.join(REMOVED_FILE)).with_path(path)?;
+        // No sync is needed: if the directory comes back, it has no file of the store but `removed`.
         match self.disk.remove_directory(path) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
                 tracing::warn!(path = %path.display(), "unknown files remain in a removed hub's directory");
+                Ok(())
             }
-            result => result.with_path(path)?,
+            result => result.with_path(path),
         }
-        let hubs = self.path.join(HUBS_DIRECTORY);
-        self.disk.sync_directory(&hubs).with_path(&hubs)
     }
 
     /// Returns a hub's directory, which is named after the hub. Hub names are lower case, start with a

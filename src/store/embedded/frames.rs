@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::{Disk, DiskFile, persist_temp_file, temp_path};
-use super::errors::{IoResultExt, damaged, fatal};
+use super::errors::{IoResultExt, damaged, fatal, is_full};
 use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -332,16 +332,22 @@ impl FrameWriter {
         create().inspect_err(|_| drop(disk.remove(&temp)))
     }
 
-    /// Continues a file whose last valid frame ends at `end`. Cuts off what follows, and syncs the rest,
-    /// because a killed process may have left it unsynced.
-    pub fn resume(file: Arc<FrameFile>, end: Cursor) -> Result<Self> {
-        let mut checksum = file.header_checksum.to_le_bytes();
-        if end.position > FILE_HEADER_BYTES as u64 {
-            let position = end.position - CHECKSUM_BYTES as u64;
-            let outcome = file.file.read(position, &mut checksum);
-            outcome.with_path(&file.path)?;
+    /// Continues a file after `last`, its last valid frame, and cuts off what follows. Without a frame, the
+    /// first item gets `first_number`.
+    ///
+    /// The previous process may have left that frame unsynced. If its sync has failed, the kernel may even show
+    /// the frame but never store it. So it is written again, and synced.
+    pub fn resume(file: Arc<FrameFile>, first_number: u64, last: Option<&Frame>) -> Result<Self> {
+        let end = last.map_or(Cursor::first(first_number), Frame::end);
+        let last_checksum = last.map_or(file.header_checksum, Frame::checksum);
+        if let Some(frame) = last {
+            match file.file.write(frame.start.position, &frame.bytes) {
+                // Some file systems need space even to overwrite. A full disk must not prevent reads.
+                Err(error) if is_full(&error) => {}
+                outcome => outcome.with_path(&file.path)?,
+            }
         }
-        let mut writer = Self::new(file, end, u64::from_le_bytes(checksum));
+        let mut writer = Self::new(file, end, last_checksum);
         writer.truncate()?;
         writer.syncer.sync()?;
         Ok(writer)

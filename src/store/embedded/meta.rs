@@ -131,7 +131,7 @@ pub struct StoredMeta {
     pub state: State,
     index: Index,
     file: Arc<FrameFile>,
-    end: Cursor,
+    last_frame: Option<Frame>,
 }
 
 impl StoredMeta {
@@ -142,16 +142,18 @@ impl StoredMeta {
         let mut reader = FrameReader::new(Arc::clone(&file), Cursor::first(0))?;
         let mut index = Index::default();
         let mut state = Vec::new();
+        let mut last_frame = None;
         while let Some(frame) = reader.next_frame()? {
             let malformed = || damaged(&path, "a checkpoint is malformed");
             state = index.apply(&frame).ok_or_else(malformed)?.to_vec();
+            last_frame = Some(frame);
         }
         reader.check_tail()?;
         Ok(Self {
             state: serde_json::from_slice(&state).map_err(|_| reader.damage())?,
             index,
             file,
-            end: reader.cursor,
+            last_frame,
         })
     }
 
@@ -240,7 +242,7 @@ impl Meta {
         let path = &stored.file.path;
         let file = FrameFile::new(path, disk.open(path))?;
         let open_file = OpenFile {
-            writer: FrameWriter::resume(file, stored.end)?,
+            writer: FrameWriter::resume(file, 0, stored.last_frame.as_ref())?,
             room: CompactionRoom::new(space, stored.index.live_bytes),
             index: stored.index,
         };

@@ -38,6 +38,7 @@
 //! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
 //! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
 //! | the journal is damaged or missing | if the machine has also restarted, the same for each hub that was open |
+//! | the journal can't be replayed into a segment | that hub can't be opened until it can, and the others sync their own segments |
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a write fails for another reason | the frame is cut off again, so that the outcome is certain |
 //! | the journal can't be written or synced | the segments are synced instead |
@@ -156,7 +157,7 @@ impl EmbeddedStore {
     ///
     /// # Errors
     /// Fails if the directory is in use by another process, is not writable or has an unknown version, or if
-    /// the journal cannot be replayed.
+    /// the journal cannot be read.
     pub fn open(
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
@@ -236,7 +237,10 @@ impl EmbeddedStore {
             let log = slot.log.lock().clone();
             let copied = match log {
                 Some(OpenLog::Disk(log)) => backup.copy_open_hub(hub, &log).map(Some),
-                _ if self.directory.has_hub(hub)? => backup.copy_closed_hub(hub),
+                _ if self.directory.has_hub(hub)? => {
+                    let replayed = self.workers.finish_replay(hub);
+                    replayed.and_then(|()| backup.copy_closed_hub(hub))
+                }
                 _ => Ok(None),
             };
             drop(guard);

@@ -13,8 +13,7 @@ use super::backup::{Backup, HubBackupOutcome};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::SystemDisk;
 use super::errors::damaged;
-use super::frames::Frame;
-use super::journal::StoredJournal;
+use super::journal::{OverlayDisk, StoredJournal};
 use super::log::OPEN_WRITE_BYTES_MAX;
 use super::log::files::{StoredLog, check_has_meta, discard_hub, flag_as_backup};
 use super::meta::{META_FILE, StoredMeta, WriteCache};
@@ -148,7 +147,7 @@ impl OfflineStore {
             boot_id: kernel_boot_id(),
             journal_id: journal.id,
         };
-        directory.set_disk(Arc::new(journal));
+        directory.set_disk(Arc::new(OverlayDisk::new(Arc::new(SystemDisk), journal)));
         Ok(Self { directory, cache })
     }
 
@@ -298,8 +297,8 @@ fn read_segment(
         record_bytes: 0,
     };
     let mut unread_bytes = report.file_bytes;
-    let outcome = list.scan(base, |batch: &Frame| {
-        match record_batch::decode(&report.file, batch, base) {
+    let outcome = list.scan(base, |batch| {
+        match record_batch::decode(&report.file, &batch, base) {
             Ok(records) => {
                 for (offset, record) in records {
                     let record = Box::new(Arc::unwrap_or_clone(record));

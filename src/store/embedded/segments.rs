@@ -109,15 +109,14 @@ impl SegmentList {
         self.segments.lock().keys().copied().collect()
     }
 
-    /// Passes all batches of the segment at `base` to `visit`, and returns their end. Ignores a torn tail.
-    pub fn scan(&self, base: Offset, mut visit: impl FnMut(&Frame)) -> Result<Cursor> {
+    /// Passes all batches of the segment at `base` to `visit`. Ignores a torn tail.
+    pub fn scan(&self, base: Offset, mut visit: impl FnMut(Frame)) -> Result<()> {
         let mut reader = self.reader(base, base)?;
         while let Some(batch) = reader.next_frame()? {
             self.add_to_index(base, batch.start);
-            visit(&batch);
+            visit(batch);
         }
-        reader.check_tail()?;
-        Ok(reader.cursor)
+        reader.check_tail()
     }
 
     /// Reads a non-empty page of the records in `from..end`, starting at `from`.
@@ -273,11 +272,12 @@ impl ActiveSegment {
         Ok(Self::new(list, base, writer))
     }
 
-    /// Continues the last segment of `list`. `end` is the result of its scan.
-    pub fn resume(list: &Arc<SegmentList>, base: Offset, end: Cursor) -> Result<Self> {
+    /// Continues the last segment of `list`. `last` is the last batch that its scan has found.
+    pub fn resume(list: &Arc<SegmentList>, base: Offset, last: Option<&Frame>) -> Result<Self> {
         let path = path(&list.directory, base);
         let file = FrameFile::new(&path, list.disk.open(&path))?;
-        Ok(Self::new(list, base, FrameWriter::resume(file, end)?))
+        let writer = FrameWriter::resume(file, base.0, last)?;
+        Ok(Self::new(list, base, writer))
     }
 
     fn new(list: &Arc<SegmentList>, base: Offset, writer: FrameWriter) -> Self {

@@ -8,12 +8,17 @@
 //! its segments are synced, and a new header invalidates its frames. The header lies in one sector, so it is
 //! replaced atomically. If neither file can take a frame, the segments are synced instead.
 //!
+//! A segment that can't be replayed keeps only its own hub from opening. The files are not recycled until a later
+//! attempt succeeds.
+//!
 //! A file's label holds the journal's id and the file's length. A damaged journal is replaced by one with a new
 //! id. A hub stores that id before it uses the journal, and removes it when it is closed. So each hub can tell
 //! whether it may have lost records. See [`WriteCache`](super::meta::WriteCache).
 
+mod overlay;
 mod replay;
 
+pub use overlay::OverlayDisk;
 pub use replay::{Entry, StoredJournal};
 
 use std::collections::HashMap;
@@ -21,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use super::directory::{DataDirectory, JOURNAL_FILES};
@@ -48,6 +54,8 @@ pub struct Journal {
     files: [Mutex<JournalFile>; 2],
     /// The index of the file that takes the next frame.
     active: Mutex<usize>,
+    /// The entries from before the start whose replay has failed.
+    unreplayed: Mutex<StoredJournal>,
     file_bytes_max: u64,
     space: Arc<SpaceTracker>,
     failure_log_throttle: LogThrottle,
@@ -59,7 +67,7 @@ struct JournalFile {
     len: u64,
     /// `None` if the file must be recycled before it takes more frames.
     writer: Option<FrameWriter>,
-    /// True from the request to recycle the file until the end of that attempt.
+    /// True from the request to recycle the file until that attempt starts.
     is_recycling: bool,
     /// The segments that have batches in the file, by the address of their syncer.
     segments: HashMap<usize, Arc<Syncer>>,
@@ -70,15 +78,17 @@ impl Journal {
     /// damaged, and returns `None` if there is no space for that.
     ///
     /// # Errors
-    /// Fails if the journal can't be read, or a segment can't be written. The journal is then unchanged.
+    /// Fails if the journal can't be read or created.
     pub fn open(
         directory: &DataDirectory,
         space: &Arc<SpaceTracker>,
         file_bytes_max: u64,
     ) -> Result<Option<Self>> {
         let disk = &**directory.disk();
-        let stored = StoredJournal::read(directory)?;
-        stored.replay(disk, space)?;
+        let mut stored = StoredJournal::read(directory)?;
+        if let Err(error) = stored.replay(directory.path(), disk, space) {
+            tracing::warn!(%error, "the journal can't be replayed completely, so hubs sync separately");
+        }
         let paths = JOURNAL_FILES.map(|name| directory.path().join(name));
         let len = FILE_BYTES_MIN.min(file_bytes_max);
         let id = match stored.id.map_or_else(|| create(disk, &paths, len), Ok) {
@@ -96,12 +106,19 @@ impl Journal {
                 Mutex::new(JournalFile::open(disk, &paths[1])?),
             ],
             active: Mutex::default(),
+            unreplayed: Mutex::new(stored),
             file_bytes_max,
             space: Arc::clone(space),
             failure_log_throttle: LogThrottle::new("the journal could not be written", ""),
         };
         journal.empty();
         Ok(Some(journal))
+    }
+
+    /// Replays a hub's entries, if that has failed so far. Its segments may be read only after this succeeds.
+    pub fn finish_replay(&self, directory: &DataDirectory, hub: &HubName) -> Result<()> {
+        let mut unreplayed = self.unreplayed.lock();
+        unreplayed.replay(&directory.hub_path(hub), &**directory.disk(), &self.space)
     }
 
     /// Makes batches durable that have been written to their segments. Each comes with its segment's syncer.
@@ -158,6 +175,10 @@ impl Journal {
 
     fn recycle(&self, index: usize, len: u64) {
         let mut file = self.files[index].lock();
+        file.is_recycling = false;
+        if !self.unreplayed.lock().is_empty() {
+            return;
+        }
         // A larger file is only faster, so it takes no space that publishes couldn't.
         let claim = self
             .space
@@ -170,7 +191,6 @@ impl Journal {
         if let Err(error) = file.recycle(self.id, len) {
             self.warn(&error);
         }
-        file.is_recycling = false;
     }
 
     fn len_max(&self) -> u64 {
@@ -225,9 +245,9 @@ impl JournalFile {
         self.segments.clear();
         // At no time may the file be shorter than its label says.
         if len > self.len && self.file.set_len(len).is_ok() {
+            self.file.sync().with_path(&self.path)?;
             self.len = len;
         }
-        self.file.sync().with_path(&self.path)?;
         let len = len.min(self.len);
         let writer = FrameWriter::start(&self.path, Arc::clone(&self.file), [journal_id, len], 0)?;
         writer.syncer.sync()?;

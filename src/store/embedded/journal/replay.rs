@@ -18,11 +18,10 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
-use parking_lot::Mutex;
 
 use crate::store::checkpoint_format::{get_length_prefixed, put_length_prefixed};
 use crate::store::embedded::directory::{DataDirectory, JOURNAL_FILES};
-use crate::store::embedded::disk::{Disk, DiskDirectory, DiskFile, SystemDisk};
+use crate::store::embedded::disk::{Disk, DiskFile};
 use crate::store::embedded::errors::{IoResultExt, damaged};
 use crate::store::embedded::frames::{CHECKSUM_BYTES, Cursor, FrameFile, FrameReader};
 use crate::store::embedded::segments;
@@ -67,7 +66,7 @@ impl Entry {
     }
 
     /// Writes the batch to `segment` if it continues that file.
-    fn replay(&self, segment: &dyn DiskFile) -> io::Result<()> {
+    pub fn replay(&self, segment: &dyn DiskFile) -> io::Result<()> {
         let mut checksum = [0; CHECKSUM_BYTES];
         let position = self.position.saturating_sub(CHECKSUM_BYTES as u64);
         match segment.read(position, &mut checksum) {
@@ -81,8 +80,6 @@ impl Entry {
 }
 
 /// The contents of the journal's files.
-///
-/// As a [`Disk`], it shows the segments as they will be after a replay, without changing them.
 #[derive(Debug, Default)]
 pub struct StoredJournal {
     /// `None` if the journal is missing or damaged.
@@ -142,107 +139,56 @@ impl StoredJournal {
         Ok(id)
     }
 
-    /// Writes the entries to their segments, and syncs those. It is safe to interrupt and to repeat.
-    pub fn replay(&self, disk: &dyn Disk, space: &SpaceTracker) -> Result<()> {
-        for (path, entries) in &self.entries {
-            // If it was lost rather than trimmed or removed, its hub reports that.
-            if !path.is_file() {
-                continue;
+    /// Returns true if there are no entries to replay.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns the entries for the segment at `path`, in the order of their positions.
+    pub fn entries(&self, path: &Path) -> &[Entry] {
+        self.entries.get(path).map_or(&[], Vec::as_slice)
+    }
+
+    /// Writes the entries for the segments below `directory`, syncs those, and forgets the entries. It is safe to
+    /// interrupt and to repeat.
+    ///
+    /// # Errors
+    /// Returns the first I/O error. The entries for its segment are kept, and the others are still replayed.
+    pub fn replay(
+        &mut self,
+        directory: &Path,
+        disk: &dyn Disk,
+        space: &SpaceTracker,
+    ) -> Result<()> {
+        let mut outcome = Ok(());
+        for (path, entries) in std::mem::take(&mut self.entries) {
+            if path.starts_with(directory) {
+                match replay_segment(&path, &entries, disk, space) {
+                    Ok(()) => continue,
+                    Err(error) => outcome = outcome.and(Err(error)),
+                }
             }
-            let bytes = entries.iter().map(|entry| entry.batch.len() as u64).sum();
-            let _claim = space.claim(Priority::Essential, bytes)?;
-            let segment = disk.open(path).with_path(path)?;
-            for entry in entries {
-                entry.replay(&*segment).with_path(path)?;
-            }
-            segment.sync().with_path(path)?;
+            self.entries.insert(path, entries);
         }
-        Ok(())
+        outcome
     }
 }
 
-impl Disk for StoredJournal {
-    fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = SystemDisk.open_read_only(path)?;
-        let Some(entries) = self.entries.get(path) else {
-            return Ok(file);
-        };
-        let overlay = Overlay {
-            file,
-            writes: Mutex::default(),
-        };
-        for entry in entries {
-            entry.replay(&overlay)?;
-        }
-        Ok(Arc::new(overlay))
+fn replay_segment(
+    path: &Path,
+    entries: &[Entry],
+    disk: &dyn Disk,
+    space: &SpaceTracker,
+) -> Result<()> {
+    let segment = match disk.open(path) {
+        // If it was lost rather than trimmed or removed, its hub reports that.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        opened => opened.with_path(path)?,
+    };
+    let bytes = entries.iter().map(|entry| entry.batch.len() as u64).sum();
+    let _claim = space.claim(Priority::Essential, bytes)?;
+    for entry in entries {
+        entry.replay(&*segment).with_path(path)?;
     }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.create(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.open(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        SystemDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        SystemDisk.remove(path)
-    }
-
-    fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
-        SystemDisk.open_directory(path)
-    }
-}
-
-/// A file whose writes are kept in memory. They must neither overlap nor leave a gap after the file's end.
-#[derive(Debug)]
-struct Overlay {
-    file: Arc<dyn DiskFile>,
-    /// By position.
-    writes: Mutex<BTreeMap<u64, Vec<u8>>>,
-}
-
-impl DiskFile for Overlay {
-    fn len(&self) -> io::Result<u64> {
-        let writes = self.writes.lock();
-        let last = writes.last_key_value();
-        let end = last.map_or(0, |(position, bytes)| position + bytes.len() as u64);
-        Ok(self.file.len()?.max(end))
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let end = offset + out.len() as u64;
-        if end > self.len()? {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-        let stored_bytes = self.file.len()?.clamp(offset, end) - offset;
-        self.file.read(offset, &mut out[..stored_bytes as usize])?;
-        for (&position, bytes) in self.writes.lock().range(..end).rev() {
-            let from = position.max(offset);
-            let until = end.min(position + bytes.len() as u64);
-            if until <= from {
-                break;
-            }
-            let part = &bytes[(from - position) as usize..(until - position) as usize];
-            out[(from - offset) as usize..][..part.len()].copy_from_slice(part);
-        }
-        Ok(())
-    }
-
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.writes.lock().insert(offset, bytes.to_vec());
-        Ok(())
-    }
-
-    fn set_len(&self, _: u64) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
+    segment.sync().with_path(path)
 }

@@ -17,6 +17,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use oncewire_protocol::wire::HubName;
+
 use super::appender::{Commit, Turn, WorkQueues};
 use crate::store::StoreErrorCause;
 use crate::store::embedded::directory::DataDirectory;
@@ -34,10 +36,10 @@ const ROUND_BYTES_MAX: usize = 1024 * 1024;
 /// The store's threads. Dropping it waits for them, so all logs must be closed by then.
 pub struct Workers {
     pub queues: Arc<WorkQueues>,
-    pub journal: Option<Arc<Journal>>,
+    journal: Option<Arc<Journal>>,
     threads: Vec<JoinHandle<()>>,
-    /// Keeps the data directory locked until the threads have exited.
-    _directory: Arc<DataDirectory>,
+    /// It stays locked until the threads have exited.
+    directory: Arc<DataDirectory>,
 }
 
 impl Workers {
@@ -47,7 +49,7 @@ impl Workers {
             queues: Arc::default(),
             journal: journal.map(Arc::new),
             threads: Vec::new(),
-            _directory: directory,
+            directory,
         };
         let journal = workers.journal.clone();
         workers.spawn("log-committer", move |queues| {
@@ -72,6 +74,14 @@ impl Workers {
         })?;
         self.threads.push(thread);
         Ok(())
+    }
+
+    /// See [`Journal::finish_replay`].
+    pub fn finish_replay(&self, hub: &HubName) -> Result<()> {
+        match &self.journal {
+            Some(journal) => journal.finish_replay(&self.directory, hub),
+            None => Ok(()),
+        }
     }
 
     /// Empties the journal, so that the next start has nothing to replay. Blocks the calling thread.

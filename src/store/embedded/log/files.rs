@@ -1,6 +1,7 @@
 //! The files of a hub's log. Checks that they fit together, recovers them after a crash, and discards them on
 //! request or if a reboot may have lost unsynced writes.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use crate::store::CheckpointChange;
 use crate::store::embedded::directory::{DataDirectory, segment_bases};
 use crate::store::embedded::disk::{Disk, with_cached_directory};
 use crate::store::embedded::errors::{IoResultExt, damaged};
-use crate::store::embedded::frames::Cursor;
+use crate::store::embedded::frames::Frame;
 use crate::store::embedded::meta::{META_FILE, Meta, State, StoredMeta, WriteCache};
 use crate::store::embedded::pages::PageFiles;
 use crate::store::embedded::segments::{self, ActiveSegment, SegmentList};
@@ -23,8 +24,10 @@ use crate::store::error::{Result, in_doubt};
 pub struct StoredLog {
     pub meta: StoredMeta,
     pub segments: Arc<SegmentList>,
-    /// The base of the last segment, and the end of its batches. `None` if the log has no segment yet.
-    last_segment: Option<(Offset, Cursor)>,
+    /// The base of the last segment. `None` if the log has no segment yet.
+    last_base: Option<Offset>,
+    /// The last batch of that segment, if it has any.
+    last_batch: Option<Frame>,
 }
 
 impl StoredLog {
@@ -69,48 +72,62 @@ impl StoredLog {
             return Err(damaged(path, "all segments of the log are missing"));
         }
         let segments = Arc::new(SegmentList::new(disk, path, bases.iter().copied()));
-        let mut last_segment = None;
+        let last_base = bases.last().copied();
+        let mut last_batch = None;
         let mut has_marked_batch = true;
-        if let Some(&base) = bases.last() {
+        if let Some(base) = last_base {
             let marked_batch = mark.map(|mark| (mark.end.0, mark.last_batch_checksum));
             has_marked_batch = mark.is_none_or(|mark| mark.end <= base);
-            let end = segments.scan(base, |batch| {
+            segments.scan(base, |batch| {
                 has_marked_batch |= marked_batch == Some((batch.end().number, batch.checksum()));
+                last_batch = Some(batch);
             })?;
-            last_segment = Some((base, end));
         }
-        let (base, end) = last_segment.map_or((Offset(0), 0), |(base, end)| (base, end.number));
-        let reached = state.synced_end.max(mark.map(|mark| mark.end.0));
-        if let Some(mark) = mark {
-            if mark.epoch.is_some_and(|epoch| epoch.0 != state.epoch) {
-                return lost("`meta` and the high-water mark have different epochs");
-            }
-            if mark.meta_writes > state.writes {
-                return lost("`meta` lacks its newest writes");
-            }
-        }
-        if let Some(reached) = reached
-            && end < reached
-        {
-            let file = segments::path(path, base);
-            return lost(&format!(
-                "{} ends at offset {end}, but the log had reached {reached}",
-                file.display()
-            ));
+        let log = Self {
+            meta,
+            segments,
+            last_base,
+            last_batch,
+        };
+        if let Some(evidence) = log.find_loss(path, mark) {
+            return lost(&evidence);
         }
         if !has_marked_batch {
             return lost("the newest records are not the ones that were committed");
         }
-        Ok(Some(Self {
-            meta,
-            segments,
-            last_segment,
-        }))
+        Ok(Some(log))
     }
 
     /// Returns the offset after the last record.
     pub fn end(&self) -> Offset {
-        Offset(self.last_segment.map_or(0, |(_, end)| end.number))
+        match &self.last_batch {
+            Some(batch) => Offset(batch.end().number),
+            None => self.last_base.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the evidence, if the files in `path` are older than `mark` or than `meta` says.
+    fn find_loss(&self, path: &Path, mark: Option<HighWaterMark>) -> Option<String> {
+        let state = &self.meta.state;
+        let mut reached = state.synced_end.unwrap_or(0);
+        if let Some(mark) = mark {
+            if mark.epoch.is_some_and(|epoch| epoch.0 != state.epoch) {
+                return Some("`meta` and the high-water mark have different epochs".to_owned());
+            }
+            if mark.meta_writes > state.writes {
+                return Some("`meta` lacks its newest writes".to_owned());
+            }
+            reached = reached.max(mark.end.0);
+        }
+        let end = self.end().0;
+        if end >= reached {
+            return None;
+        }
+        let file = segments::path(path, self.last_base.unwrap_or_default());
+        Some(format!(
+            "{} ends at offset {end}, but the log had reached {reached}",
+            file.display()
+        ))
     }
 }
 
@@ -188,8 +205,8 @@ impl LogFiles {
         };
         let segments = stored.segments;
         let meta = Meta::resume(disk, path, stored.meta, &options.space)?;
-        let active = match stored.last_segment {
-            Some((base, end)) => ActiveSegment::resume(&segments, base, end)?,
+        let active = match stored.last_base {
+            Some(base) => ActiveSegment::resume(&segments, base, stored.last_batch.as_ref())?,
             None => ActiveSegment::create(&segments, Offset(0))?,
         };
         let may_use_journal = announce_writes(&meta, &segments, options)?;

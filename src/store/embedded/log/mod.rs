@@ -62,6 +62,7 @@ impl EmbeddedLog {
         limits: SegmentLimits,
         workers: Arc<Workers>,
     ) -> Result<Self> {
+        workers.finish_replay(hub)?;
         let priority = if directory.has_hub(hub)? {
             Priority::Essential
         } else {

@@ -1,5 +1,5 @@
-//! Random work on several hubs, with kills and power failures at any step, even during recovery. See
-//! `page_cache.rs` for what survives.
+//! Random work on several hubs, with kills, failed syncs and power failures at any step, even during
+//! recovery. See `page_cache.rs` for what survives.
 //!
 //! `ONCEWIRE_TEST_CRASH_CASES` sets the number of cases. A case's seed decides its work and its failures, but
 //! not the order of the store's threads, so it may not repeat exactly.
@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use futures_util::future::join_all;
 use oncewire_protocol::log::LogEpoch;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::faulty_disk::{Faults, FaultyDisk};
@@ -18,6 +19,8 @@ use super::*;
 const DEFAULT_CASES: u64 = 300;
 /// The last one has durability `os`.
 const HUBS: [&str; 4] = ["a", "b", "c", "os"];
+/// The files that may drop their writes if the disk stops at their sync. The hub `os` promises nothing then.
+const LOSSY_FILES: [&str; 4] = ["/hubs/a/", "/hubs/b/", "/hubs/c/", "/journal-"];
 const PAGE_BYTES: u64 = 1500;
 
 /// What a hub must and may have after a crash.
@@ -117,6 +120,7 @@ impl<'a> Case<'a> {
     async fn live(&mut self, steps: std::ops::Range<u64>) {
         self.disk.restart(Faults {
             steps_left: Some(self.random.random_range(steps)),
+            lossy_files: LOSSY_FILES.choose(&mut self.random).copied(),
             ..Faults::default()
         });
         let error = match self.recover().await {

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 
 use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
 use super::super::space::disk_usage;
-use super::page_cache::{Change, InodeId, PageCache};
+use super::page_cache::{Change, InodeId, PageCache, Survival};
 
 /// The error number for "too many open files".
 const EMFILE: i32 = 24;
@@ -61,6 +61,8 @@ pub(super) struct Faults {
     pub(super) is_full: bool,
     /// Syncs of the files whose paths contain this text fail.
     pub(super) broken_files: Option<&'static str>,
+    /// A failed sync of a file whose path contains this text drops the file's unsynced writes.
+    pub(super) lossy_files: Option<&'static str>,
 }
 
 /// Takes `amount` from a budget. Returns false if it has too little.
@@ -126,9 +128,20 @@ impl FaultyDisk {
     /// Cuts the power and randomly reverts unsynced changes. Returns the number of blocks, lengths and names
     /// that were reverted.
     pub(super) fn lose_unsynced(&self, seed: u64) -> usize {
+        let mut random = StdRng::seed_from_u64(seed);
+        let survival = Survival::random(&mut random);
+        self.take_cache().lose_unsynced(survival, &mut random)
+    }
+
+    /// Cuts the power, and reverts the unsynced changes that `survival` selects.
+    pub(super) fn lose(&self, survival: Survival) {
+        let mut random = StdRng::seed_from_u64(0);
+        self.take_cache().lose_unsynced(survival, &mut random);
+    }
+
+    fn take_cache(&self) -> PageCache {
         self.cut_power();
-        let cache = std::mem::take(&mut self.0.state.lock().cache);
-        cache.lose_unsynced(&mut StdRng::seed_from_u64(seed))
+        std::mem::take(&mut self.0.state.lock().cache)
     }
 
     /// Starts a change or a sync. The power can't fail during it.
@@ -308,13 +321,27 @@ impl DiskFile for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.try_sync().inspect_err(|_| {
+            let mut state = self.disk.0.state.lock();
+            if self.is_one_of(state.faults.lossy_files) {
+                state.cache.drop_writes(self.inode);
+            }
+        })
+    }
+}
+
+impl FaultyFile {
+    fn try_sync(&self) -> io::Result<()> {
         let mut state = self.disk.start_sync()?;
-        let broken_files = state.faults.broken_files;
-        if state.faults.syncs_fail || broken_files.is_some_and(|text| self.path.contains(text)) {
+        if state.faults.syncs_fail || self.is_one_of(state.faults.broken_files) {
             return Err(io::Error::other("the disk is broken"));
         }
         state.journal_sync_count += u64::from(self.path.contains("/journal-"));
         state.cache.sync_file(self.inode);
         Ok(())
+    }
+
+    fn is_one_of(&self, files: Option<&str>) -> bool {
+        files.is_some_and(|text| self.path.contains(text))
     }
 }

@@ -5,6 +5,7 @@ use std::fs;
 use futures_util::future::join_all;
 
 use super::super::directory::JOURNAL_FILES;
+use super::super::journal::{OverlayDisk, StoredJournal};
 use super::super::log::committer::JOURNALED_BATCH_BYTES_MAX;
 use super::faulty_disk::{Faults, FaultyDisk, overwrite};
 use super::format::copy_directory;
@@ -176,6 +177,62 @@ async fn the_journal_keeps_the_records_of_a_segment_whose_sync_has_failed() {
     hubs.store.close().await.unwrap();
     let store = hubs.without_records();
     assert_eq!(record_count(&store.store().unwrap(), 0).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_segment_that_cannot_be_replayed_stops_only_its_own_hub_and_loses_nothing() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(3, RECORD_BYTES).await;
+    let mut harness = hubs.without_records();
+    let disk = FaultyDisk::with_faults(Faults {
+        broken_files: Some("/hub0/"),
+        ..Faults::default()
+    });
+    harness.environment.disk = Arc::new(disk.clone());
+    let store = harness.store().unwrap();
+    assert_eq!(record_count(&store, 1).await, Ok(3));
+    let error = record_count(&store, 0).await.unwrap_err();
+    assert!(matches!(error.cause, StoreErrorCause::Io(_)), "{error}");
+    disk.set_faults(Faults::default());
+    assert_eq!(record_count(&store, 0).await, Ok(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_journal_keeps_the_records_of_a_segment_that_cannot_be_opened() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(3, RECORD_BYTES).await;
+    let harness = hubs.without_records();
+    let segment = harness.path().join("hubs/hub0").join(SEGMENT);
+    let moved = harness.path().join("moved");
+    fs::rename(&segment, &moved).unwrap();
+    // Unlike missing permissions, a link to itself also stops the root user.
+    std::os::unix::fs::symlink(&segment, &segment).unwrap();
+    drop(harness.store().unwrap());
+    let store = harness.store().unwrap();
+    fs::rename(&moved, &segment).unwrap();
+    let backup = Harness::new();
+    let back_up = || store.back_up(backup.path(), &AtomicBool::new(false), |_, _| {});
+    tokio::task::block_in_place(back_up).unwrap();
+    assert_eq!(record_count(&backup.store().unwrap(), 0).await, Ok(3));
+    assert_eq!(record_count(&store, 0).await, Ok(3));
+}
+
+#[tokio::test]
+async fn offline_tools_do_not_replay_a_segment_again_for_each_read() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(1, RECORD_BYTES).await;
+    let harness = hubs.without_records();
+    let directory = DataDirectory::open_read_only(harness.path(), Arc::new(SystemDisk)).unwrap();
+    let disk = FaultyDisk::with_faults(Faults {
+        opens_left: Some(1),
+        ..Faults::default()
+    });
+    let overlay = OverlayDisk::new(Arc::new(disk), StoredJournal::read(&directory).unwrap());
+    let segment = harness.path().join("hubs/hub0").join(SEGMENT);
+    for _ in 0..2 {
+        let file = overlay.open_read_only(&segment).unwrap();
+        assert!(file.len().unwrap() > RECORD_BYTES as u64);
+    }
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ mod faulty_disk;
 mod format;
 mod full_disk;
 mod hubs;
+mod interruptions;
 mod journal;
 mod kill;
 mod limits;

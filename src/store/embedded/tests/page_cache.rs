@@ -5,6 +5,9 @@
 //! * Each creation, removal and renaming since the last sync of its directory has happened or not. A lost
 //!   directory takes its contents with it.
 //!
+//! A sync that fails may also drop the unsynced writes, as Linux does. Reads still show them, and later syncs
+//! succeed without storing them.
+//!
 //! The files are real, and show all changes. What exists before the model first sees it counts as synced.
 
 use std::collections::BTreeMap;
@@ -17,6 +20,37 @@ use rand::seq::IndexedRandom as _;
 
 /// A sector, and a page of memory.
 const BLOCK_BYTES: [usize; 2] = [512, 4096];
+
+/// The chance that an unsynced change of each kind survives.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Survival {
+    pub(super) blocks: f64,
+    pub(super) lengths: f64,
+    pub(super) names: f64,
+}
+
+impl Survival {
+    pub(super) const NONE: Self = Self {
+        blocks: 0.0,
+        lengths: 0.0,
+        names: 0.0,
+    };
+
+    pub(super) const ALL: Self = Self {
+        blocks: 1.0,
+        lengths: 1.0,
+        names: 1.0,
+    };
+
+    pub(super) fn random(random: &mut StdRng) -> Self {
+        let mut chance = || *[0.0, 0.3, 0.5, 0.9, 1.0].choose(random).unwrap();
+        Self {
+            blocks: chance(),
+            lengths: chance(),
+            names: chance(),
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct PageCache {
@@ -34,6 +68,7 @@ pub(super) struct InodeId(usize);
 struct Inode {
     synced: Vec<u8>,
     unsynced: Vec<Change>,
+    has_dropped_writes: bool,
 }
 
 #[derive(Debug)]
@@ -98,10 +133,20 @@ impl PageCache {
     }
 
     pub(super) fn sync_file(&mut self, id: InodeId) {
-        let Inode { synced, unsynced } = &mut self.inodes[id.0];
+        let Inode {
+            synced, unsynced, ..
+        } = &mut self.inodes[id.0];
         for change in unsynced.drain(..) {
             change.apply(synced);
         }
+    }
+
+    pub(super) fn drop_writes(&mut self, id: InodeId) {
+        let inode = &mut self.inodes[id.0];
+        inode.has_dropped_writes = true;
+        inode
+            .unsynced
+            .retain(|change| matches!(change, Change::SetLen(_)));
     }
 
     pub(super) fn sync_directory(&mut self, directory: &Path) {
@@ -118,14 +163,11 @@ impl PageCache {
 
     /// Changes the real files to what survives a power failure. Returns the number of blocks, lengths and
     /// changes to directories that were lost.
-    pub(super) fn lose_unsynced(self, random: &mut StdRng) -> usize {
-        let mut chance = || *[0.0, 0.3, 0.5, 0.9, 1.0].choose(random).unwrap();
-        let data_chance = chance();
-        let name_chance = chance();
+    pub(super) fn lose_unsynced(self, survival: Survival, random: &mut StdRng) -> usize {
         let mut lost = 0;
         let mut nodes = BTreeMap::new();
         for parts in &self.name_changes {
-            let survives = random.random_bool(name_chance);
+            let survives = random.random_bool(survival.names);
             lost += usize::from(!survives);
             for part in parts {
                 let node = nodes.entry(&part.path).or_insert(part.before);
@@ -135,7 +177,8 @@ impl PageCache {
             }
         }
         for (path, id) in &self.names {
-            if !self.inodes[id.0].unsynced.is_empty() {
+            let inode = &self.inodes[id.0];
+            if inode.has_dropped_writes || !inode.unsynced.is_empty() {
                 nodes.entry(path).or_insert(Node::File(*id));
             }
         }
@@ -152,7 +195,7 @@ impl PageCache {
                 Node::Missing => {}
                 Node::Directory => fs::create_dir_all(path).unwrap(),
                 Node::File(id) => {
-                    let bytes = self.inodes[id.0].survivor(data_chance, random, &mut lost);
+                    let bytes = self.inodes[id.0].survivor(survival, random, &mut lost);
                     fs::write(path, bytes).unwrap();
                 }
             }
@@ -161,8 +204,10 @@ impl PageCache {
     }
 
     fn add_inode(&mut self, synced: Vec<u8>) -> InodeId {
-        let unsynced = Vec::new();
-        self.inodes.push(Inode { synced, unsynced });
+        self.inodes.push(Inode {
+            synced,
+            ..Inode::default()
+        });
         InodeId(self.inodes.len() - 1)
     }
 
@@ -196,8 +241,8 @@ impl PageCache {
 }
 
 impl Inode {
-    /// Returns a content that the disk may have. Each block and length of each change survives with `chance`.
-    fn survivor(&self, chance: f64, random: &mut StdRng, lost: &mut usize) -> Vec<u8> {
+    /// Returns a content that the disk may have.
+    fn survivor(&self, survival: Survival, random: &mut StdRng, lost: &mut usize) -> Vec<u8> {
         let block_bytes = *BLOCK_BYTES.choose(random).unwrap();
         let mut current = self.synced.clone();
         let mut stored = self.synced.clone();
@@ -207,7 +252,7 @@ impl Inode {
             let changed = change.apply(&mut current);
             stored.extend(vec![0; current.len().saturating_sub(stored.len())]);
             for block in changed.start / block_bytes..changed.end.div_ceil(block_bytes) {
-                if !random.random_bool(chance) {
+                if !random.random_bool(survival.blocks) {
                     *lost += 1;
                     continue;
                 }
@@ -220,7 +265,7 @@ impl Inode {
                 }
             }
             if current.len() != old_len {
-                if random.random_bool(chance) {
+                if random.random_bool(survival.lengths) {
                     stored_len = current.len();
                 } else {
                     *lost += 1;
