@@ -696,7 +696,7 @@ impl Session {
                         ack_id,
                         metadata,
                     } => {
-                        if let Err(error) = (hub.check_watch)(group) {
+                        if let Err(error) = (hub.check_presence_suffix)(group) {
                             return Slot::Response(refusal(message, error));
                         }
                         let is_new = !pending_groups.contains(group);

@@ -186,7 +186,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             .as_mut()
             .map(|check| check as &mut BacklogCheck),
         must_wait: &mut must_wait,
-        check_watch: &|group| ctx.state.rules.check_presence_suffix(group),
+        check_presence_suffix: &|group| ctx.state.rules.check_presence_suffix(group),
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, producer, why)

@@ -4,6 +4,8 @@
 //! deliveries before it, and is unrelated to a position in the log. A reply is a control message, such as
 //! an ack. The cursor marks the next entry to send.
 //!
+//! The entries of a burst, consecutive publishes to one group, are stored as one run: see `entries`.
+//!
 //! The hub pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
 //! the session's only outgoing queue, so a slow socket fills nothing else. The socket's reader uses it too,
 //! to pass on sequence acks and to count the requests that are pending. When a socket is lost, the cursor
@@ -200,8 +202,8 @@ pub struct Outbox {
     request_bytes: usize,
     /// The id of the newest socket, even if it is no longer attached.
     attach_id: AttachId,
-    /// Set once the attached socket is to be closed.
-    closing: Option<CloseRequest>,
+    /// Set once the attached socket is to be closed. Boxed, to keep an idle outbox small.
+    closing: Option<Box<CloseRequest>>,
     /// The waker of a reader that has stopped at one of the `request_limits`.
     reader_waker: Option<Waker>,
     /// The waker of a writer that is blocked in the middle of a write. It is woken only when the socket is
@@ -622,11 +624,15 @@ impl Outbox {
         if !self.is_attached {
             return None;
         }
-        self.closing.get_or_insert(closing);
+        self.closing.get_or_insert_with(|| Box::new(closing));
         if let Some(blocked) = self.blocked_writer_waker.take() {
             blocked.wake();
         }
         self.writer_waker.take()
+    }
+
+    fn closing(&self) -> Option<CloseRequest> {
+        self.closing.as_deref().copied()
     }
 
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
@@ -642,7 +648,7 @@ impl Outbox {
     /// Handles the end of the session: drops the queued messages and disconnects the socket. Does neither if
     /// the socket is already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
-        if self.is_attached && matches!(self.closing, Some(CloseRequest::AfterFlush(_))) {
+        if self.is_attached && matches!(self.closing(), Some(CloseRequest::AfterFlush(_))) {
             return None;
         }
         self.free();

@@ -72,7 +72,7 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return TransmitStatus::Abort;
         }
-        match self.closing {
+        match self.closing() {
             Some(CloseRequest::Abort) => return TransmitStatus::Abort,
             Some(CloseRequest::Now(close)) => return TransmitStatus::Close(close),
             Some(CloseRequest::AfterFlush(_)) | None => {}
@@ -147,7 +147,7 @@ impl Outbox {
             self.drop_written();
         }
         self.drop_expired_front();
-        if let Some(CloseRequest::AfterFlush(close)) = self.closing {
+        if let Some(CloseRequest::AfterFlush(close)) = self.closing() {
             return TransmitStatus::Close(close);
         }
         match &mut self.writer_waker {
@@ -223,7 +223,7 @@ impl Outbox {
     pub fn should_abort_write(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
         let should_abort = !self.is_current(attach_id)
             || matches!(
-                self.closing,
+                self.closing(),
                 Some(CloseRequest::Now(_) | CloseRequest::Abort)
             );
         if !should_abort {

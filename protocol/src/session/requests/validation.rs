@@ -128,7 +128,7 @@ pub struct HubChecks<'a> {
     /// The session's open streams.
     pub open_streams: &'a OpenStreamsById,
     /// Fails if a join asks for the presence messages of a group that has none.
-    pub check_watch: &'a dyn Fn(&GroupName) -> Result<(), AckError>,
+    pub check_presence_suffix: &'a dyn Fn(&GroupName) -> Result<(), AckError>,
     /// Builds the rewind plan for a join's record (see `CheckedRewind`). Fails if the join must be refused
     /// because of its rewind.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,

@@ -22,6 +22,12 @@ const REQUEST_LIMITS: RequestLimits = RequestLimits {
     reply_bytes_max: 3 * size_of::<Reply>(),
 };
 
+/// With its lock and reference counts, it then fits in an allocation of 448 bytes.
+#[test]
+fn an_idle_outbox_is_small() {
+    assert!(size_of::<Outbox>() <= 424, "{}", size_of::<Outbox>());
+}
+
 #[test]
 fn redelivery_repeats_ids_and_bytes_in_order() {
     let mut outbox = reliable_outbox();
