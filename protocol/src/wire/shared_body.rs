@@ -85,8 +85,8 @@ impl SharedBody {
     /// `sequence_id` is `None` unless the receiver uses a reliable subprotocol.
     pub fn write_message(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         let shared = self.shared_slice(sequence_id);
-        let payload_bytes =
-            self.prefix_bytes(sequence_id) + shared.len() + self.suffix_bytes(sequence_id);
+        let prefix_bytes = self.prefix_bytes(sequence_id);
+        let payload_bytes = prefix_bytes + shared.len() + self.suffix_bytes(sequence_id);
         if payload_bytes > FRAME_PAYLOAD_BYTES_MAX {
             let pieces = self.pieces(sequence_id);
             out.reserve(pieces.iter().map(Bytes::len).sum());
@@ -96,7 +96,7 @@ impl SharedBody {
             return;
         }
         write_frame_header(self.opcode(), payload_bytes, out);
-        self.write_prefix(sequence_id, out);
+        self.write_prefix(sequence_id, prefix_bytes, out);
         out.extend_from_slice(shared);
         self.write_suffix(sequence_id, out);
     }
@@ -145,11 +145,16 @@ impl SharedBody {
     }
 
     /// Appends the bytes that precede the shared body: for JSON the sequence id, if any, and for protobuf the
-    /// tag and length of the data message.
+    /// tag and length of the data message. `prefix_bytes` is their number.
     #[inline(always)]
-    fn write_prefix(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
+    fn write_prefix(
+        &self,
+        sequence_id: Option<SequenceId>,
+        prefix_bytes: usize,
+        out: &mut BytesMut,
+    ) {
         match (self.format, sequence_id) {
-            (BodyFormat::Json, Some(id)) => write_json_prefix(id, out),
+            (BodyFormat::Json, Some(id)) => write_json_prefix(id, prefix_bytes, out),
             (BodyFormat::Protobuf, id) => {
                 out.put_u8(PROTOBUF_DATA_MESSAGE);
                 encode_varint(self.data_bytes(id), out);
@@ -184,7 +189,7 @@ impl SharedBody {
     fn pieces(&self, sequence_id: Option<SequenceId>) -> VecDeque<Bytes> {
         let mut prefix = BytesMut::new();
         let mut suffix = BytesMut::new();
-        self.write_prefix(sequence_id, &mut prefix);
+        self.write_prefix(sequence_id, self.prefix_bytes(sequence_id), &mut prefix);
         self.write_suffix(sequence_id, &mut suffix);
         let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);
         let mut payload = UnwrittenBytes {
@@ -284,9 +289,9 @@ impl Buf for UnwrittenBytes {
 /// Appends `{"sequenceId":ID,`. This runs for each delivery, so it copies a template of a fixed size and writes the
 /// digits in place, which needs no call to `memcpy`.
 #[inline(always)]
-fn write_json_prefix(id: SequenceId, out: &mut BytesMut) {
+fn write_json_prefix(id: SequenceId, prefix_bytes: usize, out: &mut BytesMut) {
     let digits_start = out.len() + JSON_SEQUENCE_ID.len();
-    let digits_end = digits_start + decimal_digits(id);
+    let digits_end = out.len() + prefix_bytes - 1;
     out.extend_from_slice(JSON_PREFIX_TEMPLATE);
     out.truncate(digits_end + 1);
     let mut rest = id;

@@ -146,7 +146,7 @@ impl Entries {
         self.runs.push_back(run);
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn get(&self, index: usize) -> Option<Entry<'_>> {
         let place = self.find(index)?;
         let run = &self.runs[place.run];
@@ -169,7 +169,7 @@ impl Entries {
     }
 
     /// Returns the place of the run that has the entry at `index`.
-    #[inline]
+    #[inline(always)]
     fn find(&self, index: usize) -> Option<Place> {
         if index >= self.len {
             return None;
