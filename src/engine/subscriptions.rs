@@ -63,8 +63,8 @@ impl Engine {
     /// `worker` is the name that operators see. If `producer` is given, the pull lasts only while that producer
     /// epoch is current.
     ///
-    /// Dropping the future ends the pull. Messages that are leased to it before the log shows its end are
-    /// abandoned without a delay. That counts as an attempt.
+    /// Dropping the future ends the pull. Messages that were already leased to it are abandoned without a
+    /// delay, which counts as an attempt.
     ///
     /// # Errors
     /// Fails if there are too many pulls, the subscription does not exist, the producer epoch is not current,
@@ -221,7 +221,7 @@ fn all_subscriptions(hub: &Hub) -> Vec<SubscriptionStatus> {
     hub.subscriptions(None, usize::MAX)
 }
 
-/// A pull that the hub has been given. If it is dropped unanswered, its caller has gone.
+/// A pull that was sent to the hub. Dropping it before the answer cancels the pull, and abandons its messages.
 struct PendingPull<'a> {
     hub: &'a HubHandle,
     id: CommandId,
@@ -230,7 +230,7 @@ struct PendingPull<'a> {
 }
 
 impl PendingPull<'_> {
-    /// Waits for the hub's answer. It is safe to cancel.
+    /// Waits for the hub's answer. This method is cancel safe.
     async fn outcome(&mut self) -> PullResult {
         let reply = self.reply.as_mut().ok_or(CommandError::Unavailable)?;
         let outcome = reply.await;
@@ -251,7 +251,7 @@ impl Drop for PendingPull<'_> {
     }
 }
 
-/// Gives back what a cancelled pull still gets. Those messages would otherwise wait for the end of their leases.
+/// Abandons the messages that a cancelled pull still gets. They would otherwise wait until their leases expire.
 async fn abandon_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>) {
     let Ok(Ok(messages)) = reply.await else {
         return;
@@ -263,7 +263,7 @@ async fn abandon_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>
     if settlements.is_empty() {
         return;
     }
-    // If this fails, the leases run out.
+    // If this fails, the leases expire.
     let _ = hub
         .execute(Action::transact(Vec::new(), settlements), None)
         .await;

@@ -27,8 +27,8 @@ pub trait QueuedSocket: Send + Sync {
     fn abort(&self);
 }
 
-/// A first-in, first-out queue of sockets to write to. Its length is limited by the number of sockets, each of which
-/// must see to it that it is in the queue at most once.
+/// A first-in, first-out queue of sockets to write to. It has no limit of its own, so a socket must not be pushed
+/// while it is already queued.
 pub struct WriteQueue {
     runtime: Handle,
     loops_max: usize,
@@ -61,7 +61,7 @@ impl WriteQueue {
         }
         state.loops += 1;
         drop(state);
-        // Once tokio's budget for a task is spent, all further sockets would seem to be blocked.
+        // Opt out of tokio's cooperative budget: once it is spent, every further socket would appear blocked.
         self.runtime
             .spawn(coop::unconstrained(Arc::clone(self).run_loop()));
     }
@@ -72,7 +72,7 @@ impl WriteQueue {
         while self.take_batch(&mut batch) {
             sockets_since_yield += batch.len();
             for socket in batch.drain(..) {
-                // A bug that one socket meets must not stop the writes of the whole hub.
+                // A panic in one socket's write must not stop the writes of the whole hub.
                 if catch_unwind(AssertUnwindSafe(|| Arc::clone(&socket).write())).is_err() {
                     socket.abort();
                 }

@@ -456,8 +456,8 @@ impl Hub {
         }
     }
 
-    /// Starts a burst with `record`, unless one is open. There are no bursts while checkpoints cover some members
-    /// but not others, or while single deliveries are traced.
+    /// Starts a burst with `record`, unless one is open. Does nothing while members must be treated one by one:
+    /// when the checkpoint covers only some of them, or when deliveries are traced.
     fn open_burst(&mut self, record: &Record) {
         if self.effects.burst.is_none()
             && !self.sessions.is_catching_up()

@@ -41,7 +41,7 @@ const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
 /// The protobuf tag of the sequence id within a data message: field 4, varint.
 const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
-/// [`JSON_SEQUENCE_ID`], with room for the longest `u64`. Wherever the digits end, a comma follows them.
+/// [`JSON_SEQUENCE_ID`] and 21 commas. The id overwrites at most 20 of them, so a comma always follows it.
 const JSON_PREFIX_TEMPLATE: &[u8; 35] = b"{\"sequenceId\":,,,,,,,,,,,,,,,,,,,,,";
 
 impl SharedBody {

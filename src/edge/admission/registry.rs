@@ -476,8 +476,8 @@ impl SocketSlot {
         }
     }
 
-    /// Calls `spawn` to start the socket's task, and hands this slot to that task. `spawn` returns the function with
-    /// which an eviction drops the connection and ends the task.
+    /// Calls `spawn` to start the socket's task, and hands this slot to that task. `spawn` returns a function that
+    /// drops the connection and ends the task. An eviction calls it.
     pub fn spawn_task<F: FnOnce() + Send + 'static>(self, spawn: impl FnOnce(Self) -> F) {
         let sockets = Arc::clone(&self.sockets);
         let key = self.key;

@@ -147,7 +147,7 @@ impl SocketSetup<'_> {
         let reader = Reader::new(read_half, read_ahead, socket, link, info, settings);
         slot.spawn_task(|slot| {
             let writing = Arc::clone(&writer).run(ping_interval, slot, writer_guard);
-            // The writer comes first, so that a busy reader can't use up tokio's budget and hold off its timer.
+            // Poll the writer first, or a busy reader could spend tokio's budget and starve the ping timer.
             tasks.spawn(join(writing, reader.run()));
             move || writer.abort()
         });

@@ -1,8 +1,8 @@
 //! The write side of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
 //!
 //! The writer is its own waker. Whatever wakes it, such as a delivery, a pong or a connection that is writable again,
-//! puts it into the hub's [`WriteQueue`], whose loops then write. The socket's task only keeps the time for pings, and
-//! runs the closing handshake.
+//! puts it into the hub's [`WriteQueue`], whose loops then write. The socket's task runs the reader, the ping timer
+//! and the closing handshake.
 //!
 //! ```text
 //! Open --close frame due--> Closing --client has closed, or timeout--> Closed
@@ -56,7 +56,7 @@ struct State<S> {
 
 enum Phase<S> {
     Open(Io<S>, SocketWriter),
-    /// The handshake is given up at this time.
+    /// The `Instant` is the handshake's deadline.
     Closing(Io<S>, Box<CloseHandshake>, Instant),
     Closed,
 }
@@ -64,8 +64,8 @@ enum Phase<S> {
 /// The read side of a [`Writer`]'s connection. The stream ends when the writer has dropped the connection.
 pub(super) struct ReadHalf<S>(pub Arc<Writer<S>>);
 
-/// Drops the connection when the socket's task is done with it, or is dropped itself. Wakers may keep the writer for
-/// longer.
+/// Drops the connection when the socket's task ends or is cancelled. The writer's own drop would be too late, because
+/// wakers keep it alive.
 struct ConnectionGuard<S> {
     writer: Arc<Writer<S>>,
     _slot: SocketSlot,
@@ -92,8 +92,8 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
         })
     }
 
-    /// Starts to write, and runs until the connection is dropped. Holds `slot`, the socket's place under the
-    /// connection limit, and `link`, which then stops the reader.
+    /// Starts to write, and runs until the connection is dropped. It then releases `slot`, the socket's place in the
+    /// limit on open sockets, and drops `link`, which stops the reader.
     pub(super) fn run(
         self: Arc<Self>,
         ping_interval: Duration,
@@ -175,7 +175,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Wake for Writer<S> {
 impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
     fn write(self: Arc<Self>) {
         let mut state = self.state.lock();
-        // A swap, so that this write sees what happened before any wakeup that found the flag set.
+        // Unlike a store, a swap acquires. So this write sees the changes of every waker that found the flag set.
         self.is_queued.swap(false, Ordering::AcqRel);
         let Phase::Open(io, driver) = &mut state.phase else {
             return;

@@ -349,7 +349,7 @@ impl HubTask {
             if self.log.is_shared() {
                 self.clock.advance_to(self.driver.hub().time());
             }
-            // A commit delivers its records and its outcome together. Don't spend a turn on each.
+            // An append completes at the same time as its records arrive, so handle both in one turn.
             while let Some(Some(done)) = self.appends.next().now_or_never() {
                 self.on_append_done(self.clock.now(), done);
             }

@@ -6,7 +6,7 @@
 //! byte 0..4    `OWFR`                         byte 0..8    the file's id
 //! byte 4..8    format version, now 1          byte 8..16   the number of its first item
 //! byte 8..16   the file's id, random          byte 16..20  its count of items
-//! byte 16..32  a label, for the file's user   byte 20..24  the length of its payload
+//! byte 16..32  a label, set by the caller     byte 20..24  the length of its payload
 //! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
 //! ```
 //!

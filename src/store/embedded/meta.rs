@@ -2,7 +2,7 @@
 //! whatever the hub's durability.
 //!
 //! Each frame is one atomic write. Its payload is the length of the new state, u32 LE, that state in JSON, and
-//! checkpoint changes in the encoding of `store/checkpoint_format.rs`. Memory holds only where each entry is.
+//! checkpoint changes in the encoding of `store/checkpoint_format.rs`. Only each entry's position is in memory.
 //!
 //! When replaced and deleted entries take too much space, the file is compacted: a copy of the live entries
 //! replaces it. Only the last frame of such a copy has a state, so a truncated copy is recognized.

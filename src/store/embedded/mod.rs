@@ -37,8 +37,8 @@
 //! | the process is killed | an unfinished frame is cut off; nothing that was acknowledged is lost |
 //! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
 //! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
-//! | the journal is damaged or missing | if the machine has also restarted, the same for each hub that was open |
-//! | the journal can't be replayed into a segment | that hub can't be opened until it can, and the others sync their own segments |
+//! | the journal is damaged or missing | if the machine has also restarted, `HistoryLost` for each hub that was open |
+//! | the journal can't be replayed into a segment | that hub stays closed; the others sync their own segments |
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a write fails for another reason | the frame is cut off again, so that the outcome is certain |
 //! | the journal can't be written or synced | the segments are synced instead |

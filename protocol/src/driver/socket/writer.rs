@@ -170,8 +170,8 @@ impl SocketWriter {
         self.timeout
     }
 
-    /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
-    /// register the new waker with its own event sources, such as the ping timer.
+    /// Records the writer's waker, and returns true if it changed. A caller that always polls with the same waker
+    /// need not call this.
     #[inline]
     pub fn update_waker(&mut self, waker: &Waker) -> bool {
         let is_registered = self

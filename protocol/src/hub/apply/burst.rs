@@ -1,15 +1,15 @@
 //! Collects consecutive publishes of one session to one group, to deliver them together.
 //!
-//! Each member's outbox is then locked once, and gets one reference to all the messages. Nothing else can notice the
-//! delay: a publish changes no other member, and the burst is delivered before any other record is applied, and
-//! before the hub handles another input. The publisher gets its own copies at once, each before its ack.
+//! Each member's outbox is then locked once, and gets one reference to all the messages. The delay is not
+//! observable: a publish changes only the outboxes of the other members, and the burst is delivered before the hub
+//! applies any other record or handles another input. The publisher gets its own copies at once, each before its ack.
 
 use crate::hub::{SessionKey, SessionTable};
 use crate::log::{Body, MessageRecord, Published, Record};
 use crate::session::Burst;
 use crate::wire::GroupName;
 
-/// The messages of publishes that have been applied, except that the members' outboxes don't have them yet.
+/// A burst that is still being collected. Its records are applied, but its messages are not yet in the outboxes.
 #[derive(Debug)]
 pub struct OpenBurst {
     pub group: GroupName,
@@ -20,7 +20,7 @@ pub struct OpenBurst {
 impl OpenBurst {
     /// Starts an empty burst for `record`, or returns `None` if the record can't be part of one.
     pub fn new(record: &Record, sessions: &SessionTable) -> Option<Self> {
-        let published = as_part(record)?;
+        let published = burst_publish(record)?;
         let publisher = published.publisher.as_ref();
         Some(Self {
             group: published.groups[0].clone(),
@@ -32,17 +32,17 @@ impl OpenBurst {
 
 /// Returns true if the messages of both records can be in one burst.
 pub fn is_same_burst(record: &Record, next: &Record) -> bool {
-    let (Some(first), Some(second)) = (as_part(record), as_part(next)) else {
+    let (Some(first), Some(second)) = (burst_publish(record), burst_publish(next)) else {
         return false;
     };
     first.publisher == second.publisher && first.groups == second.groups
 }
 
-/// Returns the record's publish if it has one message, without a time-to-live.
-fn as_part(record: &Record) -> Option<&Published> {
+/// Returns the record's publish if it can be in a burst: it goes to one group, and has no time-to-live.
+fn burst_publish(record: &Record) -> Option<&Published> {
     let Body::Message(MessageRecord::Published(published)) = &record.body else {
         return None;
     };
-    let is_part = published.groups.len() == 1 && published.ttl_seconds == 0;
-    is_part.then_some(published)
+    let fits = published.groups.len() == 1 && published.ttl_seconds == 0;
+    fits.then_some(published)
 }

@@ -15,7 +15,7 @@ use crate::wire::SequenceId;
 /// The most messages in a burst.
 pub const BURST_MESSAGES_MAX: usize = 128;
 /// The payload and metadata bytes at which a burst is full. An outbox keeps a whole burst in memory until its last
-/// message is acknowledged, so this limits what it can hold beyond its own limits.
+/// message is acknowledged, so it can hold about this much more than it counts.
 pub const BURST_BYTES_MAX: usize = 64 * 1024;
 
 /// Consecutive messages that all of their receivers share. None of them may have a time-to-live, because they are
@@ -133,7 +133,7 @@ impl Entries {
         self.push_run(id, RunContent::Single(message));
     }
 
-    /// Appends the messages in `range` of `burst`, which must not be empty, with ids that count up from `first_id`.
+    /// Appends the messages in `range` of `burst`, with ids from `first_id` on. The range must not be empty.
     pub fn push_range(&mut self, first_id: SequenceId, burst: &Arc<Burst>, range: Range<usize>) {
         const { assert!(BURST_MESSAGES_MAX <= u8::MAX as usize) };
         let range = range.start as u8..range.end as u8;
@@ -217,7 +217,8 @@ impl Entries {
         })
     }
 
-    /// Accounts for runs and entries that were removed from the first run.
+    /// Updates `len` and `last_place` after `entries` were removed from the first run. `runs` is 1 if that removed the
+    /// whole run, and otherwise 0.
     fn on_removed(&mut self, runs: usize, entries: usize) {
         self.len -= entries;
         let place = self.last_place.get_mut();

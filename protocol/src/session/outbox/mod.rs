@@ -4,7 +4,7 @@
 //! deliveries before it, and is unrelated to a position in the log. A reply is a control message, such as
 //! an ack. The cursor marks the next entry to send.
 //!
-//! The entries of a burst, consecutive publishes to one group, are stored as one run: see `entries`.
+//! A burst is a session's consecutive publishes to one group. Its entries are stored together; see `entries.rs`.
 //!
 //! The hub pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
 //! the session's only outgoing queue, so a slow socket fills nothing else. The socket's reader uses it too,
@@ -420,8 +420,8 @@ impl Outbox {
         self.writer_waker.take()
     }
 
-    /// Like calling [`Outbox::deliver`] for each message of `burst`, but keeps only one reference to the burst, or
-    /// one more for each jump of the ids.
+    /// Like calling [`Outbox::deliver`] for each message of `burst`, but stores one run for each range of
+    /// consecutive ids. That is usually one for the whole burst.
     pub fn deliver_burst(&mut self, burst: &Arc<Burst>) -> Option<Waker> {
         let messages = burst.messages();
         let mut first_id = self.ids.next(messages.first()?.payload_bytes());

@@ -315,6 +315,7 @@ impl Outbox {
     /// if there were any.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
+        // No message has the id 0, so this removes only expired entries.
         self.drop_up_to(0);
         if self.entries.len() < messages {
             self.ack_floor_tracker

@@ -8,8 +8,8 @@
 //! its segments are synced, and a new header invalidates its frames. The header lies in one sector, so it is
 //! replaced atomically. If neither file can take a frame, the segments are synced instead.
 //!
-//! A segment that can't be replayed keeps only its own hub from opening. The files are not recycled until a later
-//! attempt succeeds.
+//! If the replay into a segment fails, only that hub can't be opened. The journal's files are not recycled until a
+//! later replay succeeds.
 //!
 //! A file's label holds the journal's id and the file's length. A damaged journal is replaced by one with a new
 //! id. A hub stores that id before it uses the journal, and removes it when it is closed. So each hub can tell
@@ -39,7 +39,7 @@ use crate::store::StoreError;
 use crate::store::error::Result;
 use crate::telemetry::LogThrottle;
 
-/// The length of a file that has never been full, in bytes. It grows by `GROWTH_FACTOR` whenever it was.
+/// The initial length of each file, in bytes. A file grows by `GROWTH_FACTOR` each time it fills up.
 const FILE_BYTES_MIN: u64 = 32 * 1024;
 const GROWTH_FACTOR: u64 = 8;
 /// The maximum length of each file, in bytes.
@@ -179,7 +179,7 @@ impl Journal {
         if !self.unreplayed.lock().is_empty() {
             return;
         }
-        // A larger file is only faster, so it takes no space that publishes couldn't.
+        // Growing is only an optimization, so it may use only space that publishes could use.
         let claim = self
             .space
             .claim(Priority::Publish, len.saturating_sub(file.len));
