@@ -463,7 +463,6 @@ impl World {
         match &mut serving.writer_state {
             WriterState::Active(writer, _) => {
                 was_blocked = writer.is_blocked();
-                writer.update_waker(&serving.writer_waker);
                 let mut scratch = Scratch::with_write_limit(write_bytes_max);
                 if let Poll::Ready(ended) = writer.poll(now, &mut wire, &mut scratch, &mut context)
                 {

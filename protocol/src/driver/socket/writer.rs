@@ -15,7 +15,7 @@
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -105,10 +105,8 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
-    /// True if the task's current waker is not yet registered with the link.
+    /// True until the first `poll` has registered the waker with the link.
     needs_registration: bool,
-    /// The waker registered with the link and the ping timer. Normally it never changes.
-    registered_waker: Option<Waker>,
     /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
     /// the client's first sequence ack. If that ack names an id that the log has not assigned, the log has
     /// lost history (R12). Sending new messages first could make the id look valid, and hide the loss.
@@ -150,7 +148,6 @@ impl SocketWriter {
             is_ping_due: false,
             silent_intervals: 0,
             needs_registration: true,
-            registered_waker: None,
             timeout: None,
         }
     }
@@ -168,21 +165,6 @@ impl SocketWriter {
     /// Returns the time at which [`SocketWriter::poll`] must be called even if the task is not woken.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.timeout
-    }
-
-    /// Records the writer's waker, and returns true if it changed. A caller that always polls with the same waker
-    /// need not call this.
-    #[inline]
-    pub fn update_waker(&mut self, waker: &Waker) -> bool {
-        let is_registered = self
-            .registered_waker
-            .as_ref()
-            .is_some_and(|current| current.will_wake(waker));
-        if !is_registered {
-            self.registered_waker = Some(waker.clone());
-            self.needs_registration = true;
-        }
-        !is_registered
     }
 
     /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has
@@ -203,7 +185,8 @@ impl SocketWriter {
     }
 
     /// Writes as much as the connection accepts, yielding after a limited number of writes. Completes when
-    /// the socket must be closed. The caller then calls [`SocketWriter::end`].
+    /// the socket must be closed. The caller then calls [`SocketWriter::end`]. Every call must have the same
+    /// waker.
     pub fn poll(
         &mut self,
         now: impl CurrentTime,

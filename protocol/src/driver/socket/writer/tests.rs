@@ -1,6 +1,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Waker;
 
 use parking_lot::Mutex;
 
@@ -173,7 +174,6 @@ impl Fixture {
 
     fn poll(&mut self, waker: &Waker) -> Poll<CloseMode> {
         let mut context = Context::from_waker(waker);
-        self.writer.update_waker(waker);
         self.writer
             .poll(Time(0), &mut self.pipe, &mut self.scratch, &mut context)
     }
