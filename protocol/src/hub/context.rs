@@ -333,7 +333,7 @@ impl Effects {
         };
         let outboxes = members.iter().map(|(key, outbox)| (*key, outbox));
         let outboxes = outboxes.filter(|(key, _)| Some(*key) != open.publisher);
-        let burst = Arc::new(open.messages);
+        let burst = open.messages.share();
         let socket_count = self.fill_outboxes(outboxes, |outbox| outbox.deliver_burst(&burst));
         self.stats.outgoing.add(
             socket_count * burst.messages().len(),

@@ -8,47 +8,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::SharedMessage;
+use super::{BURST_MESSAGES_MAX, Burst, SharedMessage};
 use crate::session::limits::shrink_if_empty;
 use crate::wire::SequenceId;
-
-/// The most messages in a burst.
-pub const BURST_MESSAGES_MAX: usize = 128;
-/// The payload and metadata bytes at which a burst is full. An outbox keeps a whole burst in memory until its last
-/// message is acknowledged, so it can hold about this much more than it counts.
-pub const BURST_BYTES_MAX: usize = 64 * 1024;
-
-/// Consecutive messages that all of their receivers share. None of them may have a time-to-live, because they are
-/// only freed together.
-#[derive(Debug, Default)]
-pub struct Burst {
-    messages: Vec<Arc<SharedMessage>>,
-    content_bytes: usize,
-}
-
-impl Burst {
-    /// Adds a message. The burst must not be full.
-    pub fn push(&mut self, message: Arc<SharedMessage>) {
-        debug_assert!(!self.is_full());
-        self.content_bytes += message.content_bytes();
-        self.messages.push(message);
-    }
-
-    /// Returns true if the burst has reached [`BURST_MESSAGES_MAX`] or [`BURST_BYTES_MAX`].
-    pub fn is_full(&self) -> bool {
-        self.messages.len() >= BURST_MESSAGES_MAX || self.content_bytes >= BURST_BYTES_MAX
-    }
-
-    /// Returns the messages, oldest first.
-    pub fn messages(&self) -> &[Arc<SharedMessage>] {
-        &self.messages
-    }
-
-    /// Returns the size of all payloads and metadata, in bytes.
-    pub fn content_bytes(&self) -> usize {
-        self.content_bytes
-    }
-}
 
 /// An unacknowledged message.
 #[derive(Debug, Clone, Copy)]
@@ -88,7 +50,7 @@ impl Run {
             RunContent::Expired => &[],
             RunContent::Single(message) => std::slice::from_ref(message),
             RunContent::Range(burst, range) => {
-                &burst.messages[usize::from(range.start)..usize::from(range.end)]
+                &burst.messages()[usize::from(range.start)..usize::from(range.end)]
             }
         }
     }
@@ -240,21 +202,12 @@ impl Entries {
             .flat_map(|run| (run.first_id..).zip(run.messages()))
     }
 
-    /// Calls `visit` with each message that this queue keeps in memory, and the number of references that keep it
-    /// there. That includes the acknowledged part of a burst.
-    pub fn visit_held(&self, mut visit: impl FnMut(&SharedMessage, usize)) {
-        for run in &self.runs {
-            match &run.content {
-                RunContent::Expired => {}
-                RunContent::Single(message) => visit(message, Arc::strong_count(message)),
-                RunContent::Range(burst, _) => {
-                    for message in &burst.messages {
-                        let other_references = Arc::strong_count(message) - 1;
-                        visit(message, Arc::strong_count(burst) + other_references);
-                    }
-                }
-            }
-        }
+    /// Iterates over the messages that this queue keeps in memory. They include the acknowledged part of a burst.
+    pub fn held_messages(&self) -> impl Iterator<Item = &Arc<SharedMessage>> {
+        self.runs.iter().flat_map(|run| match &run.content {
+            RunContent::Expired | RunContent::Single(_) => run.messages(),
+            RunContent::Range(burst, _) => burst.messages(),
+        })
     }
 }
 

@@ -44,11 +44,10 @@ use counts::Departures;
 use entries::{Entries, Removed};
 use resume_check::ResumeCheck;
 
-pub use entries::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst};
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
-pub use shared_message::SharedMessage;
+pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessage};
 pub use transmit::{SentItem, TransmitStatus};
 
 /// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
@@ -540,13 +539,14 @@ impl Outbox {
         } else {
             1
         };
-        self.entries.visit_held(|message, holders| {
+        for message in self.entries.held_messages() {
+            let holders = message.holder_count();
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
             usage += Usage {
                 bytes,
                 weight: bytes.div_ceil(holders.min(discount_max)),
             };
-        });
+        }
         usage
     }
 

@@ -1,6 +1,6 @@
-//! A message in memory, shared by all its receivers.
+//! Messages in memory, each shared by all its receivers, alone or in a burst.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::log::{CurrentTime, HistoryMessage, MessageCheckpoint, MessageRef, Time};
 use crate::session::MemoryBudget;
@@ -20,6 +20,8 @@ pub struct SharedMessage {
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,
     raw: OnceLock<SharedBody>,
+    /// The burst that the message is part of, if any.
+    burst: OnceLock<Weak<Burst>>,
     budget: Arc<MemoryBudget>,
 }
 
@@ -40,6 +42,7 @@ impl SharedMessage {
             json: OnceLock::new(),
             protobuf: OnceLock::new(),
             raw: OnceLock::new(),
+            burst: OnceLock::new(),
             budget: Arc::clone(budget),
         });
         budget.charge(shared.message_bytes);
@@ -54,6 +57,13 @@ impl SharedMessage {
             kept.expires_at,
             budget,
         )
+    }
+
+    /// Returns the number of references that keep the message in memory, directly or through its burst.
+    pub(super) fn holder_count(self: &Arc<Self>) -> usize {
+        let burst_holders = self.burst.get().map_or(0, Weak::strong_count);
+        // The burst's own reference stands for its first holder.
+        Arc::strong_count(self) + burst_holders.saturating_sub(1)
     }
 
     /// Returns the message's location in the log.
@@ -125,6 +135,53 @@ impl SharedMessage {
             .into_iter()
             .filter_map(|(encoding, cell)| Some(extra_bytes(encoding, cell.get()?)));
         sizes.sum()
+    }
+}
+
+/// The most messages in a burst.
+pub const BURST_MESSAGES_MAX: usize = 128;
+/// The payload and metadata bytes at which a burst is full. An outbox keeps a whole burst in memory until its last
+/// message is acknowledged, so it can hold about this much more than it counts.
+pub const BURST_BYTES_MAX: usize = 64 * 1024;
+
+/// Consecutive messages that all of their receivers share. None of them may have a time-to-live, because they are
+/// only freed together.
+#[derive(Debug, Default)]
+pub struct Burst {
+    messages: Vec<Arc<SharedMessage>>,
+    content_bytes: usize,
+}
+
+impl Burst {
+    /// Adds a message. The burst must not be full.
+    pub fn push(&mut self, message: Arc<SharedMessage>) {
+        debug_assert!(!self.is_full());
+        self.content_bytes += message.content_bytes();
+        self.messages.push(message);
+    }
+
+    /// Ends the burst, so that outboxes can share it.
+    pub fn share(self) -> Arc<Self> {
+        let burst = Arc::new(self);
+        for message in &burst.messages {
+            message.burst.get_or_init(|| Arc::downgrade(&burst));
+        }
+        burst
+    }
+
+    /// Returns true if the burst has reached [`BURST_MESSAGES_MAX`] or [`BURST_BYTES_MAX`].
+    pub fn is_full(&self) -> bool {
+        self.messages.len() >= BURST_MESSAGES_MAX || self.content_bytes >= BURST_BYTES_MAX
+    }
+
+    /// Returns the messages, oldest first.
+    pub fn messages(&self) -> &[Arc<SharedMessage>] {
+        &self.messages
+    }
+
+    /// Returns the size of all payloads and metadata, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        self.content_bytes
     }
 }
 

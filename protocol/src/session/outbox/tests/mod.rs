@@ -650,6 +650,21 @@ fn members_share_a_burst_until_each_has_acknowledged_all_of_it() {
 }
 
 #[test]
+fn a_publisher_with_its_own_copies_of_a_burst_is_charged_like_any_member() {
+    let burst = burst_of(["a", "b"]);
+    let mut publisher = reliable_outbox();
+    for message in burst.messages() {
+        let _ = publisher.deliver(message);
+    }
+    let mut members = [(); 9].map(|()| reliable_outbox());
+    for member in &mut members {
+        let _ = member.deliver_burst(&burst);
+    }
+    drop(burst);
+    assert_eq!(publisher.usage().bytes, members[0].usage().bytes);
+}
+
+#[test]
 fn a_freed_outbox_counts_a_burst_and_keeps_none_of_it() {
     let mut outbox = reliable_outbox();
     outbox.free();
@@ -666,7 +681,7 @@ fn burst_of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Arc<Burst> {
     for text in texts {
         burst.push(shared_message(text));
     }
-    Arc::new(burst)
+    burst.share()
 }
 
 fn reliable_outbox() -> Outbox {
