@@ -156,6 +156,7 @@ impl Consumer {
         let is_absent = self.absence_ms.contains(&world.now_ms());
         if !is_faulty && self.transport == Transport::RetiringSocket {
             self.is_retired = true;
+            self.answers.on_socket_lost();
             return link.close_socket(world);
         }
         let name = self.names[world.random.index(self.names.len())].clone();
