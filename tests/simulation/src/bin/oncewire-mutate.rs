@@ -35,7 +35,7 @@ const SAMPLE_SIZE: usize = 3;
 /// From this many worlds on, optimising the simulation saves more time than it takes.
 const OPTIMISED_WORLDS_MIN: u64 = 200;
 
-/// Checks that every mutation applies, and that the chosen ones are caught
+/// Checks that every mutation applies and compiles, and that the chosen ones are caught
 #[derive(Parser)]
 struct Arguments {
     /// The mutations to run, by file name without `.patch`
@@ -82,6 +82,8 @@ fn main() -> Result<()> {
         }
         copy.refresh()?;
     }
+    ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
+    copy.check_all(&mutations)?;
     for mutation in &chosen {
         let report = copy.catch(mutation).unwrap_or_else(|error| {
             failed.insert(&mutation.name);
@@ -91,7 +93,7 @@ fn main() -> Result<()> {
     }
     ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
     println!(
-        "{} mutations apply; {} were run and caught",
+        "{} mutations compile; {} were run and caught",
         mutations.len(),
         chosen.len()
     );
@@ -247,6 +249,24 @@ impl SourceCopy {
         for file in &mutation.files {
             let [before, after] = [root(), self.tree.clone()].map(|dir| fs::read(dir.join(file)));
             ensure!(before? != after?, "{file} is still the same");
+        }
+        Ok(())
+    }
+
+    /// Checks that every mutation compiles. To take seconds, each round applies all that don't overlap.
+    fn check_all(&self, mutations: &[Mutation]) -> Result<()> {
+        let mut unchecked: Vec<&Mutation> = mutations.iter().collect();
+        while let Some(first) = unchecked.pop() {
+            self.refresh()?;
+            self.apply(first)?;
+            unchecked.retain(|mutation| self.apply(mutation).is_err());
+            let mut check = self.cargo("check", "dev");
+            let check = check.args(["--package", "oncewire-simulation"]).output()?;
+            ensure!(
+                check.status.success(),
+                "a mutation does not compile: {}",
+                text(&check)
+            );
         }
         Ok(())
     }
