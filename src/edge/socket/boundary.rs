@@ -167,11 +167,6 @@ impl BoundaryTracker {
         self.frame_bytes.max(self.largest_frame_bytes) as usize
     }
 
-    /// Resets the buffer statistics. Must be called when the frame reader is dropped.
-    pub(super) fn reset_buffer_stats(&mut self) {
-        self.largest_frame_bytes = 0;
-    }
-
     /// Returns true if the bytes seen so far end at a message boundary.
     pub(super) fn is_at_boundary(&self) -> bool {
         matches!(self.part, FramePart::FirstByte) && !self.is_in_message
@@ -273,16 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_of_an_earlier_large_message_is_counted_until_the_reader_is_dropped() {
+    fn the_buffer_of_an_earlier_large_message_is_counted() {
         let mut tracker = BoundaryTracker::default();
         tracker.advance(&frame(0x81, 50_000));
         assert_eq!(tracker.partial_message_bytes(), 0);
         tracker.advance(&frame(0x81, 500)[..300]);
         assert_eq!(tracker.partial_message_bytes(), 50_004);
-        tracker.advance(&frame(0x81, 500)[300..]);
-        tracker.reset_buffer_stats();
-        tracker.advance(&frame(0x81, 500)[..304]);
-        assert_eq!(tracker.partial_message_bytes(), 300);
     }
 
     #[test]

@@ -120,17 +120,13 @@ pub(super) struct FrameLimits {
 }
 
 /// Creates a frame reader. `inbound` must start at a message boundary.
-pub(super) fn frame_reader(inbound: InboundBuffer, limits: FrameLimits) -> Box<FrameReader> {
+pub(super) fn frame_reader(inbound: InboundBuffer, limits: FrameLimits) -> FrameReader {
     let config = WebSocketConfig::default()
         .read_buffer_size(limits.buffer_bytes)
         .write_buffer_size(0)
         .max_message_size(Some(limits.message_bytes_max))
         .max_frame_size(Some(limits.message_bytes_max));
-    Box::new(WebSocket::from_raw_socket(
-        inbound,
-        Role::Server,
-        Some(config),
-    ))
+    WebSocket::from_raw_socket(inbound, Role::Server, Some(config))
 }
 
 /// Reads and discards everything up to the end of the stream. Closing a connection with unread bytes would

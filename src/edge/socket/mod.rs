@@ -300,9 +300,9 @@ mod tests {
         let writing = writer.run(CLOSE_TIMEOUT, slot, link.writer_guard());
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
         let task_bytes = size_of_val(&join(writing, reader.run()));
-        // With tokio's bookkeeping and the reference counts, they fit in allocations of 768 and 224 bytes.
+        // With tokio's bookkeeping and the reference counts, they fit in allocations of 512 and 192 bytes.
         assert!(
-            task_bytes <= 648 && writer_bytes <= 208,
+            task_bytes <= 400 && writer_bytes <= 176,
             "{task_bytes}, {writer_bytes}"
         );
     }

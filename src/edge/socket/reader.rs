@@ -9,7 +9,7 @@
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::pin::pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -44,21 +44,41 @@ const STORE_CHECK_BYTES: usize = 16 << 10;
 /// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
-    /// The frame reader, while it has bytes to parse or a partial message. An idle socket has none.
-    websocket: Option<Box<FrameReader>>,
-    limits: FrameLimits,
+    /// Set while there are bytes to parse or a partial message. An idle socket has none.
+    parser: Option<Box<Parser>>,
+    message_bytes_max: usize,
     socket: engine::AttachedSocket,
     /// The state shared with the writer.
     link: Link,
     info: Box<SocketInfo>,
     /// Decodes messages into requests.
     driver: SocketReader,
+}
+
+/// The state of parsing, from a read that starts at a message boundary until one that ends at one.
+struct Parser {
+    websocket: FrameReader,
     /// Tracks message boundaries, and estimates the memory that the frame reader holds.
     boundary: BoundaryTracker,
     /// The memory charge for a partial message of at least `PARTIAL_MESSAGE_BYTES_MIN` bytes.
-    partial_charge: Option<Box<PartialCharge>>,
+    partial_charge: Option<PartialCharge>,
     /// Set if processing of the last read stopped at `MESSAGES_PER_YIELD_MAX` messages.
     has_more_frames: bool,
+}
+
+impl Parser {
+    fn new(inbound: InboundBuffer, message_bytes_max: usize) -> Box<Self> {
+        let limits = FrameLimits {
+            buffer_bytes: READ_BUFFER_BYTES,
+            message_bytes_max,
+        };
+        Box::new(Self {
+            websocket: frame_reader(inbound, limits),
+            boundary: BoundaryTracker::default(),
+            partial_charge: None,
+            has_more_frames: false,
+        })
+    }
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
@@ -71,15 +91,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         info: Box<SocketInfo>,
         settings: Settings,
     ) -> Self {
-        let limits = FrameLimits {
-            buffer_bytes: READ_BUFFER_BYTES,
-            message_bytes_max: settings.message_bytes_max,
-        };
+        let message_bytes_max = settings.message_bytes_max;
         Self {
             io,
-            websocket: (!read_ahead.is_empty())
-                .then(|| frame_reader(InboundBuffer::new(read_ahead), limits)),
-            limits,
+            parser: (!read_ahead.is_empty())
+                .then(|| Parser::new(InboundBuffer::new(read_ahead), message_bytes_max)),
+            message_bytes_max,
             socket,
             link,
             info,
@@ -87,9 +104,6 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 encoding: settings.encoding,
                 raw_target: settings.raw_target,
             },
-            boundary: BoundaryTracker::default(),
-            partial_charge: None,
-            has_more_frames: false,
         }
     }
 
@@ -102,41 +116,41 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         async move {
             let _guard = self.link.reader_guard();
             tracing::debug!(hub = %self.info.hub, connection_id = %self.info.connection_id, "socket attached");
-            let end = self.read().await;
+            let mut batch = self.decode_batch();
+            // The futures that don't wait for the client are boxed, so that an idle socket does not pay for them.
+            let end = loop {
+                if let Some(end) = Box::pin(self.submit(batch)).await {
+                    break end;
+                }
+                batch = poll_fn(|context| self.poll_batch(context)).await;
+            };
             Box::pin(self.finish(end)).await;
         }
     }
 
-    /// Submits batches of requests until the socket ends, and returns the reason.
-    async fn read(&mut self) -> ReadEnd {
-        let mut batch = self.decode_batch();
-        loop {
-            if !batch.requests.is_empty() {
-                self.socket.submit(batch.requests).await;
-            }
-            if let Some(ping) = batch.pong {
-                Box::pin(self.socket.submit_pong(ping)).await;
-            }
-            if let Some(end) = batch.end {
-                return end;
-            }
-            if self.partial_charge.is_some() || self.has_more_frames {
-                // When the memory budget aborts another socket's partial message, the memory is freed only
-                // once that socket's task runs. Yielding keeps this socket from buffering more than one read
-                // meanwhile. It also keeps a client that sends many small frames from starving the others.
-                tokio::task::yield_now().await;
-            }
-            if !self.wait_until_readable().await {
-                return self.interruption_reason();
-            }
-            let link = self.link.clone();
-            let Some(next_batch) =
-                unless_aborted(&link, poll_fn(|context| self.poll_batch(context))).await
-            else {
-                return self.interruption_reason();
-            };
-            batch = next_batch;
+    /// Submits a batch, and waits until the socket may be read again. Returns the reason if reading has ended.
+    async fn submit(&mut self, batch: ReadBatch) -> Option<ReadEnd> {
+        if !batch.requests.is_empty() {
+            self.socket.submit(batch.requests).await;
         }
+        if let Some(ping) = batch.pong {
+            self.socket.submit_pong(ping).await;
+        }
+        if batch.end.is_some() {
+            return batch.end;
+        }
+        if let Some(parser) = &self.parser
+            && (parser.partial_charge.is_some() || parser.has_more_frames)
+        {
+            // When the memory budget aborts another socket's partial message, the memory is freed only
+            // once that socket's task runs. Yielding keeps this socket from buffering more than one read
+            // meanwhile. It also keeps a client that sends many small frames from starving the others.
+            tokio::task::yield_now().await;
+        }
+        if !self.wait_until_readable().await {
+            return Some(self.interruption_reason());
+        }
+        None
     }
 
     /// Returns true if a message of `bytes` bytes is too large for the store, whose own limit can be below
@@ -156,90 +170,94 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns the next batch of requests, from frames left over from the last read or else from one new
-    /// read.
+    /// read. If reading is interrupted or the connection is lost, the batch has only that end.
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<ReadBatch> {
-        if self.has_more_frames {
+        let ended = |end| ReadBatch {
+            end: Some(end),
+            ..ReadBatch::default()
+        };
+        if self.link.should_reader_stop() {
+            return Poll::Ready(ended(self.interruption_reason()));
+        }
+        if self
+            .parser
+            .as_ref()
+            .is_some_and(|parser| parser.has_more_frames)
+        {
             return Poll::Ready(self.decode_batch());
         }
         let mut inbound = InboundBuffer::default();
         match inbound.poll_fill(&mut self.io, context) {
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                ready!(self.link.poll_reader_stop(context));
+                Poll::Ready(ended(self.interruption_reason()))
+            }
             Poll::Ready(Ok(1..)) => {
                 self.link.record_activity();
-                match &mut self.websocket {
-                    Some(websocket) => *websocket.get_mut() = inbound,
-                    None => self.websocket = Some(frame_reader(inbound, self.limits)),
+                match &mut self.parser {
+                    Some(parser) => *parser.websocket.get_mut() = inbound,
+                    None => self.parser = Some(Parser::new(inbound, self.message_bytes_max)),
                 }
                 Poll::Ready(self.decode_batch())
             }
-            Poll::Ready(_) => Poll::Ready(ReadBatch {
-                end: Some(ReadEnd::Lost),
-                ..ReadBatch::default()
-            }),
+            Poll::Ready(_) => Poll::Ready(ended(ReadEnd::Lost)),
         }
     }
 
     /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read. Once those bytes are
-    /// used up, updates the charge for a partial message, and drops the frame reader unless it holds the
-    /// start of a message or of a control frame.
+    /// used up, drops the parser, unless it holds the start of a message or of a control frame.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
-        let Some(mut websocket) = self.websocket.take() else {
+        let Some(mut parser) = self.parser.take() else {
             return batch;
         };
-        if !std::mem::take(&mut self.has_more_frames) {
-            self.boundary.advance(websocket.get_ref().unread());
+        if !std::mem::take(&mut parser.has_more_frames) {
+            parser.boundary.advance(parser.websocket.get_ref().unread());
         }
+        let buffer_bytes = parser.boundary.buffer_bytes().max(READ_BUFFER_BYTES);
         let mut message_count = 0;
         while batch.end.is_none() {
             if message_count == MESSAGES_PER_YIELD_MAX {
-                self.has_more_frames = true;
-                self.websocket = Some(websocket);
+                parser.has_more_frames = true;
+                self.parser = Some(parser);
                 return batch;
             }
             message_count += 1;
-            match websocket.read() {
+            match parser.websocket.read() {
                 Ok(message)
                     if message.len() > STORE_CHECK_BYTES
                         && self.exceeds_store_limit(message.len()) =>
                 {
                     batch.end = Some(ReadEnd::Violation(Close::MESSAGE_TOO_LARGE));
                 }
-                Ok(message) => self.handle_message(message, &mut batch),
+                Ok(message) => self.handle_message(message, buffer_bytes, &mut batch),
                 Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) => batch.end = Some(self.end_from_error(&error)),
             }
         }
-        websocket.get_mut().clear();
-        self.update_partial_charge();
-        if self.boundary.is_at_boundary() {
-            self.boundary.reset_buffer_stats();
-        } else {
-            self.websocket = Some(websocket);
+        parser.websocket.get_mut().clear();
+        if !parser.boundary.is_at_boundary() {
+            self.update_partial_charge(&mut parser);
+            self.parser = Some(parser);
         }
         batch
     }
 
     /// Updates the memory charge for the partial message. Aborts the message if the budget refuses the
     /// charge.
-    fn update_partial_charge(&mut self) {
-        let bytes = self.boundary.partial_message_bytes();
+    fn update_partial_charge(&self, parser: &mut Parser) {
+        let bytes = parser.boundary.partial_message_bytes();
         if bytes < PARTIAL_MESSAGE_BYTES_MIN {
-            self.partial_charge = None;
+            parser.partial_charge = None;
             return;
         }
-        let new_charge = || {
-            Box::new(self.info.partial_messages.new_charge(
-                &self.info,
-                self.socket.user_id(),
-                &self.link,
-            ))
-        };
-        if !self
-            .partial_charge
-            .get_or_insert_with(new_charge)
-            .set(bytes)
-        {
+        let charge = parser.partial_charge.get_or_insert_with(|| {
+            let user_id = self.socket.user_id();
+            self.info
+                .partial_messages
+                .new_charge(&self.info, user_id, &self.link)
+        });
+        if !charge.set(bytes) {
             self.link.request_abort();
         }
     }
@@ -264,7 +282,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// - A pong is noted in `batch.pong` if it answers a ping that the hub sent to learn which acks the
     ///   client has received. Pongs for the writer's keep-alive pings are not noted.
     /// - A close frame sets `batch.end`.
-    fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
+    ///
+    /// `buffer_bytes` is the size of the frame reader's buffer.
+    fn handle_message(&self, message: Message, buffer_bytes: usize, batch: &mut ReadBatch) {
         let (kind, data) = match message {
             Message::Text(text) => (FrameKind::Text, Bytes::from(text)),
             Message::Binary(data) => (FrameKind::Binary, data),
@@ -289,10 +309,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         // `data` is a slice of the frame reader's buffer, which an earlier, larger message may have grown.
         // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
         // budget. So copy `data` if the buffer is much larger.
-        let data = unshare(
-            data,
-            self.boundary.buffer_bytes().max(self.limits.buffer_bytes),
-        );
+        let data = unshare(data, buffer_bytes);
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
         if let Err(error) = self
             .driver
@@ -321,8 +338,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let user = self.socket.user_id().map(|user| user.as_str());
         end_report::report(&self.info, user, end, self.link.gateway_close_cause());
         // Free the read buffers now, because closing can take a while.
-        self.partial_charge = None;
-        self.websocket = None;
+        self.parser = None;
         self.link.take_abort_request();
         if end == ReadEnd::Aborted {
             self.info.partial_messages.log_abort(&self.info, user);

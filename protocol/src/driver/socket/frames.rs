@@ -27,23 +27,9 @@ impl PongQueue {
         self.0.extend_from_slice(payload);
     }
 
-    /// Moves the pongs of `later` to the end of this queue. If the two queues together exceed
-    /// `PONGS_BYTES_MAX`, this queue's pongs are dropped first.
-    pub fn append(&mut self, later: &mut Self) {
-        let later = std::mem::take(later);
-        if self.0.is_empty() || self.0.len() + later.0.len() > PONGS_BYTES_MAX {
-            *self = later;
-        } else {
-            self.0.extend_from_slice(&later.0);
-        }
-    }
-
     /// Moves all pongs to the end of `out`. Frees the buffer, because pings from clients are rare.
-    #[inline]
     pub fn write(&mut self, out: &mut BytesMut) {
-        if !self.0.is_empty() {
-            out.extend_from_slice(&std::mem::take(&mut self.0));
-        }
+        out.extend_from_slice(&std::mem::take(&mut self.0));
     }
 }
 
@@ -109,14 +95,5 @@ mod tests {
         let ping_ids = |pings: std::ops::Range<u8>| pings.collect::<Vec<_>>();
         assert_eq!(written_ids(pongs_for(0..PINGS_MAX)), ping_ids(0..PINGS_MAX));
         assert_eq!(written_ids(pongs_for(0..PINGS_MAX + 1)), [PINGS_MAX]);
-        for (first, second, expected) in [
-            (0..0, 0..3, 0..3),
-            (0..60, 60..64, 0..64),
-            (0..60, 60..65, 60..65),
-        ] {
-            let mut pongs = pongs_for(first);
-            pongs.append(&mut pongs_for(second));
-            assert_eq!(written_ids(pongs), ping_ids(expected));
-        }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::frames::PongQueue;
@@ -58,8 +58,8 @@ struct Mailbox {
     pongs: PongQueue,
     /// The client's close frame, with its code.
     peer_close: Option<PeerClose>,
-    /// Set once the gateway has started to close the socket.
-    gateway_close_cause: Option<GatewayCloseCause>,
+    /// Set once the gateway has started to close the socket. Boxed, to keep an idle socket small.
+    gateway_close_cause: Option<Box<GatewayCloseCause>>,
     is_reader_done: bool,
     writer_waker: Option<Waker>,
     reader_waker: Option<Waker>,
@@ -113,7 +113,9 @@ impl Link {
         let mut mailbox = self.0.mailbox.lock();
         mailbox.pongs.push(payload);
         self.0.has_mail.store(true, Ordering::Release);
-        wake(&mut mailbox.writer_waker);
+        if let Some(writer) = &mailbox.writer_waker {
+            writer.wake_by_ref();
+        }
     }
 
     /// Records the client's close frame. The writer replies once the reader has finished.
@@ -123,7 +125,8 @@ impl Link {
 
     /// Returns the cause for which the gateway is closing the socket, if it has started to.
     pub fn gateway_close_cause(&self) -> Option<GatewayCloseCause> {
-        self.0.mailbox.lock().gateway_close_cause.clone()
+        let mailbox = self.0.mailbox.lock();
+        mailbox.gateway_close_cause.as_deref().cloned()
     }
 
     /// Completes when the writer has finished, or when a request from `request_abort` is pending. Either
@@ -169,7 +172,7 @@ impl Link {
 
     /// Records why the gateway is closing the socket, for the code that reports the disconnect.
     pub fn set_gateway_close_cause(&self, cause: GatewayCloseCause) {
-        self.0.mailbox.lock().gateway_close_cause = Some(cause);
+        self.0.mailbox.lock().gateway_close_cause = Some(Box::new(cause));
     }
 
     /// Returns the client's close frame, if one has been received.
@@ -182,15 +185,22 @@ impl Link {
         self.0.has_mail.load(Ordering::Acquire)
     }
 
-    /// Moves queued pongs into `pongs`, and completes if the reader has finished. The task is woken when the
-    /// reader queues a pong or finishes.
-    pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut PongQueue) -> Poll<()> {
+    /// Moves the queued pongs to the end of `out`.
+    pub fn write_pongs(&self, out: &mut BytesMut) {
+        if !self.has_mail() {
+            return;
+        }
         let mut mailbox = self.0.mailbox.lock();
-        register(&mut mailbox.writer_waker, context);
-        pongs.append(&mut mailbox.pongs);
+        mailbox.pongs.write(out);
         self.0
             .has_mail
             .store(mailbox.is_reader_done, Ordering::Release);
+    }
+
+    /// Completes when the reader has finished. The task is woken then, and whenever the reader queues a pong.
+    pub fn poll_reader(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut mailbox = self.0.mailbox.lock();
+        register(&mut mailbox.writer_waker, context);
         if mailbox.is_reader_done {
             Poll::Ready(())
         } else {

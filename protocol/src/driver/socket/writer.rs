@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::frames::{self, PongQueue};
+use super::frames;
 use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::{CurrentTime, Time};
@@ -101,7 +101,6 @@ pub struct SocketWriter {
     is_blocked: bool,
     /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
     is_unflushed: bool,
-    pongs: PongQueue,
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
@@ -144,7 +143,6 @@ impl SocketWriter {
             partial: UnwrittenBytes::default(),
             is_blocked: false,
             is_unflushed: false,
-            pongs: PongQueue::default(),
             is_ping_due: false,
             silent_intervals: 0,
             needs_registration: true,
@@ -197,7 +195,7 @@ impl SocketWriter {
         for _ in 0..WRITES_PER_TURN_MAX {
             let should_poll_link =
                 std::mem::take(&mut self.needs_registration) || self.link.has_mail();
-            if should_poll_link && self.link.poll_reader(context, &mut self.pongs).is_ready() {
+            if should_poll_link && self.link.poll_reader(context).is_ready() {
                 return Poll::Ready(self.detached_close_mode());
             }
             match self.poll_write(now, io, scratch, context) {
@@ -317,7 +315,7 @@ impl SocketWriter {
         if std::mem::take(&mut self.is_ping_due) {
             frames::write_ping(out);
         }
-        self.pongs.write(out);
+        self.link.write_pongs(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
         let status = outbox.transmit(
@@ -449,7 +447,7 @@ impl CloseHandshake {
             }
             *is_shut_down = true;
         }
-        writer.link.poll_reader(context, &mut PongQueue::default())
+        writer.link.poll_reader(context)
     }
 
     fn poll_send_close(

@@ -50,7 +50,7 @@ pub(super) struct RequestScanner {
     /// Tracks whether the bytes read so far end between two WebSocket messages.
     boundary: BoundaryTracker,
     /// The parser for the client's frames, created when scanning starts.
-    reader: Option<Box<FrameReader>>,
+    reader: Option<FrameReader>,
     /// Set once the client has closed or violated the protocol. Later bytes are not parsed as frames.
     has_ended: bool,
     encoding: Encoding,
