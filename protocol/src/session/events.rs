@@ -12,8 +12,8 @@ use crate::wire::{EventName, Metadata, Payload, Upstream};
 /// A session's connection state and event counters.
 #[derive(Debug, Clone, Default)]
 pub struct SessionEvents {
-    /// The connection state set by event handlers.
-    pub state: Option<HandlerState>,
+    /// The connection state set by event handlers. Boxed, because most sessions have none.
+    state: Option<Box<HandlerState>>,
     /// The number of times that the session has passed to another boot, by a restart or a move to another
     /// gateway.
     pub boot_count: u32,
@@ -23,6 +23,25 @@ pub struct SessionEvents {
 }
 
 impl SessionEvents {
+    /// Creates the counters of a session that has passed to another boot `boot_count` times.
+    pub fn new(state: Option<HandlerState>, boot_count: u32) -> Self {
+        Self {
+            state: state.map(Box::new),
+            boot_count,
+            event_count: 0,
+        }
+    }
+
+    /// Returns the connection state, if an event handler has set one.
+    pub fn state(&self) -> Option<&HandlerState> {
+        self.state.as_deref()
+    }
+
+    /// Replaces the connection state.
+    pub fn set_state(&mut self, state: HandlerState) {
+        self.state = Some(Box::new(state));
+    }
+
     /// Counts that the session has passed to another boot, which gives it a new range of event numbers.
     pub fn on_new_boot(&mut self) {
         self.boot_count = (self.boot_count + 1).min(EventId::BOOTS_MAX);

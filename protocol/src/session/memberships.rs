@@ -13,7 +13,7 @@ use crate::wire::{GroupName, Metadata, allocation_bytes};
 /// member costs about 1.5 times this, because no other member shares the cost of the group's own entry in the
 /// index.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
-/// The approximate memory of an entry in `Memberships::metadata`, in bytes, without its name and its metadata.
+/// The approximate memory of an entry in `MemberMetadata`, in bytes, without its name and its metadata.
 const METADATA_ENTRY_BYTES: usize = allocation_bytes(128);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the
@@ -25,10 +25,16 @@ pub struct Memberships {
     first: Option<GroupName>,
     others: BTreeSet<GroupName>,
     name_bytes: usize,
-    /// The session's state in the groups that it has joined with metadata.
-    metadata: BTreeMap<GroupName, Metadata>,
-    /// The memory of `metadata`, in bytes.
-    metadata_bytes: usize,
+    /// Created by the first join with metadata.
+    metadata: Option<Box<MemberMetadata>>,
+}
+
+/// A session's state in the groups that it has joined with metadata.
+#[derive(Debug, Clone, Default)]
+struct MemberMetadata {
+    by_group: BTreeMap<GroupName, Metadata>,
+    /// The memory of `by_group`, in bytes.
+    bytes: usize,
 }
 
 impl Memberships {
@@ -58,10 +64,18 @@ impl Memberships {
             return false;
         }
         self.name_bytes -= group.as_str().len();
-        if let Some(metadata) = self.metadata.remove(group) {
-            self.metadata_bytes -= member_metadata_bytes(group, &metadata);
+        if let Some(all) = &mut self.metadata
+            && let Some(metadata) = all.by_group.remove(group)
+        {
+            all.bytes -= member_metadata_bytes(group, &metadata);
         }
         true
+    }
+
+    /// Replaces each group's name with the equal one that `shared_name` returns, so that its text is stored once.
+    pub fn share_names(&mut self, mut shared_name: impl FnMut(&GroupName) -> GroupName) {
+        self.first = self.first.as_ref().map(&mut shared_name);
+        self.others = self.others.iter().map(shared_name).collect();
     }
 
     /// Replaces the session's metadata in a group that it is in. Returns true if that is a change.
@@ -69,21 +83,28 @@ impl Memberships {
         if !self.contains::<GroupName>(group) || self.metadata_in(group) == *metadata {
             return false;
         }
-        self.metadata_bytes += member_metadata_bytes(group, metadata);
-        if let Some(previous) = self.metadata.insert(group.clone(), metadata.clone()) {
-            self.metadata_bytes -= member_metadata_bytes(group, &previous);
+        let all = self.metadata.get_or_insert_default();
+        all.bytes += member_metadata_bytes(group, metadata);
+        if let Some(previous) = all.by_group.insert(group.clone(), metadata.clone()) {
+            all.bytes -= member_metadata_bytes(group, &previous);
         }
         true
     }
 
     /// Returns the session's metadata in a group, which is empty if it has none.
     pub fn metadata_in(&self, group: &GroupName) -> Metadata {
-        self.metadata.get(group).cloned().unwrap_or_default()
+        let Some(all) = &self.metadata else {
+            return Metadata::default();
+        };
+        all.by_group.get(group).cloned().unwrap_or_default()
     }
 
     /// Returns the groups in which the session has metadata, sorted by name, each with that metadata.
     pub fn all_metadata(&self) -> Vec<(GroupName, Metadata)> {
-        self.metadata.clone().into_iter().collect()
+        let Some(all) = &self.metadata else {
+            return Vec::new();
+        };
+        all.by_group.clone().into_iter().collect()
     }
 
     /// Returns true if the session is in this group.
@@ -137,7 +158,8 @@ impl Memberships {
 
     /// Returns the approximate memory of the memberships in bytes, including the hub's group index entries.
     pub fn memory_bytes(&self) -> usize {
-        self.name_bytes + self.len() * MEMBERSHIP_BYTES + self.metadata_bytes
+        let metadata_bytes = self.metadata.as_ref().map_or(0, |all| all.bytes);
+        self.name_bytes + self.len() * MEMBERSHIP_BYTES + metadata_bytes
     }
 }
 

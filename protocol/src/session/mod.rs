@@ -58,7 +58,7 @@ pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
     APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork,
     HubChecks, Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue,
-    ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, ack_for_applied,
+    ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, WaitingInvocations, ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};

@@ -170,10 +170,7 @@ impl Session {
             was_end_cancelled: false,
             has_workers: false,
             phase: Phase::Live,
-            events: SessionEvents {
-                state: opened.state.clone(),
-                ..SessionEvents::default()
-            },
+            events: SessionEvents::new(opened.state.clone(), 0),
             invocations: None,
             streams: None,
             resume_token: None,
@@ -195,7 +192,7 @@ impl Session {
     /// Recomputes the size of the session's state and charges it to the memory budget. Call it after a
     /// change.
     pub fn charge_state(&mut self) {
-        let state = self.events.state.as_ref().map_or(0, |state| state.0.len());
+        let state = self.events.state().map_or(0, |state| state.0.len());
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
@@ -314,7 +311,7 @@ impl Session {
                 Phase::Ending(reason) => Some(reason),
                 Phase::Live | Phase::Finishing(_) => None,
             },
-            state: self.events.state.clone(),
+            state: self.events.state().cloned(),
             boot_count: self.events.boot_count,
             opened_offset: self.opened_offset,
             ownership: self.ownership,
@@ -399,11 +396,7 @@ impl Session {
             expires_at: None,
             was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
-            events: SessionEvents {
-                state: stored.state,
-                boot_count: stored.boot_count,
-                event_count: 0,
-            },
+            events: SessionEvents::new(stored.state, stored.boot_count),
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
             streams: SessionStreams::restore(stored.ended_streams),
@@ -794,7 +787,9 @@ impl Session {
                 )
             },
         );
-        requests.reservation = pending_groups.reservation;
+        if let Some(reservation) = pending_groups.reservation {
+            requests.hold_for_batch(reservation);
+        }
         if had_retry_order || self.retry_order.is_some() {
             self.charge_state();
         }
@@ -818,7 +813,7 @@ impl Session {
     pub fn event_subject(&self) -> EventSubject {
         EventSubject {
             identity: self.identity.clone(),
-            state: self.events.state.clone(),
+            state: self.events.state().cloned(),
         }
     }
 
@@ -908,4 +903,15 @@ pub struct NextBatch {
     /// client acknowledged a sequence id that the log never assigned (R12). The batch's requests after the
     /// offending one are dropped: they get neither a record nor a response.
     pub close: Option<Close>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every session pays for every field. Box one that most sessions don't use.
+    #[test]
+    fn an_idle_session_is_small() {
+        assert!(size_of::<Session>() <= 640, "{}", size_of::<Session>());
+    }
 }

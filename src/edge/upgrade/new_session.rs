@@ -345,6 +345,7 @@ impl PendingSession {
             producer,
             token_lifetime_ms,
         };
+        let hub = handle.name().clone();
         let opening = open_in_hub(handle, new_session, rewind, tolerates_gap);
         let result = match acceptance {
             None => opening.await,

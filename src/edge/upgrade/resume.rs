@@ -156,7 +156,7 @@ async fn try_resume(
                 return Err(Refusal::SocketLimit);
             }
             edge.engine.charge_hub(hub, principal);
-            let hub = hub.clone();
+            let hub = handle.name().clone();
             let connection_id = id.clone();
             let selection = selection.clone();
             let client = AttachedClient {

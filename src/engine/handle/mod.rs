@@ -17,7 +17,7 @@ use oncewire_protocol::hub::{
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, Time};
 use oncewire_protocol::session::Account;
-use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
+use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
 use super::scanner::Scanner;
@@ -44,6 +44,7 @@ pub struct HubHandle(pub(super) Arc<HandleState>);
 pub(super) struct HandleState {
     /// The account of the hub's application.
     pub account: Account,
+    pub name: HubName,
     pub epoch: LogEpoch,
     pub clock: HubClock,
     /// True if the hub's log survives a restart of the process.
@@ -67,6 +68,11 @@ pub(super) struct HandleState {
 }
 
 impl HubHandle {
+    /// Returns the hub's name. All clones share its text, so sockets keep this one instead of their request's.
+    pub fn name(&self) -> &HubName {
+        &self.0.name
+    }
+
     /// Returns the epoch of the hub's log. Reconnection tokens are tied to it.
     pub fn epoch(&self) -> LogEpoch {
         self.0.epoch

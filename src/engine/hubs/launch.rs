@@ -258,6 +258,7 @@ impl ReplayedHub {
         sent.map_err(|_| HubUnavailable::Starting)?;
         Ok(HubHandle(Arc::new(HandleState {
             account: Account::application(HubId::of(&self.name)),
+            name: self.name,
             epoch,
             clock: self.clock,
             write_queue: WriteQueue::new(tokio::runtime::Handle::current()),

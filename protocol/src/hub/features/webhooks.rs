@@ -113,7 +113,7 @@ pub fn apply_handled(
     state: Option<&HandlerState>,
 ) {
     if let Some(state) = state {
-        ctx.update_session(|session| session.events.state = Some(state.clone()));
+        ctx.update_session(|session| session.events.set_state(state.clone()));
     }
     if let (Some(reply), Some(key)) = (reply, ctx.session) {
         ctx.deliver(MessageSource::Reply(reply), 0, &[key]);

@@ -94,8 +94,8 @@ impl Pacing {
 
     /// Returns the charge to keep while a batch of this many bytes is in flight.
     #[inline]
-    pub fn charge_batch(&self, account: Account, bytes: usize) -> Option<Box<Charge>> {
-        (bytes >= BATCH_BYTES_MIN).then(|| Box::new(self.batches.charge(account, bytes)))
+    pub fn charge_batch(&self, account: Account, bytes: usize) -> Option<Charge> {
+        (bytes >= BATCH_BYTES_MIN).then(|| self.batches.charge(account, bytes))
     }
 
     /// Returns the session that has waited longest, if there is room for its batch now.

@@ -56,7 +56,7 @@ pub fn receive(
     append_next_batch(ctx, handle.key);
     let has_waiting_requests = |session: &Session| {
         session.requests.has_queued()
-            || !session.requests.invocations.is_empty()
+            || session.requests.has_invocations()
             || session.throttled_count() > 0
     };
     if ctx
@@ -88,13 +88,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
-    if ctx
-        .sessions
-        .get(key)
-        .is_some_and(|session| !session.requests.invocations.is_empty())
-    {
-        invocations::start_waiting(ctx, key);
-    }
+    invocations::start_waiting(ctx, key);
     let rewinds = ctx.rewind_check();
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
@@ -209,7 +203,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(last) = records.last() {
         ctx.backpressure.on_append(last.key.append.counter);
         let bytes = session.requests.batch_bytes();
-        session.requests.batch_charge = ctx.pacing.charge_batch(account, bytes);
+        if let Some(charge) = ctx.pacing.charge_batch(account, bytes) {
+            session.requests.hold_for_batch(charge);
+        }
     }
     ctx.append(
         AppendId::Batch {

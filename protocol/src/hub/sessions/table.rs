@@ -295,9 +295,9 @@ impl SessionTable {
             .entry(session.chunk)
             .or_default()
             .insert(key);
-        for group in session.groups.iter() {
-            indexes.add_member(group, key, &session.outbox, &mut session.owed);
-        }
+        session.groups.share_names(|group| {
+            indexes.add_member(group, key, &session.outbox, &mut session.owed)
+        });
         self.steps_used += INDEXING_STEPS * session.groups.len();
         key
     }
@@ -338,17 +338,21 @@ impl IndexMut<SessionKey> for SessionTable {
 }
 
 impl Indexes {
-    /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`.
+    /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`. Returns
+    /// the index's copy of the name, for all members to share.
     fn add_member(
         &mut self,
         name: &GroupName,
         key: SessionKey,
         outbox: &SharedOutbox,
         owed: &mut u64,
-    ) {
-        let group = self.by_group.entry(name.clone()).or_default();
+    ) -> GroupName {
+        let entry = self.by_group.entry(name.clone());
+        let shared_name = entry.key().clone();
+        let group = entry.or_default();
         group.members.insert(key, Arc::clone(outbox));
         *owed = owed.wrapping_sub(group.published);
+        shared_name
     }
 
     /// Reverses `add_member`, and removes the group if it becomes empty.
@@ -586,12 +590,19 @@ impl SessionMut<'_> {
 
     /// Adds the session to a group, unless it is a member. `metadata`, if any, becomes its state there.
     pub fn join(&mut self, group: &GroupName, metadata: Option<&Metadata>) {
-        let is_new = self.groups.insert(group.clone());
+        let is_new = !self.groups.contains::<GroupName>(group);
+        if is_new {
+            let Session {
+                groups,
+                outbox,
+                owed,
+                ..
+            } = &mut self.table.sessions[self.key];
+            groups.insert(self.table.indexes.add_member(group, self.key, outbox, owed));
+        }
         let is_updated = metadata.is_some_and(|metadata| self.groups.set_metadata(group, metadata));
         if is_new {
             self.charge_state();
-            let Session { outbox, owed, .. } = &mut self.table.sessions[self.key];
-            self.table.indexes.add_member(group, self.key, outbox, owed);
             self.note_change(group, PresenceKind::Joined);
         } else if is_updated {
             self.charge_state();

@@ -81,12 +81,7 @@ fn outcome(hub: &Hub) -> Outcome {
         let may_publish = session
             .permissions
             .allows(Permission::SendToGroup, &group(GROUPS[0]));
-        let handler_state = session
-            .events
-            .state
-            .as_ref()
-            .map(text_of)
-            .unwrap_or_default();
+        let handler_state = session.events.state().map(text_of).unwrap_or_default();
         let state = (
             deliveries,
             session.groups.iter().cloned().collect::<BTreeSet<_>>(),

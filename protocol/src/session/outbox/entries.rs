@@ -104,6 +104,10 @@ impl Entries {
 
     fn push_run(&mut self, first_id: SequenceId, content: RunContent) {
         let run = Run { first_id, content };
+        if self.runs.capacity() == 0 {
+            // A quiet session never needs more, and the first push would allocate for four.
+            self.runs.reserve_exact(1);
+        }
         self.len += run.len();
         self.runs.push_back(run);
     }

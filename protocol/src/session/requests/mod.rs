@@ -32,7 +32,6 @@ pub use validation::{BacklogCheck, HubChecks, Join, JoinLimits, Rejection};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::limits::shrink_if_empty;
 use super::{AttachId, Charge};
 use crate::log::{
     AckKey, AckRecord, AppendKey, Body, FailureCertainty, MessageRecord, Position, Record,
@@ -149,25 +148,36 @@ pub struct BatchWork {
     pub call: Option<Upstream>,
 }
 
-/// A session's queued requests and its batch in flight.
+/// The invocations of a session that have not started.
+#[derive(Debug, Default)]
+pub struct WaitingInvocations {
+    /// The `invoke` requests, oldest first.
+    pub requests: VecDeque<Request>,
+    /// The number of invocations at the end of `requests` that the hub has not checked yet. The hub checks
+    /// each one once, to see if the session already knows its invocation id. Such a duplicate needs no call to
+    /// the event handler, so it can leave the queue ahead of its turn.
+    pub unchecked: usize,
+}
+
+/// A batch in flight. It has at least one slot.
+#[derive(Debug)]
+struct Batch {
+    /// The unresolved slots, each with the size of its request on the wire, in bytes.
+    slots: VecDeque<(Slot, usize)>,
+    /// The arrival of the first request.
+    arrival: Arrival,
+    /// The memory reserved for the batch's joins, and the charge for its bytes if it is large.
+    charges: Vec<Charge>,
+}
+
+/// A session's queued requests and its batch in flight. Without either, it holds no buffer.
 #[derive(Debug, Default)]
 pub struct RequestQueue {
     queue: QueuedRequests,
-    /// The invocations that have not started, oldest first.
-    pub invocations: VecDeque<Request>,
-    /// The number of invocations at the end of `invocations` that the hub has not checked yet. The hub
-    /// checks each one once, to see if the session already knows its invocation id. Such a duplicate needs no
-    /// call to the event handler, so it can leave the queue ahead of its turn.
-    pub unchecked_invocations: u32,
-    /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
-    batch: VecDeque<(Slot, usize)>,
+    /// Created by the first invocation.
+    invocations: Option<Box<WaitingInvocations>>,
+    batch: Option<Box<Batch>>,
     batch_number: u64,
-    /// The arrival of the first request of the current or last batch.
-    batch_arrival: Arrival,
-    /// Memory reserved for the batch's joins. It is released when the whole batch is resolved.
-    pub(super) reservation: Option<Charge>,
-    /// The charge for the batch's bytes, if it is large. It is released with `reservation`.
-    pub batch_charge: Option<Box<Charge>>,
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
     is_in_doubt: bool,
@@ -184,12 +194,13 @@ pub struct RequestQueue {
 }
 
 impl RequestQueue {
-    /// Queues an invocation in `invocations`, and any other request for a later batch.
+    /// Queues an invocation in [`RequestQueue::invocations`], and any other request for a later batch.
     pub fn push(&mut self, arrival: Arrival, request: Request) {
         match request.message {
             Upstream::Invoke { .. } => {
-                self.invocations.push_back(request);
-                self.unchecked_invocations = self.unchecked_invocations.saturating_add(1);
+                let invocations = self.invocations();
+                invocations.requests.push_back(request);
+                invocations.unchecked += 1;
             }
             _ => self.queue.push_back((arrival, request)),
         }
@@ -201,20 +212,33 @@ impl RequestQueue {
         let queued = std::mem::take(&mut self.queue)
             .into_iter()
             .map(|(_, request)| request);
-        queued.chain(std::mem::take(&mut self.invocations))
+        let invocations = self.invocations.take().unwrap_or_default();
+        queued.chain(invocations.requests)
+    }
+
+    /// Returns the invocations that have not started.
+    pub fn invocations(&mut self) -> &mut WaitingInvocations {
+        self.invocations.get_or_insert_default()
+    }
+
+    /// Returns true if an invocation has not started.
+    pub fn has_invocations(&self) -> bool {
+        self.invocations
+            .as_ref()
+            .is_some_and(|invocations| !invocations.requests.is_empty())
     }
 
     /// Returns the arrival of the oldest request that is queued or in flight, not counting invocations.
     pub fn oldest_arrival(&self) -> Option<Arrival> {
-        if self.has_batch() {
-            return Some(self.batch_arrival);
+        if let Some(batch) = &self.batch {
+            return Some(batch.arrival);
         }
         self.queue.front().map(|(arrival, _)| *arrival)
     }
 
     /// Returns true if a batch is in flight.
     pub fn has_batch(&self) -> bool {
-        !self.batch.is_empty()
+        self.batch.is_some()
     }
 
     /// Returns true if requests are queued for a later batch.
@@ -224,7 +248,7 @@ impl RequestQueue {
 
     /// Returns true if no request is queued or in flight, not counting invocations.
     pub fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.batch.is_empty()
+        self.queue.is_empty() && self.batch.is_none()
     }
 
     /// Returns the number of the current or last batch. The first batch is 1.
@@ -232,7 +256,8 @@ impl RequestQueue {
         self.batch_number
     }
 
-    /// Moves queued requests into the next batch, and returns the work that it requires. The batch ends:
+    /// Moves queued requests into the next batch, and returns the work that it requires. No batch may be
+    /// in flight. The batch ends:
     ///
     /// * when the session has spent so much time on costly requests that it must pause (see `is_paused`);
     /// * before a request for which `must_wait` returns true. The session then pauses too;
@@ -256,11 +281,13 @@ impl RequestQueue {
         mut must_wait: impl FnMut(&Request) -> bool,
         mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot,
     ) -> BatchWork {
+        debug_assert!(!self.has_batch());
+        let mut slots = VecDeque::new();
         let mut records = Vec::new();
         let mut ack_ids = BTreeSet::new();
         self.batch_number += 1;
         self.is_in_doubt = false;
-        self.batch_arrival = self.oldest_arrival().unwrap_or_default();
+        let batch_arrival = self.oldest_arrival().unwrap_or_default();
         let mut call = None;
         let only_from_worker = match self.queue.front() {
             Some((_, request)) if self.may_be_full => Some(request.message.is_from_worker()),
@@ -269,11 +296,11 @@ impl RequestQueue {
         let mut batch_bytes = 0;
         while !self.is_paused()
             && let Some((arrival, request @ Request { message, bytes })) = self.queue.front()
-            && arrival.socket == self.batch_arrival.socket
+            && arrival.socket == batch_arrival.socket
             && only_from_worker.is_none_or(|only| only == message.is_from_worker())
         {
             batch_bytes += bytes;
-            if self.may_be_full && batch_bytes > APPEND_BYTES_MAX && !self.batch.is_empty() {
+            if self.may_be_full && batch_bytes > APPEND_BYTES_MAX && !slots.is_empty() {
                 break;
             }
             if !std::mem::take(&mut self.has_waited) && must_wait(request) {
@@ -299,7 +326,7 @@ impl RequestQueue {
             }
             let slot = classify(message, arrival.time, &ack_ids, &self.queue);
             let is_call = matches!(slot, Slot::Call(_));
-            if is_call && !self.batch.is_empty() {
+            if is_call && !slots.is_empty() {
                 break;
             }
             let Some((_, Request { message, bytes })) = self.queue.pop_front() else {
@@ -321,7 +348,7 @@ impl RequestQueue {
                 }
                 records.push(Arc::clone(record));
             }
-            self.batch.push_back((slot, bytes));
+            slots.push_back((slot, bytes));
             if is_call {
                 call = Some(message);
             }
@@ -329,8 +356,49 @@ impl RequestQueue {
                 break;
             }
         }
-        shrink_if_empty(&mut self.queue);
+        if self.queue.is_empty() {
+            self.queue = VecDeque::new();
+        }
+        if !slots.is_empty() {
+            self.batch = Some(Box::new(Batch {
+                slots,
+                arrival: batch_arrival,
+                charges: Vec::new(),
+            }));
+        }
         BatchWork { records, call }
+    }
+
+    /// Keeps `charge` until the whole batch in flight is resolved.
+    pub fn hold_for_batch(&mut self, charge: Charge) {
+        if let Some(batch) = &mut self.batch {
+            batch.charges.push(charge);
+        }
+    }
+
+    /// Iterates over the unresolved slots, each with the size of its request.
+    fn slots(&self) -> impl Iterator<Item = &(Slot, usize)> {
+        self.batch.iter().flat_map(|batch| &batch.slots)
+    }
+
+    fn slots_mut(&mut self) -> impl Iterator<Item = &mut Slot> {
+        let slots = self.batch.iter_mut().flat_map(|batch| &mut batch.slots);
+        slots.map(|(slot, _)| slot)
+    }
+
+    fn first_slot(&self) -> Option<&Slot> {
+        let (slot, _) = self.batch.as_ref()?.slots.front()?;
+        Some(slot)
+    }
+
+    /// Removes the first slot, and returns it with the size of its request. The batch ends with its last slot.
+    fn pop_slot(&mut self) -> Option<(Slot, usize)> {
+        let slots = &mut self.batch.as_mut()?.slots;
+        let first = slots.pop_front();
+        if slots.is_empty() {
+            self.batch = None;
+        }
+        first
     }
 
     /// Returns true if the next batch must wait for [`RequestQueue::end_pause`]: the session has spent too many
@@ -346,7 +414,7 @@ impl RequestQueue {
 
     /// Returns the size of the batch's requests on the wire, in bytes.
     pub fn batch_bytes(&self) -> usize {
-        self.batch.iter().map(|(_, bytes)| bytes).sum()
+        self.slots().map(|(_, bytes)| bytes).sum()
     }
 
     /// Ends the pause, after other sessions have been served.
@@ -358,20 +426,17 @@ impl RequestQueue {
     /// Returns true if the first request of the batch waits for its append.
     pub fn is_awaiting_append(&self) -> bool {
         matches!(
-            self.batch.front(),
-            Some((
-                Slot::Append {
-                    outcome: AppendOutcome::Pending,
-                    ..
-                },
-                _
-            ))
+            self.first_slot(),
+            Some(Slot::Append {
+                outcome: AppendOutcome::Pending,
+                ..
+            })
         )
     }
 
     /// Returns true if the batch is waiting for an event handler.
     pub fn is_awaiting_handler(&self) -> bool {
-        matches!(self.batch.front(), Some((Slot::Call(_), _)))
+        matches!(self.first_slot(), Some(Slot::Call(_)))
     }
 
     /// Removes the user event that waits for its handler, and returns its size on the wire, in bytes. Returns
@@ -380,7 +445,7 @@ impl RequestQueue {
         if !self.is_awaiting_handler() {
             return None;
         }
-        self.batch.pop_front().map(|(_, bytes)| bytes)
+        self.pop_slot().map(|(_, bytes)| bytes)
     }
 
     /// Replaces the slot of the user event that waits for its handler with the result of `resolve`, which
@@ -394,7 +459,7 @@ impl RequestQueue {
         if self.batch_number != batch_number {
             return;
         }
-        if let Some((slot @ Slot::Call(_), _)) = self.batch.front_mut()
+        if let Some(slot) = self.slots_mut().next()
             && let Slot::Call(ack) = *slot
         {
             *slot = resolve(ack);
@@ -403,7 +468,7 @@ impl RequestQueue {
 
     /// Iterates over the batch's records whose outcome is not known yet.
     pub fn unresolved_records(&self) -> impl Iterator<Item = &Arc<Record>> {
-        self.batch.iter().filter_map(|(slot, _)| match slot {
+        self.slots().filter_map(|(slot, _)| match slot {
             Slot::Append {
                 record,
                 outcome: AppendOutcome::Pending,
@@ -424,7 +489,10 @@ impl RequestQueue {
 
     /// Sets the outcome of the record with this key. Returns true if the batch was waiting for that record.
     pub fn set_outcome(&mut self, key: &AppendKey, new_outcome: AppendOutcome) -> bool {
-        for (slot, _) in &mut self.batch {
+        let Some(batch) = &mut self.batch else {
+            return false;
+        };
+        for (slot, _) in &mut batch.slots {
             if let Slot::Append {
                 record,
                 outcome: outcome @ AppendOutcome::Pending,
@@ -450,7 +518,7 @@ impl RequestQueue {
     /// and `original` are the fields of its `AppendOutcome::Rejected`. Normally a duplicate is answered from
     /// the `AckWindow`, but that holds only executed requests.
     fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection, original: Option<Position>) {
-        for (slot, _) in &mut self.batch {
+        for slot in self.slots_mut() {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
                 *slot = Slot::Response(Some(rejection.to_ack(ack.ack_id, original)));
             }
@@ -460,16 +528,10 @@ impl RequestQueue {
     /// Removes and returns the first request of the batch, if its outcome is known. `window` decides the
     /// response to a `Slot::Duplicate`.
     pub fn resolve_next(&mut self, window: &AckWindow) -> Option<ResolvedRequest> {
-        if matches!(
-            self.batch.front()?.0,
-            Slot::Append {
-                outcome: AppendOutcome::Pending,
-                ..
-            } | Slot::Call(_)
-        ) {
+        if self.is_awaiting_append() || self.is_awaiting_handler() {
             return None;
         }
-        let (slot, bytes) = self.batch.pop_front()?;
+        let (slot, bytes) = self.pop_slot()?;
         let has_record = matches!(slot, Slot::Append { .. });
         let mut stream_response = None;
         let response = match slot {
@@ -499,11 +561,6 @@ impl RequestQueue {
                 Some(Downstream::error_ack(ack_id, error))
             }
         };
-        shrink_if_empty(&mut self.batch);
-        if self.batch.is_empty() {
-            self.reservation = None;
-            self.batch_charge = None;
-        }
         Some(ResolvedRequest {
             response,
             stream_response,

@@ -1,6 +1,5 @@
 use super::*;
 use crate::log::{Body, BootId, FailureCertainty, Fingerprint, Key, SessionRecord, Time};
-use crate::session::limits::IDLE_CAPACITY_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
 #[test]
@@ -187,10 +186,7 @@ fn queue_memory_is_released_after_a_burst() {
         requests.end_pause();
     }
     assert_eq!(responses, 1_000);
-    assert!(
-        requests.queue.capacity() <= IDLE_CAPACITY_MAX
-            && requests.batch.capacity() <= IDLE_CAPACITY_MAX
-    );
+    assert!(requests.queue.capacity() == 0 && requests.batch.is_none());
 }
 
 fn join(ack_id: Option<AckId>) -> Upstream {

@@ -37,7 +37,7 @@ use crate::hub::{
     SessionKey, UserEvent,
 };
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
-use crate::session::{InvocationStatus, Request, RunningInvocation};
+use crate::session::{InvocationStatus, Request, RunningInvocation, WaitingInvocations};
 use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
 };
@@ -60,7 +60,7 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
             .get_or_insert_default()
             .insert(invoked.invocation, response);
         if let Some(state) = &invoked.state {
-            session.events.state = Some(state.clone());
+            session.events.set_state(state.clone());
         }
     });
 }
@@ -70,34 +70,35 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
 /// delay it. Does nothing unless this gateway holds and owns the session, and the `Attached` record of the
 /// session's socket has been applied (R6).
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
-    if !ctx
-        .sessions
-        .get(key)
-        .is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
+    let Some(session) = ctx.sessions.get(key) else {
+        return;
+    };
+    if !session.requests.has_invocations()
+        || !session.ownership.is_held_and_owned_by(ctx.boot)
         || ctx.is_unconfirmed(key)
     {
         return;
     }
-    while let Some(request) = ctx.sessions[key].requests.invocations.pop_front() {
+    while let Some(request) = waiting(ctx, key).requests.pop_front() {
         if let Some(request) = start(ctx, key, request) {
-            ctx.sessions[key].requests.invocations.push_front(request);
+            waiting(ctx, key).requests.push_front(request);
             break;
         }
     }
     // Any invocations still in the queue can't call the handler yet, but those with a known id need no call.
     // Look for them only among the invocations queued since the last search, so that the whole queue is not
     // searched again whenever a call ends (R15).
-    let requests = &mut ctx.sessions[key].requests;
-    let unchecked = std::mem::take(&mut requests.unchecked_invocations) as usize;
-    let first_unchecked = requests.invocations.len().saturating_sub(unchecked);
-    for request in requests
-        .invocations
-        .drain(first_unchecked..)
-        .collect::<Vec<_>>()
-    {
-        let waiting = start(ctx, key, request);
-        ctx.sessions[key].requests.invocations.extend(waiting);
+    let queue = waiting(ctx, key);
+    let unchecked = std::mem::take(&mut queue.unchecked);
+    let first_unchecked = queue.requests.len().saturating_sub(unchecked);
+    for request in queue.requests.split_off(first_unchecked) {
+        let not_started = start(ctx, key, request);
+        waiting(ctx, key).requests.extend(not_started);
     }
+}
+
+fn waiting<'a>(ctx: &'a mut LiveContext, key: SessionKey) -> &'a mut WaitingInvocations {
+    ctx.sessions[key].requests.invocations()
 }
 
 /// Handles one `invoke` request. The first case that applies decides:
@@ -320,12 +321,10 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
         }
         true
     };
-    let session = &mut ctx.sessions[key];
-    session
+    waiting(ctx, key)
         .requests
-        .invocations
         .retain(|request| keep(request, None));
-    if let Some(throttle) = &mut session.throttle {
+    if let Some(throttle) = &mut ctx.sessions[key].throttle {
         throttle.retain(|request| keep(request, None));
     }
     let mut positions = 0..;
