@@ -89,7 +89,7 @@ use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
 
 use crate::config::{ActiveConfig, Config, EventFailure};
-use crate::store::{Store, StoreError};
+use crate::store::{BlockingPool, Store, StoreError};
 use crate::telemetry::{Counters, LogThrottle};
 use clock::BootClock;
 use cluster::Node;
@@ -144,6 +144,8 @@ pub(crate) struct EngineState {
     /// The same for the hubs whose logs are in memory.
     memory_backlogs: Arc<Pool>,
     pulls: Pulls,
+    /// Decodes the checkpoints of the hubs that start.
+    restore_pool: BlockingPool,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
@@ -226,6 +228,7 @@ impl Engine {
             hub_scanner: Scanner::new(options.counters.metrics.page_reads.clone()),
             stored_backlogs: Pool::new(usize::MAX),
             memory_backlogs: Pool::new(usize::MAX),
+            restore_pool: BlockingPool::default(),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),

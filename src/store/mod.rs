@@ -10,6 +10,7 @@
 //! subscription still needs after the log is trimmed. It is unrelated to the pages in which streams yield
 //! records and checkpoints.
 
+mod blocking;
 mod checkpoint_format;
 mod cluster;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod interceptor;
 mod memory;
 mod nats;
 
+pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineLog,

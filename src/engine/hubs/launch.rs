@@ -127,7 +127,7 @@ impl Engine {
             backlogs_bytes_max: self.store_bytes(&**log) / 2,
             ..hub_config(&self.0.config, name)
         };
-        let restored = restore(log, &config, boot, &budget, limits).await?;
+        let restored = restore(log, &config, boot, &budget, limits, &self.0.restore_pool).await?;
         let from = match restored.applied {
             Some(applied) => Offset(applied.0 + 1),
             // Don't start at the oldest remaining record. If the log was trimmed and its checkpoints are lost,

@@ -10,11 +10,11 @@ use oncewire_protocol::log::{BootId, CheckpointError};
 use oncewire_protocol::session::MemoryBudget;
 
 use crate::engine::HubUnavailable;
-use crate::store::{LogReader, StoreError};
+use crate::store::{BlockingPool, LogReader, StoreError};
 
 /// Restores a hub to the state in its checkpoints. For most messages in outboxes, a checkpoint stores only
 /// the offset, so those messages are read from the log. `limits` sets the frequency and size of the hub's
-/// future checkpoints.
+/// future checkpoints. The steps that can take seconds with many sessions run in `pool`.
 ///
 /// # Errors
 /// Fails if the log can't be read or the checkpoints do not match it.
@@ -24,6 +24,7 @@ pub async fn restore(
     boot: BootId,
     budget: &Arc<MemoryBudget>,
     limits: CheckpointConfig,
+    pool: &BlockingPool,
 ) -> Result<RestoredHub, HubUnavailable> {
     let mut loader = CheckpointLoader::default();
     let mut checkpoints = log.checkpoints();
@@ -35,10 +36,12 @@ pub async fn restore(
     let config = config.clone();
     let budget = Arc::clone(budget);
     let end = log.end_offset().await?;
-    let mut resolver =
-        run_blocking(move || loader.into_resolver(&config, boot, &budget, end)).await?;
+    let mut resolver = run_blocking(pool, move || {
+        loader.into_resolver(&config, boot, &budget, end)
+    })
+    .await?;
     read_missing_messages(log, &mut resolver).await?;
-    run_blocking(move || resolver.finish(limits)).await
+    run_blocking(pool, move || resolver.finish(limits)).await
 }
 
 /// Passes records to the resolver until it has all messages, or one of them can't be found any more.
@@ -64,10 +67,10 @@ async fn read_missing_messages(
     Ok(())
 }
 
-/// Runs `work` on the blocking pool. With many sessions it takes seconds, which would stall other tasks.
 async fn run_blocking<T: Send + 'static>(
+    pool: &BlockingPool,
     work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
 ) -> Result<T, HubUnavailable> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = pool.run(work).await;
     Ok(result.map_err(|_| HubUnavailable::Starting)??)
 }

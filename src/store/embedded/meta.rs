@@ -173,9 +173,9 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Reads the entries with their keys, in key order.
-    pub fn entries(&self) -> impl Iterator<Item = Result<(String, Checkpoint)>> {
-        self.locations.iter().map(|location| {
-            let encoded = self.read(location)?;
+    pub fn into_entries(self) -> impl Iterator<Item = Result<(String, Checkpoint)>> {
+        (0..self.locations.len()).map(move |index| {
+            let encoded = self.read(&self.locations[index])?;
             let change = Change::decode(&mut &encoded[..]);
             let entry =
                 change.and_then(|change| Some((change.key.to_owned(), change.to_checkpoint()?)));

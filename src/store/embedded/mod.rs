@@ -250,6 +250,13 @@ impl EmbeddedStore {
         backup.run(copy_hub, on_hub_done)
     }
 
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T>> {
+        self.workers.queues.run_blocking(work)
+    }
+
     fn slot(&self, hub: &HubName) -> Arc<Slot> {
         Arc::clone(self.slots.lock().entry(hub.clone()).or_default())
     }
@@ -289,7 +296,7 @@ impl EmbeddedStore {
             let _guard = guard;
             work(&task_slot)
         };
-        let result = run_blocking(locked_work).await;
+        let result = self.run_blocking(locked_work).await;
         self.remove_slot_if_unused(&hub, slot);
         result
     }
@@ -346,7 +353,7 @@ impl EmbeddedStore {
             drop(guard);
             Ok(log)
         };
-        run_blocking(open).await
+        self.run_blocking(open).await
     }
 }
 
@@ -390,14 +397,14 @@ impl Store for EmbeddedStore {
         let hub = hub.clone();
         async move {
             Ok(self.memory.exists(&hub).await?
-                || run_blocking(move || directory.has_hub(&hub)).await?)
+                || self.run_blocking(move || directory.has_hub(&hub)).await?)
         }
         .boxed()
     }
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
         let directory = Arc::clone(&self.directory);
-        run_blocking(move || directory.secret()).boxed()
+        self.run_blocking(move || directory.secret())
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
@@ -415,13 +422,14 @@ impl Store for EmbeddedStore {
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         let directory = Arc::clone(&self.directory);
-        run_blocking(move || directory.hubs()).boxed()
+        self.run_blocking(move || directory.hubs())
     }
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         let space = Arc::clone(&self.space);
         async move {
-            let pressure = run_blocking(move || Ok(space.check()))
+            let pressure = self
+                .run_blocking(move || Ok(space.check()))
                 .await
                 .unwrap_or_default();
             if pressure != StoragePressure::Normal {
@@ -442,23 +450,13 @@ impl Store for EmbeddedStore {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
         let workers = Arc::clone(&self.workers);
-        run_blocking(move || {
+        self.run_blocking(move || {
             // Close every log, even after a failure, and report the first error.
             let results: Vec<_> = logs.iter().map(|log| log.close(None)).collect();
             workers.empty_journal();
             results.into_iter().collect()
         })
-        .boxed()
     }
-}
-
-/// Runs blocking disk I/O on tokio's blocking thread pool.
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let join_result = tokio::task::spawn_blocking(work).await;
-    join_result
-        .map_err(|error| definite(StoreErrorCause::Io(format!("a disk task failed: {error}"))))?
 }
 
 #[cfg(test)]

@@ -268,7 +268,7 @@ impl OfflineStore {
         report.epoch = Some(LogEpoch(state.epoch));
         report.is_unsynced = matches!(&state.unsynced, Some(cache) if cache.journal_id.is_none());
         report.is_backup = state.is_backup;
-        for entry in snapshot.entries() {
+        for entry in snapshot.into_entries() {
             let (key, checkpoint) = entry?;
             report.checkpoints += 1;
             report.checkpoint_bytes += (key.len() + checkpoint.bytes.len()) as u64;

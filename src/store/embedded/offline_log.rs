@@ -41,7 +41,7 @@ impl OfflineLog {
 
     fn read_checkpoints(&self) -> Result<Vec<(String, Checkpoint)>> {
         let snapshot = StoredMeta::read(&*self.disk, &self.directory)?.snapshot("");
-        snapshot.entries().collect()
+        snapshot.into_entries().collect()
     }
 }
 

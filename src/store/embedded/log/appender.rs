@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::log::{FailureCertainty, Offset, Record, ReserveClass};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -23,7 +24,7 @@ use crate::store::embedded::record_batch;
 use crate::store::embedded::segments::ActiveSegment;
 use crate::store::embedded::space::{Claim, Priority, SpaceTracker};
 use crate::store::error::{Result, definite};
-use crate::store::{StoreError, StoreErrorCause};
+use crate::store::{BlockingPool, StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
 /// Approximate limit on queued bytes. An empty queue accepts an append of any size.
@@ -69,14 +70,28 @@ pub struct WorkQueues {
     pub turns: Queue<Turn>,
     pub append_pool: Pool,
     pub background_pool: Arc<Pool>,
+    blocking_pool: BlockingPool,
+}
+
+impl WorkQueues {
+    /// Runs disk I/O other than appends and commands, such as a read, or the opening of a log. See
+    /// [`BlockingPool::run`].
+    pub fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T>> {
+        let task = self.blocking_pool.run(work);
+        let failed = |error| definite(StoreErrorCause::Io(format!("a disk task failed: {error}")));
+        async move { task.await.map_err(failed)? }.boxed()
+    }
 }
 
 /// The part of an open log that its handle, its tails and the store's threads share.
 pub struct Appender {
     pub files: LogFiles,
     pub commands: Arc<CommandQueue>,
+    pub queues: Arc<WorkQueues>,
     hub: HubName,
-    queues: Arc<WorkQueues>,
     /// Never locked during I/O.
     state: Mutex<QueueState>,
     became_idle: Condvar,

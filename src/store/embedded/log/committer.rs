@@ -11,7 +11,8 @@
 //!
 //! Whatever would hold up other hubs runs in a pool. The append pool syncs large batches, starts segments,
 //! recycles the journal, and writes for hubs whose durability is `os`. The background pool runs the hubs'
-//! commands, such as checkpoints and trims.
+//! commands, such as checkpoints and trims. Reads, and the opening and closing of logs, take a limited share of
+//! Tokio's blocking pool.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

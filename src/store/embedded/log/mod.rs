@@ -12,17 +12,15 @@ pub mod tail_buffer;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::directory::DataDirectory;
 use super::errors::fatal;
-use super::meta::Meta;
-use super::run_blocking;
 use super::space::Priority;
 use crate::store::error::Result;
 use crate::store::{Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
@@ -34,8 +32,6 @@ use tail::EmbeddedTail;
 /// Limits for one page of loaded checkpoint entries: their number, and their approximate size in bytes.
 const PAGE_CHECKPOINTS_MAX: usize = 1024;
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Number of pages of checkpoint entries that are read ahead.
-const READ_AHEAD_PAGES: usize = 2;
 
 /// An upper bound on the bytes that are written to disk when a log is opened or created.
 pub const OPEN_WRITE_BYTES_MAX: u64 = 64 * 1024;
@@ -153,29 +149,21 @@ fn wait_for_reply(
     .boxed()
 }
 
-/// Sends the checkpoint entries whose keys start with `prefix` in pages, until the receiver is dropped.
-fn send_checkpoints(
-    meta: &Meta,
-    prefix: &str,
-    sender: &mpsc::Sender<Result<Vec<(String, Checkpoint)>>>,
-) -> Result<()> {
-    let snapshot = meta.snapshot(prefix)?;
-    let mut entries = snapshot.entries();
-    loop {
-        let mut page = Vec::new();
-        let mut bytes = 0;
-        while page.len() < PAGE_CHECKPOINTS_MAX
-            && bytes < PAGE_BYTES_MAX
-            && let Some(entry) = entries.next()
-        {
-            let (key, checkpoint) = entry?;
-            bytes += checkpoint.bytes.len();
-            page.push((key, checkpoint));
-        }
-        if page.is_empty() || sender.blocking_send(Ok(page)).is_err() {
-            return Ok(());
-        }
+/// Reads the next page of checkpoint entries, which is empty at their end.
+fn read_checkpoint_page(
+    entries: &mut impl Iterator<Item = Result<(String, Checkpoint)>>,
+) -> Result<Vec<(String, Checkpoint)>> {
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    while page.len() < PAGE_CHECKPOINTS_MAX
+        && bytes < PAGE_BYTES_MAX
+        && let Some(entry) = entries.next()
+    {
+        let (key, checkpoint) = entry?;
+        bytes += checkpoint.bytes.len();
+        page.push((key, checkpoint));
     }
+    Ok(page)
 }
 
 impl Log for EmbeddedLog {
@@ -230,17 +218,17 @@ impl Log for EmbeddedLog {
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         let meta = Arc::clone(&self.files().meta);
         let prefix = prefix.to_owned();
-        let (sender, mut receiver) = mpsc::channel(READ_AHEAD_PAGES);
-        let read_pages = move || {
-            if let Err(error) = send_checkpoints(&meta, &prefix, &sender) {
-                let _ = sender.blocking_send(Err(error));
-            }
+        let queues = Arc::clone(&self.appender.queues);
+        let entries = queues.run_blocking(move || Ok(meta.snapshot(&prefix)?.into_entries()));
+        // Each page is a task of its own, so that no thread waits for the consumer.
+        let next_page = move |mut entries| {
+            queues.run_blocking(move || {
+                let page = read_checkpoint_page(&mut entries)?;
+                Ok((!page.is_empty()).then_some((page, entries)))
+            })
         };
-        let start_reading = async move {
-            drop(tokio::task::spawn_blocking(read_pages));
-            stream::poll_fn(move |context| receiver.poll_recv(context)).fuse()
-        };
-        start_reading.flatten_stream().boxed()
+        let pages = entries.map_ok(|entries| stream::try_unfold(entries, next_page));
+        pages.try_flatten_stream().boxed()
     }
 
     fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {
@@ -249,12 +237,12 @@ impl Log for EmbeddedLog {
 
     fn read_page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
         let pages = Arc::clone(&self.files().pages);
-        run_blocking(move || pages.read(id)).boxed()
+        self.appender.queues.run_blocking(move || pages.read(id))
     }
 
     fn list_pages(&self) -> BoxFuture<'static, Result<Vec<PageId>>> {
         let pages = Arc::clone(&self.files().pages);
-        run_blocking(move || pages.list()).boxed()
+        self.appender.queues.run_blocking(move || pages.list())
     }
 
     fn delete_pages(&self, ids: Vec<PageId>) -> BoxFuture<'static, Result<()>> {

@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::Stream;
 use oncewire_protocol::log::Offset;
-use tokio::task::JoinHandle;
 
 use super::appender::Appender;
 use super::tail_buffer::{TailId, TailPoll};
@@ -19,8 +19,8 @@ pub struct EmbeddedTail {
     log: Arc<Appender>,
     /// Identifies this tail to the buffer, which tracks the offset that the tail reads next.
     id: TailId,
-    /// The disk read in flight, on Tokio's blocking pool.
-    disk_read: Option<JoinHandle<Result<RecordPage>>>,
+    /// The disk read in flight.
+    disk_read: Option<BoxFuture<'static, Result<RecordPage>>>,
 }
 
 impl EmbeddedTail {
@@ -40,13 +40,8 @@ impl Stream for EmbeddedTail {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             if let Some(disk_read) = &mut self.disk_read {
-                let result = ready!(Pin::new(disk_read).poll(context));
+                let result = ready!(disk_read.poll_unpin(context));
                 self.disk_read = None;
-                let result = result.unwrap_or_else(|error| {
-                    Err(definite(StoreErrorCause::Io(format!(
-                        "a task that reads the log failed: {error}"
-                    ))))
-                });
                 if let Ok(page) = &result
                     && let Some((last_offset, _)) = page.last()
                 {
@@ -70,9 +65,8 @@ impl Stream for EmbeddedTail {
                 TailPoll::Pending => return Poll::Pending,
                 TailPoll::OnDisk(from, end) => {
                     let segments = Arc::clone(&self.log.files.segments);
-                    self.disk_read = Some(tokio::task::spawn_blocking(move || {
-                        segments.read(from, end)
-                    }));
+                    let read = move || segments.read(from, end);
+                    self.disk_read = Some(self.log.queues.run_blocking(read));
                 }
             }
         }

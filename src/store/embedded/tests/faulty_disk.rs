@@ -106,9 +106,14 @@ impl FaultyDisk {
         self.0.syncs_unblocked.notify_all();
     }
 
+    /// Returns the number of threads that are blocked in a sync.
+    pub(super) fn blocked_syncs(&self) -> u64 {
+        self.0.state.lock().blocked_syncs
+    }
+
     /// Waits until a sync is blocked.
     pub(super) async fn wait_for_blocked_sync(&self) {
-        while self.0.state.lock().blocked_syncs == 0 {
+        while self.blocked_syncs() == 0 {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }

@@ -6,6 +6,7 @@ use super::super::log::appender::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECOR
 use super::super::log::commands::COMMANDS_MAX;
 use super::faulty_disk::FaultyDisk;
 use super::*;
+use crate::store::blocking::BLOCKING_THREADS_MAX;
 
 /// Returns a store whose committer is blocked in the sync of one record.
 async fn store_with_blocked_commit() -> (
@@ -155,6 +156,54 @@ async fn a_hub_with_many_commands_takes_only_one_thread_from_the_others() {
     other.delete_pages(vec![page_id(1)]).await.unwrap();
     disk.block_syncs(false);
     futures_util::future::try_join_all(blocked).await.unwrap();
+}
+
+#[tokio::test]
+async fn many_hubs_that_open_at_once_share_a_few_threads() {
+    let disk = FaultyDisk::default();
+    let harness = Harness::with_disk(disk.clone());
+    let store = harness.store().unwrap();
+    disk.block_syncs(true);
+    let open = |n| store.open(&HubName::new(&format!("hub{n}")).unwrap());
+    let opens = futures_util::future::try_join_all((0..50).map(open));
+    let count_threads = async {
+        while disk.blocked_syncs() < BLOCKING_THREADS_MAX as u64 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        // Give surplus threads the time to appear.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let threads = disk.blocked_syncs();
+        disk.block_syncs(false);
+        threads
+    };
+    let (logs, threads) = tokio::join!(opens, count_threads);
+    assert_eq!(logs.unwrap().len(), 50);
+    assert_eq!(threads, BLOCKING_THREADS_MAX as u64);
+}
+
+#[tokio::test]
+async fn readers_that_stop_polling_keep_no_thread_from_the_others() {
+    let harness = Harness::new();
+    let opened = harness.open().await.unwrap();
+    opened.append(0..10, 20).await.unwrap();
+    let pages = (0..5).map(|n| save(&format!("chunk/{n}"), n, 1024 * 1024));
+    let checkpoint = opened.log.checkpoint(Offset(0), pages.collect());
+    checkpoint.await.unwrap();
+    drop(opened);
+    let opened = harness.open().await.unwrap();
+    let read = async {
+        let mut stalled = Vec::new();
+        for _ in 0..=BLOCKING_THREADS_MAX {
+            let mut tail = opened.log.tail(Offset(0));
+            assert!(tail.next().now_or_never().is_none(), "it reads the disk");
+            let mut load = opened.log.load_checkpoints("");
+            load.next().await.unwrap().unwrap();
+            stalled.push((tail, load));
+        }
+        opened.numbers().await
+    };
+    let numbers = tokio::time::timeout(Duration::from_secs(60), read).await;
+    assert_eq!(numbers.unwrap().len(), 10);
 }
 
 /// Distinguishes a pending command from one that was refused immediately.

@@ -8,7 +8,7 @@ use anyhow::bail;
 use futures_util::stream::StreamExt;
 use indicatif::HumanCount;
 use oncewire::engine::{lost_extents, restore};
-use oncewire::store::LogReader;
+use oncewire::store::{BlockingPool, LogReader};
 use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
@@ -36,6 +36,7 @@ pub(super) async fn fold_hub(log: &dyn LogReader) -> anyhow::Result<Hub> {
         BootId(0),
         &budget,
         CheckpointConfig::default(),
+        &BlockingPool::default(),
     )
     .await?;
     let mut hub = restored.hub;
