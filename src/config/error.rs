@@ -116,7 +116,7 @@ pub enum ConfigError {
     /// The configured history could need more memory than is set aside for history.
     #[error(
         "history_bytes_max allows {needed_bytes} bytes of history in all hubs, but the limit is \
-         {bytes_max}, half of message_memory_bytes_max: lower the first key, or raise the second"
+         {bytes_max}, half of message_memory_bytes_max: {remedy}"
     )]
     HistoryMemory {
         /// The memory needed if each hub's history reaches `history_bytes_max`, in bytes. All hubs without a
@@ -124,6 +124,8 @@ pub enum ConfigError {
         needed_bytes: u64,
         /// The memory that history may use, in bytes.
         bytes_max: u64,
+        /// A change of the configuration with which the history fits.
+        remedy: String,
     },
     /// `admin_key` is invalid.
     #[error(transparent)]

@@ -127,6 +127,25 @@ impl Config {
         file_bytes.saturating_add(self.rules(DEMO_HUB).history_bytes_max)
     }
 
+    /// Returns advice for a configuration whose history does not fit in memory, with a value that fits if there
+    /// is one. It tries values out, because hubs can have limits of their own.
+    pub(in crate::config) fn history_memory_remedy(&self) -> String {
+        let mut changed = self.clone();
+        // No section has an empty name, so this is the top-level limit.
+        for mib in (1..=self.hub_history_bytes_max("") / MIB).rev() {
+            let bytes = mib * MIB;
+            changed.history_bytes_max = Some(bytes);
+            if changed.history_memory_bytes(1) <= self.history_memory_bytes_max() {
+                return format!(
+                    "set history_bytes_max = {bytes}, or raise message_memory_bytes_max"
+                );
+            }
+        }
+        "lower history_bytes_max in the hubs' sections, give fewer hubs history, or raise \
+         message_memory_bytes_max"
+            .to_owned()
+    }
+
     /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
     /// hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the top-level
     /// settings.
@@ -350,6 +369,27 @@ mod tests {
                 .unwrap_err()
                 .starts_with("history_bytes_max")
         );
+    }
+
+    #[test]
+    fn the_error_for_too_much_history_names_the_highest_limit_that_fits() {
+        let hubs = String::from_iter((0..50).map(|n| format!("hubs.h{n}.{ROOMS}\n")));
+        let load = |mib: u64, setting: &str| {
+            let memory = format!("message_memory_bytes_max = {}", mib * MIB);
+            load(&format!("{memory}\n{setting}\n{hubs}"))
+        };
+        for (own_limit, mib) in [("", 10), ("hubs.h0.history_bytes_max = 268435456", 5)] {
+            let setting = |mib: u64| format!("history_bytes_max = {}", mib * MIB);
+            let message = load(1024, own_limit).unwrap_err();
+            assert!(
+                message.contains(&format!("set {},", setting(mib))),
+                "{message}"
+            );
+            assert!(load(1024, &format!("{own_limit}\n{}", setting(mib))).is_ok());
+            assert!(load(1024, &format!("{own_limit}\n{}", setting(mib + 1))).is_err());
+        }
+        let message = load(64, "").unwrap_err();
+        assert!(message.contains("give fewer hubs history"), "{message}");
     }
 
     #[test]

@@ -64,6 +64,7 @@ impl Config {
             return Err(ConfigError::HistoryMemory {
                 needed_bytes,
                 bytes_max,
+                remedy: self.history_memory_remedy(),
             });
         }
         Ok(())
