@@ -132,7 +132,8 @@ pub enum StoreErrorCause {
     },
     /// The data has a format version that this build can't read.
     #[error(
-        "{location}: format version {stored_version} is unknown; this build reads version {supported_version}"
+        "{location}: format version {stored_version} is unknown; this build reads version {supported_version}. \
+         There is no migration: run the build that wrote it, or start empty with another data_dir or nats_prefix"
     )]
     UnknownVersion {
         /// The file or stream that holds the data.

@@ -26,7 +26,8 @@ use crate::store::embedded::errors::{IoResultExt, damaged};
 use crate::store::embedded::frames::{CHECKSUM_BYTES, Cursor, FrameFile, FrameReader};
 use crate::store::embedded::segments;
 use crate::store::embedded::space::{Priority, SpaceTracker};
-use crate::store::error::Result;
+use crate::store::error::{Result, definite};
+use crate::store::{StoreError, StoreErrorCause};
 
 /// The size of an encoded entry without its hub's name and its batch.
 const ENTRY_HEADER_BYTES: usize = 32;
@@ -104,7 +105,7 @@ impl StoredJournal {
                     %error,
                     "the journal is damaged: any hub that may have lost records will report it"
                 ),
-                Err(error) => return Err(error),
+                Err(error) => return Err(with_remedy(path, error)),
             }
         }
         if let [one, other] = ids[..]
@@ -172,6 +173,19 @@ impl StoredJournal {
         }
         outcome
     }
+}
+
+/// Tells the operator what to do about the `error` of reading the journal's file at `path`.
+fn with_remedy(path: &Path, error: StoreError) -> StoreError {
+    let problem = match &error.cause {
+        StoreErrorCause::Io(detail) => detail.clone(),
+        StoreErrorCause::ReadOnly(_) => format!("{}: permission denied", path.display()),
+        _ => return error,
+    };
+    definite(StoreErrorCause::Io(format!(
+        "the journal can't be read: {problem}. Make the file readable. If that is impossible, delete it: each \
+         hub that may have lost records will report it"
+    )))
 }
 
 fn replay_segment(

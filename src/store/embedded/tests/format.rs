@@ -166,6 +166,7 @@ async fn the_directory_of_an_older_build_stays_untouched() {
     ] {
         let text = "format version 5 is unknown; this build reads version 6";
         assert!(error.to_string().contains(text), "{error}");
+        assert!(error.to_string().contains("another data_dir"), "{error}");
     }
     assert!(contents(harness.path()) == before);
 }

@@ -326,6 +326,23 @@ async fn damage_to_the_journal_is_reported_for_each_hub_that_may_have_lost_recor
     }
 }
 
+#[tokio::test]
+async fn the_error_for_an_unreadable_journal_names_a_remedy_that_works() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(3, RECORD_BYTES).await;
+    let harness = hubs.killed();
+    let file = harness.path().join(JOURNAL_FILES[0]);
+    fs::remove_file(&file).unwrap();
+    std::os::unix::fs::symlink(&file, &file).unwrap();
+    let message = harness.store().err().unwrap().to_string();
+    assert!(
+        message.contains(JOURNAL_FILES[0]) && message.contains("delete it"),
+        "{message}"
+    );
+    fs::remove_file(&file).unwrap();
+    assert_eq!(record_count(&harness.store().unwrap(), 0).await, Ok(3));
+}
+
 fn flip_bit(path: &Path, position: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[position] ^= 1;
