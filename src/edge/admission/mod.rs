@@ -45,9 +45,9 @@ pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
 pub(super) use registry::{SocketOwner, SocketRegistry, SocketSlot};
 use rejections::RejectionReporter;
 
-/// The number of descriptors set aside for the process itself: standard streams, listeners, the runtime, the
-/// store's lock.
-const PROCESS_DESCRIPTORS: u64 = 16;
+/// The number of descriptors set aside for the process itself: the standard streams (3), the runtime and its
+/// signals (6), the listeners with a spare descriptor (4), and the store's lock, journal and control socket (4).
+const PROCESS_DESCRIPTORS: u64 = 17;
 /// The minimum number of descriptors kept for HTTP requests and handshakes. A sixteenth of the descriptor
 /// limit is kept, clamped between this and `HTTP_DESCRIPTORS_MAX`.
 const HTTP_DESCRIPTORS_MIN: u64 = 16;
