@@ -65,12 +65,13 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
         Some(ErrorName::Forbidden)
     );
     let client = hub.bystander(&[]).await;
-    assert_eq!(
-        with_timeout(client.subscribe("other", 1))
-            .await
-            .unwrap_err()
-            .name(),
-        Some(ErrorName::NotFound)
+    let error = with_timeout(client.subscribe("other", 1))
+        .await
+        .unwrap_err();
+    assert_eq!(error.name(), Some(ErrorName::NotFound));
+    assert!(
+        error.to_string().contains("Subscription `other`"),
+        "{error}"
     );
     let mut jobs = with_timeout(client.subscribe_as("jobs", 1, "host-7"))
         .await

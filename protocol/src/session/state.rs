@@ -783,7 +783,7 @@ impl Session {
                 Slot::Response(
                     message
                         .ack_id()
-                        .map(|ack_id| rejection.to_ack(ack_id, original)),
+                        .map(|ack_id| rejection.to_ack(ack_id, &body, original)),
                 )
             },
         );

@@ -506,7 +506,8 @@ impl RequestQueue {
                 if let AppendOutcome::Rejected(why, original) = new_outcome
                     && let Some(ack) = record.key.ack
                 {
-                    self.reject_duplicates(ack, why, original);
+                    let response = why.to_ack(ack.ack_id, &record.body, original);
+                    self.reject_duplicates(ack, &response);
                 }
                 return true;
             }
@@ -514,13 +515,12 @@ impl RequestQueue {
         false
     }
 
-    /// Gives the batch's duplicates of the rejected request `ack` the same error as that request. `rejection`
-    /// and `original` are the fields of its `AppendOutcome::Rejected`. Normally a duplicate is answered from
-    /// the `AckWindow`, but that holds only executed requests.
-    fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection, original: Option<Position>) {
+    /// Gives the batch's duplicates of the rejected request `ack` the same `response` as that request. Normally a
+    /// duplicate is answered from the `AckWindow`, but that holds only executed requests.
+    fn reject_duplicates(&mut self, ack: AckKey, response: &Downstream) {
         for slot in self.slots_mut() {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
-                *slot = Slot::Response(Some(rejection.to_ack(ack.ack_id, original)));
+                *slot = Slot::Response(Some(response.clone()));
             }
         }
     }
@@ -545,7 +545,9 @@ impl RequestQueue {
             Slot::Append { record, outcome } => {
                 record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
                     AppendOutcome::Failed => Downstream::error_ack(ack_id, append_failed_error()),
-                    AppendOutcome::Rejected(why, original) => why.to_ack(ack_id, original),
+                    AppendOutcome::Rejected(why, original) => {
+                        why.to_ack(ack_id, &record.body, original)
+                    }
                     AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
                     AppendOutcome::Applied | AppendOutcome::Pending => {
                         ack_for_applied(ack_id, &record.body)

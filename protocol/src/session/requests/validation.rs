@@ -8,7 +8,7 @@ use super::{AckIdStatus, AckWindow, Request, Slot, reused_ack_id_error};
 use crate::log::{
     AckKey, Audience, Body, MessageRecord, OpenStreamsById, Permission, Position, Published,
     Rewind, RewindError, RewindPlan, Selection, Sent, SessionIdentity, SessionRecord,
-    SubscriptionError, Transaction, TransactionItem,
+    SubscriptionError, SubscriptionRecord, Transaction, TransactionItem, WorkerChange,
 };
 use crate::session::{
     Charge, Memberships, MemoryBudget, Permissions, Principal, SharedOutbox, member_metadata_bytes,
@@ -46,13 +46,23 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// Returns the request's ack. `original` is the position of the earlier message that the request repeats,
-    /// if any.
+    /// Returns the ack of the request whose record has this `body`. `original` is the position of the earlier
+    /// message that the request repeats, if any.
     pub(in crate::session) fn to_ack(
         self,
         ack_id: AckId,
+        body: &Body,
         original: Option<Position>,
     ) -> Downstream {
+        let mut error = self.to_ack_error();
+        if self == Self::Subscription(SubscriptionError::NotFound)
+            && let Body::Subscription(SubscriptionRecord::Worker(change)) = body
+            && let WorkerChange::Join { subscription, .. } = change
+        {
+            error.message = format!(
+                "Subscription `{subscription}` is not found. Create it with PUT /api/hubs/HUB/subscriptions/{subscription}."
+            );
+        }
         let position = original.map(|at| {
             Box::new(PositionFields {
                 position: at.to_text(),
@@ -61,7 +71,7 @@ impl Rejection {
         });
         Downstream::Ack {
             ack_id,
-            error: Some(self.to_ack_error()),
+            error: Some(error),
             position,
         }
     }
