@@ -119,8 +119,9 @@ fn commit_turns(mut turns: VecDeque<Turn>, journal: Option<&Arc<Journal>>, queue
                 commits.push(commit);
             }
         }
-        if commits.len() == 1 && turns.is_empty() {
-            commits.into_iter().for_each(Commit::sync);
+        let is_alone = commits.len() == 1 && turns.is_empty();
+        if is_alone {
+            commits.remove(0).sync();
         } else {
             sync_together(commits, journal, queues);
         }

@@ -193,7 +193,8 @@ impl LogFiles {
         let path = &directory.create_hub(hub)?;
         directory.remove_temp_files(path)?;
         let disk = with_cached_directory(Arc::clone(directory.disk()), path).with_path(path)?;
-        create_meta_if_new(directory, hub)?;
+        check_has_meta(directory, hub)?;
+        create_meta_if_missing(&*disk, path)?;
         // A killed process may have renamed a file without syncing the directory.
         disk.sync_directory(path).with_path(path)?;
         let stored = loop {
@@ -349,13 +350,12 @@ fn announce_writes(meta: &Meta, segments: &SegmentList, options: &FileOptions) -
     }
 }
 
-fn create_meta_if_new(directory: &DataDirectory, hub: &HubName) -> Result<()> {
-    check_has_meta(directory, hub)?;
-    let path = directory.hub_path(hub);
+/// Creates `meta` in a hub's directory, unless it has one.
+fn create_meta_if_missing(disk: &dyn Disk, path: &Path) -> Result<()> {
     if path.join(META_FILE).exists() {
         return Ok(());
     }
-    Meta::create(&**directory.disk(), &path)
+    Meta::create(disk, path)
 }
 
 /// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions. The log may
@@ -367,9 +367,7 @@ pub fn flag_as_backup(
 ) -> Result<()> {
     let disk = Arc::clone(directory.disk());
     let path = &directory.create_hub(hub)?;
-    if !path.join(META_FILE).exists() {
-        Meta::create(&*disk, path)?;
-    }
+    create_meta_if_missing(&*disk, path)?;
     let stored = StoredMeta::read(&*disk, path)?;
     let update = |state: &mut State| {
         state.is_backup = true;

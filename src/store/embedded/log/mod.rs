@@ -68,9 +68,14 @@ impl EmbeddedLog {
         let (files, active) = LogFiles::open(directory, hub, options)?;
         let state = files.meta.state();
         let has_grown = state.synced_end != Some(active.end().0);
+        let empty_since = if has_grown {
+            None
+        } else {
+            state.empty_since.map(Time)
+        };
         Ok(Self {
             appender: Appender::new(hub, files, active, limits, &workers.queues),
-            empty_since: state.empty_since.filter(|_| !has_grown).map(Time),
+            empty_since,
             is_closed: Mutex::new(false),
             _workers: workers,
         })
