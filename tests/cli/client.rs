@@ -108,13 +108,13 @@ fn await_join(child: &mut Child) {
     assert!(notice.starts_with("listening"), "{notice}");
 }
 
-fn start_listener(command: &mut Command) -> RunningProcess {
+pub fn start_listener(command: &mut Command) -> RunningProcess {
     let mut running = RunningProcess::start(command);
     await_join(&mut running.child);
     running
 }
 
-fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, String) {
+pub fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, input).unwrap();
     run_to_completion(command.stdin(file.reopen().unwrap()))

@@ -7,6 +7,7 @@ mod event_handlers;
 mod first_use;
 mod log;
 mod secrets;
+mod streams;
 mod subscription;
 mod terminal;
 mod tls;

@@ -41,7 +41,7 @@ impl Dev {
     }
 
     /// Sends a REST request to the hub `chat`, expects success, and returns the response's body.
-    fn post(&self, path: &str, body: &str) -> String {
+    pub fn post(&self, path: &str, body: &str) -> String {
         let host = address(&self.endpoint);
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let path = format!("/api/hubs/chat/{path}");

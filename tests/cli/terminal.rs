@@ -1,7 +1,7 @@
 //! Output to a terminal, on a pseudo-terminal provided by `script` from util-linux.
 #![cfg(target_os = "linux")]
 
-use super::client::Dev;
+use super::client::{Dev, with_input};
 use super::*;
 
 /// A shell command running on a terminal, and its output so far.
@@ -68,6 +68,18 @@ fn another_client_cannot_send_control_characters_to_a_terminal() {
         0
     );
     terminal.wait_for("\x1b[36m[g]\x1b[0m \\u001b]0;title\\u0007\\n\\u009b\\u202e\r\n");
+}
+
+#[test]
+#[ignore = "needs the program script"]
+fn each_line_of_a_stream_shows_its_group_on_a_terminal() {
+    let dev = Dev::start(&[]);
+    let line = format!("oncewire listen g --count 1 --connect {}", dev.endpoint);
+    let mut terminal = Terminal::run(dev.directory.path(), &line);
+    terminal.wait_for("listening to g");
+    let mut send = dev.command(&["send", "g", "--stream", "s"]);
+    assert_eq!(with_input(&mut send, "a\x1b\nb").0, 0);
+    terminal.wait_for("\x1b[36m[g]\x1b[0m a\\u001b\r\n\x1b[36m[g]\x1b[0m b\r\n");
 }
 
 #[test]

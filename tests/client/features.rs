@@ -422,6 +422,16 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
         next_part().await,
         (1, "The writer was dropped.".into(), true)
     );
+
+    let options =
+        oncewire_client::StreamOptions::new(oncewire_client::wire::GroupName::new("g").unwrap());
+    let open = || with_timeout(client.open_stream_as("mine", options.clone()));
+    let stream = open().await.unwrap();
+    assert_eq!(stream.id(), "mine");
+    let error = open().await.unwrap_err();
+    assert!(error.to_string().contains("is open"), "{error}");
+    with_timeout(stream.end()).await.unwrap();
+    assert_eq!(next_part().await, (1, String::new(), true));
 }
 
 async fn wait_for_calls(hub: &Hub, count: usize) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use oncewire_protocol::log::PRESENCE_SUFFIX;
 use oncewire_protocol::wire::{
-    EventName, InvokeResponse, Metadata, Payload, StreamOptions, Upstream,
+    EventName, InvokeResponse, Metadata, Payload, StreamId, StreamOptions, Upstream,
 };
 use tokio::sync::{Mutex, mpsc, oneshot};
 
@@ -243,7 +243,21 @@ impl Client {
     /// # Errors
     /// Fails if an option is invalid, or the gateway refuses the stream.
     pub async fn open_stream_with(&self, options: StreamOptions) -> Result<StreamWriter, Error> {
-        StreamWriter::open(&self.handle, options).await
+        let id = uuid::Uuid::new_v4().to_string();
+        self.open_stream_as(&id, options).await
+    }
+
+    /// Like [`Client::open_stream_with`], but with an `id` of up to 256 bytes instead of a random one. Use an id
+    /// only once in a session: the gateway may take a second start for a repeat of the first.
+    ///
+    /// # Errors
+    /// Also fails if this client has an open stream with that id.
+    pub async fn open_stream_as(
+        &self,
+        id: &str,
+        options: StreamOptions,
+    ) -> Result<StreamWriter, Error> {
+        StreamWriter::open(&self.handle, StreamId::new(id), options).await
     }
 
     /// Watches who is in a group for which the hub has a presence rule. This joins the group's companion

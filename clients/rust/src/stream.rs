@@ -27,8 +27,11 @@ pub struct StreamWriter {
 }
 
 impl StreamWriter {
-    pub(crate) async fn open(handle: &Arc<Handle>, options: StreamOptions) -> Result<Self, Error> {
-        let id = StreamId::new(&uuid::Uuid::new_v4().to_string());
+    pub(crate) async fn open(
+        handle: &Arc<Handle>,
+        id: StreamId,
+        options: StreamOptions,
+    ) -> Result<Self, Error> {
         let options = Box::new(options);
         let action = StreamAction::Start(options.clone());
         handle.check(&Upstream::Stream {
@@ -89,8 +92,12 @@ impl StreamWriter {
     }
 
     /// Restarts the stream's idle timeout without sending a part.
-    pub fn keep_alive(&self) {
+    ///
+    /// # Errors
+    /// Fails if the stream is known to have ended, for example because it was cancelled.
+    pub fn keep_alive(&self) -> Result<(), Error> {
         self.send(StreamCommand::KeepAlive);
+        self.check_open()
     }
 
     /// Ends the stream, and waits until all parts and the end are stored.
@@ -112,6 +119,7 @@ impl StreamWriter {
 
     /// Ends the stream, or aborts it if `error` is set, and waits for the outcome.
     async fn finish(&self, error: Option<Box<StreamError>>) -> Result<(), Error> {
+        self.check_open()?;
         let result = self
             .handle
             .call(|reply| Command::Stream(self.id.clone(), StreamCommand::End(error, reply)))
@@ -128,7 +136,10 @@ impl StreamWriter {
     }
 
     fn send(&self, command: StreamCommand) {
-        self.handle.send(Command::Stream(self.id.clone(), command));
+        // After a failure, the id may belong to another stream.
+        if self.failure.get().is_none() {
+            self.handle.send(Command::Stream(self.id.clone(), command));
+        }
     }
 }
 

@@ -50,8 +50,19 @@ pub fn usage_failure(error: impl ToString) -> Failure {
 /// # Errors
 /// Fails if the write fails. A broken pipe yields `Failure::BrokenPipe`.
 pub fn print(text: &str) -> Result<(), Failure> {
-    writeln!(std::io::stdout(), "{text}").map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Failure::BrokenPipe,
-        _ => Failure::Runtime(anyhow::Error::new(error).context("can't write to standard output")),
-    })
+    print_now(&format!("{text}\n"))
+}
+
+/// Like [`print()`], but adds no line ending.
+pub fn print_now(text: &str) -> Result<(), Failure> {
+    let mut output = std::io::stdout();
+    let outcome = output.write_all(text.as_bytes());
+    outcome
+        .and_then(|()| output.flush())
+        .map_err(|error| match error.kind() {
+            ErrorKind::BrokenPipe => Failure::BrokenPipe,
+            _ => Failure::Runtime(
+                anyhow::Error::new(error).context("can't write to standard output"),
+            ),
+        })
 }

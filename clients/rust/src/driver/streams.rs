@@ -87,13 +87,18 @@ pub(super) struct Streams(BTreeMap<StreamId, Stream>);
 impl Streams {
     pub fn on_command(&mut self, session: &mut Session, id: StreamId, command: StreamCommand) {
         match (command, self.0.get_mut(&id)) {
+            (StreamCommand::Open { failure, reply, .. }, Some(_)) => {
+                let error = Error::invalid("stream id", "a stream with this id is open");
+                let _ = failure.set(error.clone());
+                session.reply(reply, Err(error));
+            }
             (
                 StreamCommand::Open {
                     options,
                     failure,
                     reply,
                 },
-                _,
+                None,
             ) => {
                 let start = Some((options.clone(), reply));
                 let parts = VecDeque::new();

@@ -1,7 +1,6 @@
 //! `oncewire listen`: joins groups and prints incoming messages.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
 use oncewire_client::Client;
@@ -11,7 +10,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::connector::{Connector, describe_stop};
-use super::output::{self, escaped_failure, print_notice};
+use super::output::{self, Printer, escaped_failure, print_notice};
 use super::runner;
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print};
@@ -21,6 +20,7 @@ use crate::failure::{Failure, print};
 #[command(after_help = "\
 Prints each message once and in order, even if the connection drops or the gateway
 restarts. If the session is lost, it prints an error and exits with code 1.
+The text of a stream is printed as it arrives, and a notice tells if it ends incomplete.
 
 Examples:
   oncewire listen lobby
@@ -40,7 +40,7 @@ pub struct ListenArgs {
     #[arg(long)]
     json: bool,
 
-    /// Exit after this many messages
+    /// Exit after this many messages. A stream counts as one, at its end
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 
@@ -70,7 +70,7 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
         let after = join(&client, group.as_str(), args).await?;
         rewound_after.insert(group.as_str(), after);
     }
-    let is_terminal = std::io::stdout().is_terminal();
+    let mut printer = Printer::new();
     let mut remaining = args.count.unwrap_or(u64::MAX);
     while remaining > 0 {
         let message = client
@@ -83,13 +83,13 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
             message.processed();
             continue;
         }
-        remaining -= 1;
+        if message.stream().is_none_or(|part| part.is_end) {
+            remaining -= 1;
+        }
         if args.json {
             print(&output::frame_line(&message))?;
-        } else if is_terminal {
-            print(&output::format_message(&message))?;
         } else {
-            print(&output::payload_text(&message))?;
+            printer.print(&message)?;
         }
         message.processed();
     }

@@ -8,6 +8,7 @@ pub mod listen;
 mod output;
 mod runner;
 pub mod send;
+mod stream;
 mod target;
 
 pub use output::{escape_controls, json_line, print_notice};

@@ -3,17 +3,97 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use console::style;
 use oncewire_client::Message;
+use oncewire_protocol::wire::{PayloadKind, StreamId, StreamPart};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, print, print_now};
 
-/// Formats a message for display: group, sender and data.
-pub fn format_message(message: &Message) -> String {
+/// Prints messages as text. On a terminal, each line starts with its group and sender.
+pub struct Printer {
+    is_terminal: bool,
+    /// The group and the id of the stream whose text has left the last line unfinished.
+    open_line: Option<(Option<String>, StreamId)>,
+}
+
+impl Printer {
+    pub fn new() -> Self {
+        Self {
+            is_terminal: std::io::stdout().is_terminal(),
+            open_line: None,
+        }
+    }
+
+    /// Prints a message on a line of its own, but joins the text parts of a stream.
+    pub fn print(&mut self, message: &Message) -> Result<(), Failure> {
+        match message.stream() {
+            Some(part) if part.is_end => {
+                self.finish_line()?;
+                if let Some(error) = &part.error {
+                    let (id, name) = (part.stream_id.as_str(), error.name.as_str());
+                    print_notice(&format!(
+                        "stream {id} is incomplete: {name}: {}",
+                        error.message
+                    ));
+                }
+                Ok(())
+            }
+            Some(part) if message.payload().kind == PayloadKind::Text => {
+                self.print_part(message, part)
+            }
+            _ => {
+                self.finish_line()?;
+                print(&(self.prefix(message) + &self.escape(&payload_text(message))))
+            }
+        }
+    }
+
+    fn print_part(&mut self, message: &Message, part: &StreamPart) -> Result<(), Failure> {
+        let stream = (message.group().map(str::to_owned), part.stream_id.clone());
+        for piece in payload_text(message).split_inclusive('\n') {
+            if self.open_line.as_ref() != Some(&stream) {
+                self.finish_line()?;
+                print_now(&self.prefix(message))?;
+                self.open_line = Some(stream.clone());
+            }
+            print_now(&self.escape(piece.trim_end_matches('\n')))?;
+            if piece.ends_with('\n') {
+                self.finish_line()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish_line(&mut self) -> Result<(), Failure> {
+        match self.open_line.take() {
+            Some(_) => print(""),
+            None => Ok(()),
+        }
+    }
+
+    fn prefix(&self, message: &Message) -> String {
+        if self.is_terminal {
+            format_origin(message)
+        } else {
+            String::new()
+        }
+    }
+
+    fn escape(&self, text: &str) -> String {
+        if self.is_terminal {
+            escape_controls(text)
+        } else {
+            text.to_owned()
+        }
+    }
+}
+
+/// Formats a message's group and sender.
+fn format_origin(message: &Message) -> String {
     let source = match message.group() {
         Some(group) => format!("[{}]", escape_controls(group)),
         None => "(server)".to_owned(),
@@ -22,12 +102,11 @@ pub fn format_message(message: &Message) -> String {
         Some(user) => format!("{}: ", style(escape_controls(user)).bold()),
         None => String::new(),
     };
-    let data = escape_controls(&payload_text(message));
-    format!("{} {user}{data}", style(source).cyan())
+    format!("{} {user}", style(source).cyan())
 }
 
 /// Returns a message's payload as text. Binary data is base64-encoded.
-pub fn payload_text(message: &Message) -> Cow<'_, str> {
+fn payload_text(message: &Message) -> Cow<'_, str> {
     match message.text() {
         Some(text) => text.into(),
         None => BASE64_STANDARD.encode(&message.payload().bytes).into(),

@@ -33,8 +33,10 @@ pub fn run(
         let (interrupt_tx, interrupt_rx) = oneshot::channel();
         tokio::spawn(exit_on_signal(StopSignals::listen()?, interrupt_tx));
         let outcome = tokio::select! {
-            outcome = command(&mut connector) => outcome,
+            // An interrupted command must not take another step, such as completing its stream.
+            biased;
             Ok(code) = interrupt_rx => Err(Failure::ExitCode(code)),
+            outcome = command(&mut connector) => outcome,
         };
         connector.close().await;
         outcome

@@ -1,4 +1,4 @@
-//! `oncewire send`: sends one message, or each line of standard input.
+//! `oncewire send`: sends one message, each line of standard input, or a stream.
 
 use std::io::IsTerminal as _;
 
@@ -9,10 +9,9 @@ use oncewire_client::{Client, Content, Error};
 use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind};
 
 use super::connector::describe_stop;
-use super::input;
 use super::output::{escaped_failure, print_notice};
-use super::runner;
 use super::target::ConnectionArgs;
+use super::{input, runner, stream};
 use crate::failure::{Failure, usage_failure};
 
 /// Arguments of `send`.
@@ -25,7 +24,8 @@ Examples:
   oncewire send lobby hello
   oncewire send lobby --type json '{\"temperature\": 21}'
   oncewire send orders --id order-17 paid
-  seq 3 | oncewire send lobby")]
+  seq 3 | oncewire send lobby
+  (printf Hel; sleep 1; echo lo) | oncewire send lobby --stream answer-1")]
 pub struct SendArgs {
     /// The group to send to
     #[arg(value_parser = GroupName::new)]
@@ -52,6 +52,16 @@ pub struct SendArgs {
         requires = "id"
     )]
     id_key: String,
+
+    /// Send standard input as it arrives, as one stream of text with this id. The end of the input completes
+    /// the stream, and Ctrl-C aborts it. If it is cancelled, the exit code is 1
+    #[arg(
+        long,
+        value_name = "ID",
+        value_parser = NonEmptyStringValueParser::new(),
+        conflicts_with_all = ["message", "data_type", "id", "id_key"]
+    )]
+    stream: Option<String>,
 
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -91,9 +101,12 @@ pub fn run(args: &SendArgs) -> Result<(), Failure> {
     })
 }
 
-/// Publishes the message argument, or else each line of standard input. Sends one at a time, so that nothing
-/// is sent after a message that fails. Keeps `sent_count` equal to the number of acknowledged messages.
+/// Publishes the stream, the message argument, or else each line of standard input. Sends one message at a time,
+/// so that nothing is sent after one that fails. Keeps `sent_count` equal to the number of acknowledged messages.
 async fn send(client: &Client, args: &SendArgs, sent_count: &mut u64) -> Result<(), Failure> {
+    if let Some(id) = &args.stream {
+        return stream::write(client, &args.group, id).await;
+    }
     if let Some(message) = &args.message {
         return publish(client, args, message, 1).await;
     }
