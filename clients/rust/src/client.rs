@@ -247,11 +247,11 @@ impl Client {
         self.open_stream_as(&id, options).await
     }
 
-    /// Like [`Client::open_stream_with`], but with an `id` of up to 256 bytes instead of a random one. Use an id
-    /// only once in a session: the gateway may take a second start for a repeat of the first.
+    /// Like [`Client::open_stream_with`], but with an `id` of up to 256 bytes instead of a random one.
     ///
     /// # Errors
-    /// Also fails if this client has an open stream with that id.
+    /// Also fails if this client has an open stream with that id. After a lost socket, it may fail for the id of a
+    /// stream that has just ended.
     pub async fn open_stream_as(
         &self,
         id: &str,
