@@ -8,7 +8,7 @@
 //!
 //! An address is the same client in all hubs. So its sockets in all hubs together also rank like a hub.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,8 +64,8 @@ impl SocketOwner {
 struct State {
     /// The occupied slots, including those of sockets that are still in the handshake.
     slots: SlotMap<DefaultKey, Entry>,
-    /// Ranks the hubs by their slots.
-    by_hub: RankedGroups<HubId, HubId>,
+    /// The hubs that have slots, ordered by their number.
+    hub_ranking: BTreeSet<(usize, HubId)>,
     /// The slots of each principal in each hub that has any, oldest first.
     by_principal: BTreeMap<HubId, RankedGroups<Principal, DefaultKey>>,
     /// The slots of the clients without a user, in all hubs.
@@ -122,34 +122,45 @@ impl State {
         let Some(entry) = self.slots.get_mut(key) else {
             return;
         };
-        if let Some((previous, sequence)) = entry.charge.take() {
-            self.by_hub.remove(previous.hub, sequence);
+        self.last_sequence += 1;
+        let owner = owner.filter(|_| !entry.is_evicted);
+        let charge = owner.map(|owner| (owner, self.last_sequence));
+        if let Some((previous, sequence)) = std::mem::replace(&mut entry.charge, charge) {
             self.by_address.remove(previous.principal, sequence);
-            let principals = self.by_principal.entry(previous.hub).or_default();
-            principals.remove(previous.principal, sequence);
-            if principals.len() == 0 {
-                self.by_principal.remove(&previous.hub);
-            }
+            self.change_hub(previous.hub, |slots| {
+                slots.remove(previous.principal, sequence)
+            });
         }
-        if let Some(owner) = owner
-            && !entry.is_evicted
-        {
-            self.last_sequence += 1;
-            let sequence = self.last_sequence;
-            entry.charge = Some((owner, sequence));
-            self.by_hub.insert(owner.hub, sequence, owner.hub);
-            let principals = self.by_principal.entry(owner.hub).or_default();
-            principals.insert(owner.principal, sequence, key);
+        if let Some((owner, sequence)) = charge {
+            self.change_hub(owner.hub, |slots| {
+                slots.insert(owner.principal, sequence, key)
+            });
             if owner.is_anonymous {
                 self.by_address.insert(owner.principal, sequence, key);
             }
         }
     }
 
+    /// Changes the slots of a hub, and updates its rank.
+    fn change_hub(
+        &mut self,
+        hub: HubId,
+        change: impl FnOnce(&mut RankedGroups<Principal, DefaultKey>),
+    ) {
+        let slots = self.by_principal.entry(hub).or_default();
+        self.hub_ranking.remove(&(slots.len(), hub));
+        change(slots);
+        if slots.len() > 0 {
+            self.hub_ranking.insert((slots.len(), hub));
+        } else {
+            self.by_principal.remove(&hub);
+        }
+    }
+
     /// If the largest hub or address has more than `count` slots, returns the number of slots of its largest
     /// principal, and the oldest of them.
     fn largest_above(&self, count: usize) -> Option<(usize, DefaultKey)> {
-        let (hub_slots, hub) = self.by_hub.largest()?;
+        let &(hub_slots, hub) = self.hub_ranking.last()?;
         if let Some((slots, key)) = self.by_address.largest()
             && slots >= hub_slots
         {
@@ -164,7 +175,10 @@ impl State {
     /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like
     /// `largest_above`.
     fn victim_for(&self, owner: SocketOwner, extra: usize) -> Option<(usize, DefaultKey)> {
-        let hub_slots = self.by_hub.count(owner.hub);
+        let hub_slots = self
+            .by_principal
+            .get(&owner.hub)
+            .map_or(0, RankedGroups::len);
         let address_slots = self.by_address.count(owner.principal);
         if let Some(victim) = self.largest_above(hub_slots.max(address_slots) + extra) {
             return Some(victim);
