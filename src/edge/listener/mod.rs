@@ -29,6 +29,10 @@ use watched_body::watch_body;
 
 /// The number of connections that the kernel queues for [`Listener::run`].
 const LISTEN_BACKLOG: i32 = 4096;
+/// The unsent bytes above which the kernel accepts no more for a connection. By default, it would hold megabytes for
+/// each client that does not read, outside the memory budget. Bytes in flight don't count, so fast links stay fast.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of connections to accept before yielding to the runtime, so that their requests get read. Until
@@ -58,6 +62,9 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     }
     // Allow binding the port again right after a restart.
     socket.set_reuse_address(true)?;
+    // Accepted connections inherit this.
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(LISTEN_BACKLOG)?;
@@ -236,6 +243,25 @@ mod tests {
                 address
             );
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_kernel_holds_little_for_a_client_that_does_not_read() {
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let client = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        client.set_recv_buffer_size(4096).unwrap();
+        client
+            .connect(&listener.local_addr().unwrap().into())
+            .unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let socket = socket2::SockRef::from(&stream);
+        socket.set_send_buffer_size(8 << 20).unwrap();
+        let mut held_bytes = 0;
+        while let Ok(bytes) = socket.send(&[0; 4096]) {
+            held_bytes += bytes;
+        }
+        assert!(held_bytes <= 2 * UNSENT_BYTES_MAX as usize, "{held_bytes}");
     }
 
     #[test]
