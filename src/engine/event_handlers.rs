@@ -3,7 +3,7 @@
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
-use oncewire_protocol::session::Account;
+use oncewire_protocol::session::{Account, Charge};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
@@ -45,6 +45,11 @@ pub trait EventHandlers: Send + Sync + 'static {
         hub: &HubName,
         event: UserEvent,
     ) -> BoxFuture<'static, Result<HandlerResponse, EventError>>;
+
+    /// Charges `account` for a response of `bytes` bytes that is kept after its call, if responses have a budget.
+    fn charge_response(&self, _account: Account, _bytes: usize) -> Option<Charge> {
+        None
+    }
 
     /// Makes one attempt to notify the handler that a session has ended. Returns false if it must be retried.
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;

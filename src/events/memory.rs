@@ -20,6 +20,8 @@ const RESPONSE_BUDGET_BYTES_MIN: u64 = 4 * RESPONSE_BYTES_MAX as u64;
 /// Responses of up to this many bytes are not charged to the budget. The limit on events in flight already
 /// bounds their total size.
 const SMALL_RESPONSE_BYTES: usize = 16 * 1024;
+/// A buffer that grows incrementally can have twice the capacity that it needs.
+const RESPONSE_BUFFER_FACTOR: usize = 2;
 
 /// The approximate overhead of an event in flight, in bytes: its task, request and share of an HTTP
 /// connection.
@@ -61,6 +63,12 @@ impl EventMemory {
             .try_charge(account, total_bytes.min(self.events.capacity()))
     }
 
+    /// Charges `account` for a response of `bytes` bytes that has been read, and so can no longer be refused.
+    pub(super) fn charge_response(&self, account: Account, bytes: usize) -> Charge {
+        self.responses
+            .charge(account, bytes * RESPONSE_BUFFER_FACTOR)
+    }
+
     /// Returns an empty reservation for a response that `account` pays for.
     pub(super) fn response_reservation(&self, account: Account) -> ResponseReservation {
         ResponseReservation(self.responses.charge(account, 0))
@@ -80,8 +88,9 @@ impl ResponseReservation {
         if bytes <= SMALL_RESPONSE_BYTES {
             return Ok(());
         }
-        // A buffer that grows incrementally can have twice the capacity that it needs.
-        let extra_bytes = bytes.saturating_mul(2).saturating_sub(self.0.amount());
+        let extra_bytes = bytes
+            .saturating_mul(RESPONSE_BUFFER_FACTOR)
+            .saturating_sub(self.0.amount());
         if extra_bytes > 0 && !self.0.try_add(extra_bytes) {
             return Err(BudgetExhausted);
         }

@@ -36,7 +36,7 @@ use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::log::{Disconnected, EventId, PresenceNotification};
-use oncewire_protocol::session::Account;
+use oncewire_protocol::session::{Account, Charge};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -296,6 +296,10 @@ impl EventHandlers for Webhooks {
             send_user_event(&handler, &hub, event).await
         }
         .boxed()
+    }
+
+    fn charge_response(&self, account: Account, bytes: usize) -> Option<Charge> {
+        Some(self.0.context.memory.charge_response(account, bytes))
     }
 
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {

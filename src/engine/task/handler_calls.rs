@@ -22,6 +22,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::replies::{LARGE_REPLY_BYTES_MIN, LargeReply, Replies};
 use crate::engine::{EventHandlers, account_of};
 
 /// The maximum number of notifications in flight from one queue, besides those that its pool admits to the
@@ -43,6 +44,7 @@ pub(super) struct HandlerCalls {
     /// Presence events have their own queue because they may go to another handler than `disconnected`
     /// events. The backoff for one handler then does not delay the other.
     presence_events: NotificationQueue<PresenceNotification>,
+    pub replies: Replies,
     /// Results of finished tasks. Each task sends only one, so the number of tasks limits the length of this
     /// unbounded channel.
     results_rx: mpsc::UnboundedReceiver<CallResult>,
@@ -53,6 +55,8 @@ pub(super) struct HandlerCalls {
 pub(super) enum CallResult {
     /// The handler's response to a client's event or invocation.
     UserEvent(CallId, Result<HandlerResponse, EventError>),
+    /// Like `UserEvent`, for a response that may have to wait.
+    LargeReply(Box<LargeReply>),
     /// An attempt to send a `disconnected` event has ended. The `bool` is false if the event must be retried.
     Disconnected(Box<Pending<Disconnected>>, bool),
     /// Like `Disconnected`, for a presence event.
@@ -71,14 +75,18 @@ impl HandlerCalls {
             config_changes,
             disconnected: NotificationQueue::new(),
             presence_events: NotificationQueue::new(),
+            replies: Replies::new(),
             results_rx,
             results_tx,
         }
     }
 
-    /// Waits until a task has finished, or a backoff has passed so that a queued notification can start.
+    /// Waits until a task has finished, a reply has room, or a backoff has passed so that a notification can start.
     /// Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
+        if self.replies.is_ready() {
+            return;
+        }
         let retry_times = [
             self.disconnected.retry_at(),
             self.presence_events.retry_at(),
@@ -124,6 +132,9 @@ impl HandlerCalls {
             results.push(result);
         }
         let mut inputs = Vec::new();
+        while let Some(input) = self.replies.pop_waiting() {
+            inputs.push(input);
+        }
         let mut notified_ids = Vec::new();
         let mut presence_keys = Vec::new();
         for result in results.drain(..) {
@@ -131,6 +142,7 @@ impl HandlerCalls {
                 CallResult::UserEvent(call, response) => {
                     inputs.push(Input::CallDone { call, response });
                 }
+                CallResult::LargeReply(reply) => inputs.extend(self.replies.push(*reply)),
                 CallResult::Disconnected(event, is_done) => {
                     if let Some(event) = self.disconnected.finish(*event, is_done) {
                         notified_ids.push(event.subject.identity.connection_id);
@@ -154,12 +166,31 @@ impl HandlerCalls {
     }
 
     pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
+        let account = account_of(&self.hub, &event.subject);
+        let handlers = Arc::clone(&self.handlers);
         let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let results_tx = self.results_tx.clone();
         tokio::spawn(async move {
             // A panic in the handler call must not leave the session waiting forever.
             let result = response.await.unwrap_or(Err(EventError::Failed));
-            let _ = results_tx.send(CallResult::UserEvent(call, result));
+            let reply = result
+                .as_ref()
+                .ok()
+                .and_then(|response| response.reply.as_ref());
+            let bytes = reply.map_or(0, |reply| reply.payload.content_bytes(&reply.metadata));
+            let result = match result {
+                Ok(response) if bytes >= LARGE_REPLY_BYTES_MIN => {
+                    CallResult::LargeReply(Box::new(LargeReply {
+                        call,
+                        response,
+                        account,
+                        bytes,
+                        _memory: handlers.charge_response(account, bytes),
+                    }))
+                }
+                result => CallResult::UserEvent(call, result),
+            };
+            let _ = results_tx.send(result);
         });
     }
 

@@ -13,6 +13,7 @@
 mod backlog_io;
 pub(super) mod handler_calls;
 mod metrics;
+pub(super) mod replies;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -371,6 +372,7 @@ impl HubTask {
             self.poll_checkpoint_write();
             self.driver.run_due_work(now);
             self.execute_outputs()?;
+            self.calls.replies.end_turn();
             self.run_ready_queries();
             self.driver.end_turn();
             let stats = self.driver.take_stats();
@@ -647,7 +649,11 @@ impl HubTask {
         if let Some(outcome) = outcome {
             self.on_append_done(now, (append_id, timing, outcome));
         } else {
-            let done = append.map(move |outcome| (append_id, timing, outcome));
+            let charges = self.calls.replies.charges();
+            let done = append.map(move |outcome| {
+                drop(charges);
+                (append_id, timing, outcome)
+            });
             self.appends.push(done.boxed());
         }
         while self.driver.accepts_records()

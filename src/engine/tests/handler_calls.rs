@@ -6,11 +6,12 @@ use std::time::Duration;
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::log::{Disconnected, HandlerReply};
-use oncewire_protocol::wire::EventName;
+use oncewire_protocol::wire::{EventName, UserId};
 use tokio::sync::watch;
 
 use super::*;
 use crate::engine::task::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
+use crate::engine::task::replies::REPLIES_BYTES_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
 /// Long enough for any step on a busy machine.
@@ -172,6 +173,53 @@ fn reply(text: &'static str) -> Result<HandlerResponse, EventError> {
         metadata: Metadata::default(),
     });
     Ok(HandlerResponse { reply, state: None })
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_replies_wait_for_the_store_but_not_behind_those_of_a_larger_holder() {
+    const REPLY_BYTES: usize = 512 << 10;
+    const IN_FLIGHT_MAX: usize = REPLIES_BYTES_MAX / REPLY_BYTES;
+    let mut application = FakeApplication::new(false);
+    let TestEngine { control, .. } = TestEngine::new();
+    let store = TestStore {
+        inner: MemoryStore::default(),
+        control: Arc::clone(&control),
+    };
+    let engine = application.engine(Arc::new(store), 1);
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    let mut sockets = Vec::new();
+    for number in 0..=3 * IN_FLIGHT_MAX {
+        let user = if number < 3 * IN_FLIGHT_MAX {
+            "mallory"
+        } else {
+            "bob"
+        };
+        let mut new_session = session(&format!("c{number}"), &[]);
+        new_session.identity.user_id = Some(UserId::new(user));
+        sockets.push(hub.open(new_session).await.unwrap());
+    }
+    control.permits.forget_permits(usize::MAX);
+    let appends_before = control.append_count.load(Ordering::Relaxed);
+    let text: &str = "x".repeat(REPLY_BYTES).leak();
+    for socket in &sockets {
+        submit(socket, event("large", 1)).await;
+        let (_, reply_tx) = application.next_user_event().await;
+        reply_tx.send(reply(text)).unwrap();
+        // The clock is paused, so this ends when all other tasks are idle.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let appends = control.append_count.load(Ordering::Relaxed) - appends_before;
+    assert_eq!(
+        appends,
+        IN_FLIGHT_MAX as u64 + 1,
+        "mallory's share, and bob's"
+    );
+    control.permits.add_permits(1_000_000);
+    for socket in &sockets {
+        while socket.attachment().outbox.lock().message_count() == 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
 }
 
 #[tokio::test]

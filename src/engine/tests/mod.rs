@@ -40,6 +40,8 @@ struct TestStore {
 
 struct FaultControl {
     permits: Semaphore,
+    /// The number of appends that have been started.
+    append_count: AtomicU64,
     /// Failures to inject into the next appends that contain a publish.
     faults: Mutex<Vec<FailureCertainty>>,
     /// If true, reading the log's tail fails.
@@ -76,6 +78,7 @@ impl Interceptor for TestAppends {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
+        self.0.append_count.fetch_add(1, Ordering::Relaxed);
         let has_publish = records
             .iter()
             .any(|record| matches!(record.body, Body::Message(MessageRecord::Published(_))));
@@ -138,6 +141,7 @@ impl TestEngine {
     fn new() -> Self {
         let control = Arc::new(FaultControl {
             permits: Semaphore::new(1_000_000),
+            append_count: AtomicU64::new(0),
             faults: Mutex::default(),
             is_unreadable: AtomicBool::new(false),
             is_fatal: AtomicBool::new(false),
