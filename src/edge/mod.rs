@@ -117,6 +117,8 @@ struct Shared {
     sockets: Arc<SocketRegistry>,
     /// Accounts for the memory of client messages that have arrived only in part.
     partial_messages: Arc<PartialMessages>,
+    /// The new sessions that wait for the rate for changes of membership.
+    turns: upgrade::Turns,
     /// Logs and counts refused upgrades.
     refusals: RefusalReporter,
     /// Tracks the tasks that shutdown waits for.
@@ -152,6 +154,7 @@ impl Shared {
             sockets,
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
             disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
+            turns: upgrade::Turns::default(),
             refusals: RefusalReporter::new(counters),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),

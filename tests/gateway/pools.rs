@@ -1,6 +1,6 @@
 //! Whoever fills a shared pool pays for it: bystanders lose nothing, and one tenant alone may use the pool.
 //!
-//! The tests use only the sockets of a gateway process. They leave open how a flooder is treated: it may be
+//! The tests use only the sockets of a gateway. They leave open how a flooder is treated: it may be
 //! refused, be delayed, or lose its own entries.
 
 use std::net::SocketAddr;
@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::support::*;
@@ -624,6 +625,117 @@ async fn a_watcher_that_is_away_outlives_a_flood_of_joins_and_leaves() {
     expect_watching(&site, &mut watcher, "room").await;
 }
 
+fn rooms() -> Vec<String> {
+    Vec::from_iter((0..400).map(|number| number.to_string()))
+}
+
+#[tokio::test]
+async fn a_watcher_that_is_away_outlives_a_loop_of_sessions_with_groups_in_their_token() {
+    let rooms = rooms();
+    let (site, mut watcher) = start_watching("room").await;
+    for (ack_id, room) in (2..).zip(&rooms) {
+        let companion = format!("{room}!presence");
+        watcher.request_ok(join(&companion, ack_id)).await;
+        assert_eq!(watcher.read().await["data"]["event"], "present");
+    }
+    let identity = watcher.identity();
+    watcher.cut();
+    let token = Token::user(FLOODER).groups(&rooms);
+    for _ in 0..CHANGES.div_ceil(2 * rooms.len() as u64) {
+        let Ok(flooder) = timeout(PATIENCE, site.reliable(&token)).await else {
+            break;
+        };
+        flooder.close(1000).await;
+    }
+    let mut watcher = site.resume(&identity).await;
+    expect_watching(&site, &mut watcher, "room").await;
+}
+
+/// Returns the id of a user whose every change of membership counts as 100.
+fn costly_user() -> String {
+    "m".repeat(99 * 256)
+}
+
+#[tokio::test]
+async fn sessions_with_groups_from_the_handler_are_delayed_and_all_open_after_one_call_each() {
+    const SESSIONS: usize = 6;
+    let events = Arc::new(Mutex::new(Vec::new()));
+    let received = Arc::clone(&events);
+    let respond = move |headers: HeaderMap, _body: String| {
+        let mut events = received.lock();
+        // The first session uses up the burst.
+        let count = if events.is_empty() { 200 } else { 1 };
+        events.push(headers["ce-eventname"].clone());
+        let answer = json!({"userId": costly_user(), "groups": rooms()[..count]});
+        std::future::ready(([("content-type", "application/json")], answer.to_string()))
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let settings = format!(
+        "[[hubs.{HUB}.presence]]\ngroups = '**'\n[[hubs.{HUB}.event_handlers]]\nurl_template = 'http://{}/'\n\
+         abuse_protection = false\ntimeout_seconds = 600\nsystem_events = ['connect', 'disconnected']",
+        listener.local_addr().unwrap()
+    );
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    let site = Site::start(Store::Memory, &settings).await;
+
+    let token = Token::bare();
+    let _sockets = join_all((0..SESSIONS).map(|_| site.reliable(&token))).await;
+    assert_eq!(*events.lock(), ["connect"; SESSIONS]);
+}
+
+#[tokio::test]
+async fn delayed_sessions_keep_out_no_resume_no_other_user_and_no_rest_request() {
+    const SOCKETS_MAX: usize = 8;
+    let gateway = Gateway::with(|config| {
+        let hub = toml::from_str("presence = [{ groups = '**' }]").unwrap();
+        config.hubs.insert(HUB.to_owned(), hub);
+        config.limits.sockets_max = Some(SOCKETS_MAX);
+        config.http_connections_max = SOCKETS_MAX / 2;
+    })
+    .await;
+    let address = gateway.address();
+    // The rate takes two minutes to make up for this session.
+    let token = Token::user(&costly_user()).groups(&rooms());
+    let first = Connector::new(address).session(RELIABLE, &token).await;
+    let identity = first.identity();
+    first.cut();
+
+    // A connection that has served a request counts against `http_connections_max`.
+    let url = token.client_url(address, HUB);
+    let target = &url[url.find("/client").unwrap()..];
+    let requests = format!(
+        "HEAD /api/health HTTP/1.1\r\nHost: {address}\r\n\r\n\
+         GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    );
+    let mut delayed = Vec::new();
+    for _ in 0..SOCKETS_MAX {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection.write_all(requests.as_bytes()).await.unwrap();
+        wait_quiet_period().await;
+        delayed.push(BufReader::new(connection).lines());
+    }
+
+    let path = format!("/api/hubs/{HUB}/connections/{}", identity.connection_id);
+    assert_eq!(signed_at(address, "HEAD", &path).send().await.status, 200);
+    let ann = Token::user("ann").groups(&rooms());
+    let _ann = Connector::new(address).session(RELIABLE, &ann).await;
+    let refusals = delayed.iter_mut().map(|lines| {
+        Box::pin(async move {
+            while let Ok(Some(line)) = lines.next_line().await {
+                assert!(!line.starts_with("HTTP/1.1 101"));
+                if line.starts_with("HTTP/1.1 503") {
+                    return;
+                }
+            }
+            panic!("an evicted client gets a response");
+        })
+    });
+    with_timeout(select_all(refusals)).await;
+    let mut resumed = gateway.recover(&identity).await;
+    resumed.request_ok(publish("nobody", 1, "text")).await;
+}
+
 #[tokio::test]
 async fn the_rate_of_membership_changes_only_delays_and_spares_rest_and_other_users() {
     let settings = format!("[[hubs.{HUB}.presence]]\ngroups = '**'");
@@ -672,7 +784,9 @@ async fn a_client_may_rejoin_10_000_groups_at_once() {
 async fn a_thousand_anonymous_clients_may_join_from_one_address() {
     let settings = format!("[[hubs.{HUB}.presence]]\ngroups = '**'");
     let site = Site::start(Store::Memory, &settings).await;
-    let token = Token::bare().role("webpubsub.joinLeaveGroup");
+    let token = Token::bare()
+        .role("webpubsub.joinLeaveGroup")
+        .groups(&["news", "help"]);
     // In waves, so that the test needs few file descriptors. The sessions stay.
     for _ in 0..20 {
         let wave = (0..50).map(async |_| {

@@ -165,6 +165,9 @@ pub struct OpenRequest {
     /// The earlier messages to deliver from the session's initial groups. If `None`, the history rules of
     /// those groups decide.
     pub rewind: Option<Rewind>,
+    /// True if an earlier attempt got `OpenError::Delayed`, and the socket has since waited for its delay. This
+    /// attempt is then not delayed.
+    pub has_waited: bool,
 }
 
 /// The initial state of a new session.

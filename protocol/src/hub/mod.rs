@@ -100,7 +100,9 @@ pub use output::{
 };
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
-pub use sessions::pacing::{BATCHES_BYTES_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND};
+pub use sessions::pacing::{
+    BATCHES_BYTES_MAX, LEAVES_PER_END_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND,
+};
 
 pub use crate::log::{HistoryMessage, Worker};
 

@@ -171,6 +171,14 @@ pub enum OpenError {
         /// failing on that message.
         first_message_bytes: usize,
     },
+    /// The new session's principal has exceeded its rate for changes of membership. The driver must wait and then
+    /// submit the request again. It must let only one socket of a principal do so at a time, because the delay
+    /// does not account for the other sockets that wait.
+    #[error("the session's groups can be joined in {delay_ms} ms")]
+    Delayed {
+        /// The delay in milliseconds.
+        delay_ms: u64,
+    },
     /// The initial groups exceed the limit on their number or on the total length of their names.
     #[error("too many groups")]
     TooManyGroups,

@@ -54,6 +54,7 @@ pub enum Stage {
     /// these reasons:
     ///
     /// * It has had to wait for the application's `connect` event handler.
+    /// * It is a new session that has had to wait for the rate for changes of membership.
     /// * It is a resume that the gateway has delayed, because its client reconnects in a loop.
     /// * It has been refused, and is about to get its error response.
     Exempt,
@@ -393,6 +394,11 @@ impl PoolHandle {
     pub fn on_response_ready(&self) -> bool {
         matches!(self.stage(), Stage::Handling | Stage::Streaming)
             || self.set_stage(Stage::Handling)
+    }
+
+    /// Records that an upgrade is delayed, which frees the connection's slot even if it has served earlier requests.
+    pub fn start_delay(&self) {
+        self.set_stage(Stage::Exempt);
     }
 
     /// Records that the response carries Server-Sent Events, which frees the connection's slot.

@@ -19,6 +19,7 @@ use oncewire_protocol::wire::{Close, HubName, UserId};
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::ranked_groups::RankedGroups;
 use super::{Permit, SocketBudget};
@@ -395,6 +396,17 @@ impl SocketRegistry {
         true
     }
 
+    /// Sets the function that a slot's eviction calls. Calls it now if the slot has been evicted or freed.
+    fn on_eviction(&self, key: DefaultKey, abort: impl FnOnce() + Send + 'static) {
+        let mut state = self.state.lock();
+        if let Some(entry) = state.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
+            entry.abort = Some(Box::new(abort));
+        } else {
+            drop(state);
+            abort();
+        }
+    }
+
     /// Returns the number of evicted sockets that still have their descriptors.
     pub fn evicting_count(&self) -> usize {
         self.state.lock().evicting_count
@@ -495,14 +507,15 @@ impl SocketSlot {
     pub fn spawn_task<F: FnOnce() + Send + 'static>(self, spawn: impl FnOnce(Self) -> F) {
         let sockets = Arc::clone(&self.sockets);
         let key = self.key;
-        let abort = spawn(self);
-        let mut state = sockets.state.lock();
-        if let Some(entry) = state.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
-            entry.abort = Some(Box::new(abort));
-        } else {
-            drop(state);
-            abort();
-        }
+        sockets.on_eviction(key, spawn(self));
+    }
+
+    /// Completes when the slot is evicted. It is for a client that waits before its socket starts.
+    pub async fn evicted(&self) {
+        let token = CancellationToken::new();
+        let cancelled = token.clone().cancelled_owned();
+        self.sockets.on_eviction(self.key, move || token.cancel());
+        cancelled.await;
     }
 }
 

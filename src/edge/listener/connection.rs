@@ -288,13 +288,10 @@ impl Connection {
         // The request gets only a clone of `permit`, because a handler may drop the request early, and the
         // client must stay counted until the response is ready.
         request.extensions_mut().insert(permit.clone());
-        let is_event_source = sse::is_route(request.uri());
-        if is_event_source {
+        if sse::is_route(request.uri()) || request.headers().contains_key(UPGRADE) {
             request
                 .extensions_mut()
                 .insert(Arc::clone(&self.pool_handle));
-        }
-        if is_event_source || request.headers().contains_key(UPGRADE) {
             if let Some(guard) = self.pool_handle.start_upgrade() {
                 request.extensions_mut().insert(Arc::new(guard));
             }

@@ -14,6 +14,7 @@ mod new_session;
 mod refusal;
 mod request;
 mod resume;
+mod turns;
 
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ use hyper_util::rt::TokioIo;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -43,10 +44,11 @@ use super::{Shared, socket, sse, tls};
 use crate::config::Config;
 use crate::engine::{self, AttachedSocket};
 pub(super) use new_session::DISCONNECT_EVENTS_MAX;
-use new_session::{GroupReader, PendingSession};
+use new_session::{GroupReader, Opening, PendingSession};
 use refusal::RequestInfo;
 pub(super) use refusal::{Refusal, RefusalReporter};
 use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
+pub(super) use turns::Turns;
 
 /// Returns the routes of the client endpoint: `/client/hubs/{hub}`, `/client/?hub={hub}`, and the events of a group.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {
@@ -159,7 +161,7 @@ struct Handshake {
     /// have yet to complete their upgrade. `None` in two cases:
     ///
     /// - `without_limits` has given the slot up for a long wait: for the `connect` handler, or before a
-    ///   delayed resume.
+    ///   delayed session or resume.
     /// - The connection has served earlier requests, so it counts against the limit on HTTP connections and
     ///   has no such slot.
     pool_slot: Option<Arc<UpgradingGuard>>,
@@ -277,7 +279,36 @@ impl Handshake {
         if let Some(reader) = reader {
             session.restrict_to(reader)?;
         }
-        self.with_deadline(session.open()).await
+        self.open_in_turn(head, session).await
+    }
+
+    /// Opens a session. If the hub delays it, waits for its turn among the principal's delayed sessions, asks the hub
+    /// again, and waits for the delay that the hub then names. The hub does not delay that third attempt.
+    async fn open_in_turn(
+        &mut self,
+        head: &Parts,
+        mut session: PendingSession,
+    ) -> Result<AttachedClient, Refusal> {
+        let mut turn = None;
+        let mut has_waited = false;
+        loop {
+            let delay = match self.with_deadline(session.open(has_waited)).await? {
+                Opening::Done(client) => return Ok(client),
+                Opening::Delayed(delayed, delay) => {
+                    session = *delayed;
+                    delay
+                }
+            };
+            if let Some(pool_handle) = head.extensions.get::<Arc<PoolHandle>>() {
+                pool_handle.start_delay();
+            }
+            if turn.is_none() {
+                turn = Some(self.without_limits(session.take_turn()).await?);
+            } else {
+                self.without_limits(session.wait_for(sleep(delay))).await?;
+                has_waited = true;
+            }
+        }
     }
 
     /// Awaits `step`, and refuses the upgrade if the handshake times out first.

@@ -6,6 +6,9 @@
 //! A client that waits for the handler does not block others. The handler has its own concurrency limit and
 //! timeout, which replace the listener's limit and timeout for unfinished upgrades during the wait.
 //!
+//! The hub may delay a session whose groups exceed the rate for changes of membership. While it waits, the client
+//! counts only against the socket limit, and can be evicted like a socket.
+//!
 //! If the handler accepts a session that then fails to open, the handler gets a `disconnected` event, so that
 //! the application can clean up.
 
@@ -19,7 +22,7 @@ use oncewire_protocol::log::{
     Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch, REWIND_MESSAGES_MAX,
     Rewind, RewindError, SessionIdentity,
 };
-use oncewire_protocol::session::{Permissions, tagged_connection_id};
+use oncewire_protocol::session::{Account, Permissions, tagged_connection_id};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +32,7 @@ use super::AttachedClient;
 use super::connect_event::{build_connect_event, select_subprotocol};
 use super::refusal::Refusal;
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
+use super::turns::Turn;
 use crate::auth::TokenError;
 use crate::edge::Shared;
 use crate::edge::admission::{SocketOwner, SocketSlot};
@@ -67,6 +71,17 @@ pub(super) struct PendingSession {
     acceptance: Option<Acceptance>,
     /// True if a refused rewind is replaced by a shorter one.
     tolerates_gap: bool,
+}
+
+/// The result of an attempt to open a session.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one"
+)]
+pub(super) enum Opening {
+    Done(AttachedClient),
+    /// The principal must wait this long before it changes further memberships.
+    Delayed(Box<PendingSession>, Duration),
 }
 
 /// A client that reads one group as Server-Sent Events.
@@ -255,34 +270,30 @@ impl PendingSession {
         }
     }
 
-    /// Opens the session, and its hub if necessary. A reliable session gets a reconnection token. Returns
-    /// once the session is recorded in the log.
+    /// Waits for the session's turn among the delayed ones of its principal. Fails like `wait_for`.
+    pub(super) async fn take_turn(&self) -> Result<Turn, Refusal> {
+        let NewSessionParams { hub, user_id, .. } = &self.params;
+        let account = Account::of(hub, user_id.as_ref(), &self.connection_id);
+        self.wait_for(self.shared.turns.take(account)).await
+    }
+
+    /// Awaits `step`. Fails if the client is evicted at the socket limit first, or the gateway stops.
+    pub(super) async fn wait_for<T>(&self, step: impl Future<Output = T>) -> Result<T, Refusal> {
+        tokio::select! {
+            output = step => Ok(output),
+            () = self.slot.evicted() => Err(Refusal::SocketLimit),
+            () = self.shared.shutdown_token.cancelled() => Err(Refusal::Unavailable),
+        }
+    }
+
+    /// Opens the session, and its hub if necessary. Returns once the session is recorded in the log, or the hub has
+    /// delayed it. `has_waited` is true if the client has waited for such a delay.
     ///
-    /// Before that, it checks that the session's initial groups are within the limit per session, and charges
-    /// the socket slot to the session's principal. The `connect` handler may have changed both the groups and
-    /// the principal.
-    pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
-        let identity = self.identity();
-        let Self {
-            shared,
-            params,
-            connection_id,
-            selection,
-            peer,
-            mut slot,
-            acceptance,
-            tolerates_gap,
-        } = self;
-        let NewSessionParams {
-            hub,
-            user_id,
-            roles,
-            groups,
-            rewind,
-            raw_target,
-            token_expiry,
-        } = params;
-        let has_handler_groups = acceptance
+    /// Before that, it checks that the session's initial groups are within the limit per session, which the
+    /// `connect` handler may have changed.
+    pub(super) async fn open(mut self, has_waited: bool) -> Result<Opening, Refusal> {
+        let has_handler_groups = self
+            .acceptance
             .as_ref()
             .is_some_and(|acceptance| acceptance.has_handler_groups);
         let too_many_groups = if has_handler_groups {
@@ -290,101 +301,131 @@ impl PendingSession {
         } else {
             Refusal::TooManyGroups
         };
-        if !shared.edge.engine.is_within_group_limit(&groups) {
+        let engine = &self.shared.edge.engine;
+        if !engine.is_within_group_limit(&self.params.groups) {
             return Err(too_many_groups);
         }
+        let handle = self.open_hub().await?;
+        self.params.hub = handle.name().clone();
+        let new_session = self.to_new_session(&handle)?;
+        let rewind = self.params.rewind;
+        let opening = open_in_hub(handle, new_session, rewind, self.tolerates_gap, has_waited);
+        let result = match self.acceptance.take() {
+            None => opening.await,
+            Some(acceptance) => {
+                // Use a separate task, so that the guard is disarmed when the session opens, even if the
+                // caller has been cancelled. An opened session sends its own `disconnected` event, so the
+                // handler would otherwise get two.
+                let open_task = self.shared.tasks.spawn(async move {
+                    let result = opening.await;
+                    if result.is_err() {
+                        return (result, Some(acceptance));
+                    }
+                    acceptance.disconnect_guard.disarm();
+                    (result, None)
+                });
+                let (result, acceptance) = open_task.await.map_err(|_| Refusal::Unavailable)?;
+                self.acceptance = acceptance;
+                result
+            }
+        };
+        match result {
+            Ok((socket, has_gap)) => Ok(Opening::Done(self.into_client(socket, has_gap))),
+            Err(OpenError::Delayed { delay_ms }) => {
+                let delay = Duration::from_millis(delay_ms);
+                Ok(Opening::Delayed(Box::new(self), delay))
+            }
+            Err(OpenError::TooManyGroups) => Err(too_many_groups),
+            Err(OpenError::NoPresenceRule) => Err(Refusal::NoPresenceRule),
+            Err(OpenError::Rewind(error)) => Err(error.into()),
+            Err(OpenError::AtCapacity | OpenError::UserAtCapacity) => Err(Refusal::AtCapacity),
+            Err(OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable) => {
+                Err(Refusal::Unavailable)
+            }
+        }
+    }
+
+    /// Charges the socket slot to the session's principal, and returns the hub, which is opened if necessary.
+    async fn open_hub(&mut self) -> Result<HubHandle, Refusal> {
+        let NewSessionParams { hub, user_id, .. } = &self.params;
         // Compute the principal again, because the handler may have named another user.
-        let principal = Principal::new(user_id.as_ref(), peer);
-        let owner = SocketOwner::new(&hub, user_id.as_ref(), peer);
+        let principal = Principal::new(user_id.as_ref(), self.peer);
+        let owner = SocketOwner::new(hub, user_id.as_ref(), self.peer);
         let reserve_descriptors = |hub_descriptors| {
-            if !slot.confirm(owner, hub_descriptors) {
+            if !self.slot.confirm(owner, hub_descriptors) {
                 return Err(Refusal::SocketLimit);
             }
             if hub_descriptors > 0 {
                 // Opening the hub needs file descriptors that idle connections may be holding, so evict such
                 // connections if necessary.
-                shared.admission.free_capacity();
+                self.shared.admission.free_capacity();
             }
             Ok(())
         };
-        let handle = shared
-            .edge
-            .engine
-            .open_hub_for(&hub, principal, reserve_descriptors)
-            .await?;
+        let engine = &self.shared.edge.engine;
+        engine
+            .open_hub_for(hub, principal, reserve_descriptors)
+            .await
+    }
+
+    /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session must
+    /// end with its access token, and that has expired since it was verified.
+    fn to_new_session(&self, handle: &HubHandle) -> Result<NewSession, Refusal> {
+        let NewSessionParams {
+            hub,
+            roles,
+            groups,
+            token_expiry,
+            ..
+        } = &self.params;
         let now = engine::wall_clock();
         let token_lifetime_ms =
             token_expiry.map(|expiry| expiry.saturating_mul(1000).saturating_sub(now.0));
         if token_lifetime_ms == Some(0) {
-            // The token has expired while the handler was called or the hub was opened.
             return Err(TokenError::Expired.into());
         }
-        let reconnection_token = selection.subprotocol.is_reliable().then(|| {
+        let reconnection_token = self.selection.subprotocol.is_reliable().then(|| {
             // If the session ends when its access token expires, make the reconnection token expire then too,
             // by the wall clock. The hub also ends the session, but by the hub's time, which may not have
             // advanced while the hub was not running.
             let last_second = token_expiry.map(|expiry| expiry.saturating_sub(1));
-            let tokens = &shared.edge.reconnection_tokens;
+            let tokens = &self.shared.edge.reconnection_tokens;
             ReconnectionToken(tokens.issue(
                 hub.as_str(),
-                connection_id.as_str(),
+                self.connection_id.as_str(),
                 handle.epoch().0,
                 last_second,
             ))
         });
-        let state = acceptance
+        let state = self
+            .acceptance
             .as_ref()
             .and_then(|acceptance| acceptance.state.clone());
-        let producer = ProducerEpoch::from_roles(&roles, handle.epoch());
-        let new_session = NewSession {
-            identity,
-            roles,
-            groups,
+        Ok(NewSession {
+            identity: self.identity(),
+            roles: roles.clone(),
+            groups: groups.clone(),
             reconnection_token,
             state,
-            producer,
+            producer: ProducerEpoch::from_roles(roles, handle.epoch()),
             token_lifetime_ms,
-        };
-        let hub = handle.name().clone();
-        let opening = open_in_hub(handle, new_session, rewind, tolerates_gap);
-        let result = match acceptance {
-            None => opening.await,
-            Some(Acceptance {
-                disconnect_guard, ..
-            }) => {
-                // Use a separate task, so that the guard is disarmed when the session opens, even if the
-                // caller has been cancelled. An opened session sends its own `disconnected` event, so the
-                // handler would otherwise get two.
-                let open_task = shared.tasks.spawn(async move {
-                    let opened = opening.await?;
-                    disconnect_guard.disarm();
-                    Ok(opened)
-                });
-                open_task.await.unwrap_or(Err(OpenError::Unavailable))
-            }
-        };
-        let (socket, has_gap) = result.map_err(|error| match error {
-            OpenError::TooManyGroups => too_many_groups,
-            OpenError::NoPresenceRule => Refusal::NoPresenceRule,
-            OpenError::Rewind(error) => error.into(),
-            OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
-            OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => {
-                Refusal::Unavailable
-            }
-        })?;
-        let raw_target = match selection.subprotocol {
-            Subprotocol::Raw => raw_target,
+        })
+    }
+
+    fn into_client(self, socket: AttachedSocket, has_gap: bool) -> AttachedClient {
+        let raw_target = match self.selection.subprotocol {
+            Subprotocol::Raw => self.params.raw_target,
             _ => None,
         };
-        Ok(AttachedClient {
-            hub,
-            connection_id,
-            selection,
+        AttachedClient {
+            hub: self.params.hub,
+            connection_id: self.connection_id,
+            selection: self.selection,
             raw_target,
             socket,
-            slot,
+            slot: self.slot,
             has_gap,
-        })
+        }
     }
 }
 
@@ -395,13 +436,16 @@ async fn open_in_hub(
     session: NewSession,
     asked: Option<Rewind>,
     tolerates_gap: bool,
+    has_waited: bool,
 ) -> Result<(AttachedSocket, bool), OpenError> {
     if !tolerates_gap {
-        return Ok((hub.open_with_rewind(session, asked).await?, false));
+        let socket = hub.open_with_rewind(session, asked, has_waited).await?;
+        return Ok((socket, false));
     }
     let mut rewind = asked;
     loop {
-        let error = match hub.open_with_rewind(session.clone(), rewind).await {
+        let opening = hub.open_with_rewind(session.clone(), rewind, has_waited);
+        let error = match opening.await {
             Ok(socket) => return Ok((socket, rewind != asked)),
             Err(OpenError::Rewind(error)) => error,
             Err(error) => return Err(error),

@@ -180,10 +180,13 @@ async fn try_resume(
                 .report_delayed_resume(hub, id, delay_ms, first_message_bytes);
             Ok(Attempt::TooEarly(Duration::from_millis(delay_ms)))
         }
-        // The two capacity errors don't occur here, because a hub's limits never apply to a resume.
-        Err(OpenError::Unavailable | OpenError::AtCapacity | OpenError::UserAtCapacity) => {
-            Err(Refusal::Unavailable)
-        }
+        // Only the first occurs here, because a hub's limits never apply to a resume.
+        Err(
+            OpenError::Unavailable
+            | OpenError::AtCapacity
+            | OpenError::UserAtCapacity
+            | OpenError::Delayed { .. },
+        ) => Err(Refusal::Unavailable),
         Err(
             OpenError::Refused
             | OpenError::TooManyGroups

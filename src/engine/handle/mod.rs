@@ -89,11 +89,12 @@ impl HubHandle {
     /// # Errors
     /// Fails if a limit on sessions or memory is reached, or the hub is unavailable.
     pub async fn open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
-        self.open_with_rewind(session, None).await
+        self.open_with_rewind(session, None, false).await
     }
 
     /// Like [`HubHandle::open`], with a rewind for the groups that the session starts in. If `rewind` is
-    /// `None`, each group uses the `rewind_on_join` of its history rule, if any.
+    /// `None`, each group uses the `rewind_on_join` of its history rule, if any. `has_waited` is true if an
+    /// earlier attempt failed with [`OpenError::Delayed`], and the caller has since waited for its delay.
     ///
     /// # Errors
     /// Also fails if the rewind is refused.
@@ -101,10 +102,11 @@ impl HubHandle {
         &self,
         session: NewSession,
         rewind: Option<Rewind>,
+        has_waited: bool,
     ) -> Result<AttachedSocket, OpenError> {
         if let Some(user_id) = &session.identity.user_id {
             for _ in 0..SESSION_EVICTION_ATTEMPTS_MAX {
-                match self.try_open(session.clone(), rewind).await {
+                match self.try_open(session.clone(), rewind, has_waited).await {
                     Err(OpenError::UserAtCapacity) => {}
                     outcome => return outcome,
                 }
@@ -113,7 +115,7 @@ impl HubHandle {
                 }
             }
         }
-        self.try_open(session, rewind).await
+        self.try_open(session, rewind, has_waited).await
     }
 
     /// Asks for the user's oldest session without a socket to be ended. Returns false if there is none.
@@ -131,12 +133,14 @@ impl HubHandle {
         &self,
         session: NewSession,
         rewind: Option<Rewind>,
+        has_waited: bool,
     ) -> Result<AttachedSocket, OpenError> {
         let open_id = OpenId(self.next_id());
         let request = OpenRequest {
             open_id,
             session,
             rewind,
+            has_waited,
         };
         self.attach(open_id, Input::from(request)).await
     }

@@ -286,7 +286,7 @@ async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
     sweep_often(&engine).await;
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let socket = hub
-        .open_with_rewind(session("late", &["room.1"]), Some(Rewind::Last(1)))
+        .open_with_rewind(session("late", &["room.1"]), Some(Rewind::Last(1)), false)
         .await
         .unwrap();
     let received = receive(&socket, 2).await;

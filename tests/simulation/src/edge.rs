@@ -102,6 +102,7 @@ impl World {
                         open_id: open,
                         session,
                         rewind,
+                        has_waited: false,
                     }
                     .into(),
                     None,
@@ -181,6 +182,7 @@ impl World {
                 | OpenError::AtCapacity
                 | OpenError::UserAtCapacity
                 | OpenError::TooEarly { .. }
+                | OpenError::Delayed { .. }
                 | OpenError::Rewind(_)
                 | OpenError::NoPresenceRule
                 | OpenError::TooManyGroups,

@@ -111,6 +111,7 @@ impl Fixture {
                 open_id: OpenId(self.open_count),
                 session,
                 rewind: None,
+                has_waited: false,
             }
             .into(),
         );

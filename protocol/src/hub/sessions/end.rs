@@ -3,6 +3,7 @@
 //! A session is "finishing" while it only completes its pending requests, and "ending" once its `Ended`
 //! record has been proposed.
 
+use super::pacing;
 use crate::hub::context::RecordOptions;
 use crate::hub::{
     EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer,
@@ -146,7 +147,8 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Cleans up after a record has ended a session: closes its socket, cancels its retention and token expiry
-/// timers, and stops waiting for the records of its batch.
+/// timers, and stops waiting for the records of its batch. The holder charges the session's principal for leaving
+/// its groups, unless the application has closed it.
 ///
 /// Also reports the end to logs and metrics, if it is this boot's task. Only one boot does so:
 ///
@@ -161,6 +163,13 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         notifier,
         ..
     } = ended;
+    if matches!(cause, EndCause::Decided { .. }) && session.ownership.is_held_by(ctx.boot) {
+        let changes = pacing::ending_cost(&ctx.state.rules, &session);
+        if changes > 0 {
+            ctx.pacing
+                .charge_changes(ctx.now, session.principal(), changes);
+        }
+    }
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
         EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),

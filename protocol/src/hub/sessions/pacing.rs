@@ -2,7 +2,8 @@
 //! limits, this is always on, and never refuses a request or ends a session.
 //!
 //! * Changes of membership are cheap to send, and costly to pass on to watchers and event handlers. So those
-//!   that are passed on, or that rewind, have a rate for each principal.
+//!   that are passed on, or that rewind, have a rate for each principal. That includes the groups that a session
+//!   starts and ends in.
 //! * The batches in flight are a pool, because a request waits in the store's queue behind all of them.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,18 +11,21 @@ use std::sync::Arc;
 
 use super::SessionKey;
 use crate::hub::features::rules::HubRules;
-use crate::log::Time;
-use crate::session::{Account, Charge, Holdings, Pool, Principal, Request};
-use crate::wire::Upstream;
+use crate::log::{SessionIdentity, Time};
+use crate::session::{Account, Charge, Holdings, Pool, Principal, Request, Session};
+use crate::wire::{GroupName, Upstream};
 
 /// The number of changes that a principal may make at once. That is twice a session's default limit on groups,
 /// and two thirds of a watcher's default outbox.
 pub const MEMBERSHIP_BURST: u64 = 20_000;
 /// The rate after a burst. The burst and a minute at this rate still fit into a watcher's default outbox.
 pub const MEMBERSHIPS_PER_SECOND: u64 = 150;
-/// A change counts once more for every this many bytes of its request and its user's id.
+/// A change counts once more for every this many bytes of its user's id and its request, or else its group's name.
 const MEMBERSHIP_BYTES: usize = 256;
 const MEMBERSHIP_US: u64 = 1_000_000 / MEMBERSHIPS_PER_SECOND;
+/// The most leaves that a session's end is charged for, so that a client with very many groups can replace its
+/// session without a long wait. Their joins have been charged in full.
+pub const LEAVES_PER_END_MAX: usize = 1_000;
 
 /// The size of a hub's batches in flight at which their largest holder waits, in bytes.
 pub const BATCHES_BYTES_MAX: usize = 16 << 20;
@@ -67,13 +71,20 @@ impl Pacing {
             self.refilled_at.retain(|_, time| *time > now_us);
             self.sweep_len = 2 * self.refilled_at.len() + 1;
         }
-        let burst_end = now_us.saturating_add(MEMBERSHIP_BURST * MEMBERSHIP_US);
         let refilled_at = self.refilled_at.entry(principal).or_default();
         *refilled_at = now_us
             .max(*refilled_at)
             .saturating_add(cost * MEMBERSHIP_US);
-        let wait_us = refilled_at.saturating_sub(burst_end);
-        (wait_us > 0).then(|| now.plus_ms(wait_us.div_ceil(1_000)))
+        let delay_ms = self.delay_ms(now, principal)?;
+        Some(now.plus_ms(delay_ms))
+    }
+
+    /// Returns the time until the changes charged so far are within the principal's allowance, if they exceed it.
+    pub fn delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
+        let now_us = now.0.saturating_mul(1_000);
+        let burst_end = now_us.saturating_add(MEMBERSHIP_BURST * MEMBERSHIP_US);
+        let delay_us = self.refilled_at.get(&principal)?.saturating_sub(burst_end);
+        (delay_us > 0).then(|| delay_us.div_ceil(1_000))
     }
 
     /// Returns true if the session may start a batch. Otherwise it must pause until `pop_waiting` returns it.
@@ -115,26 +126,65 @@ impl Pacing {
 /// on or rewinds. `user_bytes` is the length of its user's id.
 #[inline]
 pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -> Option<u64> {
-    let (Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. }) = &request.message
-    else {
-        return None;
+    let has_rate = match &request.message {
+        Upstream::JoinGroup { group, rewind, .. } => is_costly_join(rules, group, rewind.is_some()),
+        Upstream::LeaveGroup { group, .. } => is_passed_on(rules, group, false),
+        _ => false,
     };
+    has_rate.then(|| cost_of(request.bytes + user_bytes))
+}
+
+/// Returns the number of changes that joining a new session's groups counts as, or `None` if neither joining nor
+/// leaving them has a rate.
+pub fn opening_cost(
+    rules: &HubRules,
+    identity: &SessionIdentity,
+    groups: &[GroupName],
+    asks_for_rewind: bool,
+) -> Option<u64> {
+    let cost = groups
+        .iter()
+        .filter(|group| is_costly_join(rules, group, asks_for_rewind))
+        .map(|group| cost_without_request(identity, group))
+        .sum();
+    let has_rate = cost > 0 || groups.iter().any(|group| is_passed_on(rules, group, false));
+    has_rate.then_some(cost)
+}
+
+/// Returns the number of changes that the end of a session counts as.
+pub fn ending_cost(rules: &HubRules, session: &Session) -> u64 {
+    if !rules.has_presence() {
+        return 0;
+    }
+    session
+        .groups
+        .iter()
+        .filter(|group| is_passed_on(rules, group, false))
+        .take(LEAVES_PER_END_MAX)
+        .map(|group| cost_without_request(&session.identity, group))
+        .sum()
+}
+
+fn is_costly_join(rules: &HubRules, group: &GroupName, asks_for_rewind: bool) -> bool {
+    let rewinds = rules
+        .history_rule(group.as_str())
+        .is_some_and(|rule| asks_for_rewind || !rule.rewind_on_join.is_empty());
+    rewinds || is_passed_on(rules, group, true)
+}
+
+fn is_passed_on(rules: &HubRules, group: &GroupName, is_join: bool) -> bool {
     let group = group.as_str();
-    let is_join = matches!(request.message, Upstream::JoinGroup { .. });
-    let asks = matches!(
-        request.message,
-        Upstream::JoinGroup {
-            rewind: Some(_),
-            ..
-        }
-    );
-    let rewinds = is_join
-        && rules
-            .history_rule(group)
-            .is_some_and(|rule| asks || !rule.rewind_on_join.is_empty());
-    let is_passed_on = rules.presence_rule(group).is_some()
+    rules.presence_rule(group).is_some()
         || rules.watched_by(group).is_some()
-        || rules.has_presence_event(group, is_join);
-    let bytes = request.bytes + user_bytes;
-    (is_passed_on || rewinds).then_some(1 + (bytes / MEMBERSHIP_BYTES) as u64)
+        || rules.has_presence_event(group, is_join)
+}
+
+fn cost_without_request(identity: &SessionIdentity, group: &GroupName) -> u64 {
+    let user_id = identity.user_id.as_ref();
+    let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
+    cost_of(group.as_str().len() + user_bytes)
+}
+
+fn cost_of(bytes: usize) -> u64 {
+    1 + (bytes / MEMBERSHIP_BYTES) as u64
 }

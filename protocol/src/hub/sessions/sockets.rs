@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::user_limit;
-use super::{end, expiry, rate_limit, requests};
+use super::{end, expiry, pacing, rate_limit, requests};
 use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, presence, retry_guard};
 use crate::hub::proposals::SessionReservation;
@@ -14,18 +14,23 @@ use crate::hub::{
 };
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
 use crate::session::{
-    AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits,
+    AttachId, CloseRequest, Phase, Principal, Session, SessionCharge, is_within_group_limits,
 };
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the hub does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
 /// the session's rewind can't be delivered.
+///
+/// If joining or leaving the session's groups has a rate (see `pacing`), the socket first waits until its principal's earlier
+/// changes are within that. It is charged only when it opens, so a client that gives up waiting and tries again
+/// does not lengthen its own wait.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest {
         open_id,
         session,
         rewind,
+        has_waited,
     } = request;
     let NewSession {
         identity,
@@ -46,6 +51,14 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let groups: Vec<GroupName> = groups.into_iter().collect();
     if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
         return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
+    }
+    let principal = Session::principal_of(&identity);
+    let changes = pacing::opening_cost(&ctx.state.rules, &identity, &groups, rewind.is_some());
+    if changes.is_some()
+        && !has_waited
+        && let Some(delay_ms) = ctx.pacing.delay_ms(ctx.now, principal)
+    {
+        return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let rewind = match ctx
         .rewind_check()
@@ -78,12 +91,16 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     {
         return ctx.refuse_open(open_id, OpenError::UserAtCapacity);
     }
-    let Some(_reservation) = reserve(ctx, &opened) else {
+    let Some(_reservation) = reserve(ctx, principal, &opened) else {
         return ctx.refuse_open(open_id, OpenError::AtCapacity);
     };
     if let Some(user_id) = user_id {
         ctx.user_limit.on_open_proposed(user_id);
     }
+    if let Some(changes) = changes {
+        ctx.pacing.charge_changes(ctx.now, principal, changes);
+    }
+    ctx.stats.throttled += u64::from(has_waited);
     let options = RecordOptions {
         producer,
         ..RecordOptions::default()
@@ -111,8 +128,7 @@ pub fn on_open_resolved(ctx: &mut LiveContext, body: &Body) {
 
 /// Reserves capacity for a new session. Returns `None` if the pool of sessions refuses its principal, or the
 /// memory budget does not admit the session.
-fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
-    let principal = Session::principal_of(&opened.identity);
+fn reserve(ctx: &LiveContext, principal: Principal, opened: &Opened) -> Option<SessionReservation> {
     let account = ctx.budget.account(principal);
     let sessions = ctx.budget.sessions();
     if !sessions.admits_within(ctx.config.sessions_max, account, 1) {

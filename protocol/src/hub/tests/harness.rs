@@ -392,6 +392,7 @@ impl World {
                 open_id: OpenId(open),
                 session,
                 rewind: None,
+                has_waited: false,
             }
             .into(),
         );

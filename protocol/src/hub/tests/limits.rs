@@ -490,6 +490,7 @@ fn a_session_that_is_being_opened_counts_against_its_users_limit() {
         open_id: OpenId(u64::MAX),
         session: session_of("a1"),
         rewind: None,
+        has_waited: false,
     }));
     let (append, _) = world.appends.pop_front().unwrap();
     assert_eq!(

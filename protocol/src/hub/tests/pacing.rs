@@ -4,7 +4,8 @@ use super::harness::*;
 use super::presence::presence_rules;
 use super::presence_events::event_rules;
 use crate::hub::{
-    Action, AppendId, BATCHES_BYTES_MAX, HubConfig, Input, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND,
+    Action, AppendId, BATCHES_BYTES_MAX, HubConfig, Input, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
+    MEMBERSHIPS_PER_SECOND, NewSession, OpenError, OpenId, OpenRequest, SocketEnd,
 };
 use crate::log::{Audience, FailureCertainty, Rules, Selection};
 use crate::session::Request;
@@ -130,6 +131,132 @@ fn a_client_rejoins_10_000_watched_groups_without_waiting_for_the_rate() {
         acks += frames_after(&mut world, &alice, 1).len();
     }
     assert_eq!((acks, world.hub.take_stats().throttled), (10_000, 0));
+}
+
+fn session_in(id: &str, user: &str, groups: &[impl AsRef<str>]) -> NewSession {
+    NewSession {
+        groups: groups.iter().map(|name| group(name.as_ref())).collect(),
+        ..new_session_with_user(id, Subprotocol::JsonReliable, user)
+    }
+}
+
+/// Returns a session of the user whose changes are costly.
+fn costly_session(id: &str, groups: &[&str]) -> NewSession {
+    session_in(id, &costly_user("m"), groups)
+}
+
+/// Opens and ends sessions in `name`, and returns how many it takes until one is delayed, if a burst's worth does.
+fn sessions_until_delayed(
+    world: &mut World,
+    name: &str,
+    end: impl Fn(&mut World, &Client),
+) -> Option<u64> {
+    for count in 0..BURST + 2 {
+        match world.try_open(costly_session(&format!("m{count}"), &[name])) {
+            Ok(client) => end(world, &client),
+            Err(OpenError::Delayed { .. }) => return Some(count),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    None
+}
+
+#[test]
+fn the_groups_that_a_session_starts_and_ends_in_count_if_they_are_passed_on() {
+    for (rules, name, expected) in [
+        (presence_rules(10), "g", Some(BURST / 2 + 1)),
+        (presence_rules(10), "unwatched", None),
+        (event_rules("g", true, true), "g", Some(BURST / 2 + 1)),
+        (event_rules("g", true, false), "g", Some(BURST + 1)),
+        (event_rules("g", false, true), "g", Some(BURST + 1)),
+        (Rules::default(), "g", None),
+    ] {
+        let mut world = World::with_rules(rules);
+        let count = sessions_until_delayed(&mut world, name, World::close_normally);
+        assert_eq!(count, expected, "{name}");
+    }
+}
+
+#[test]
+fn a_session_that_the_application_closes_is_not_charged_for_leaving() {
+    let mut world = World::with_rules(presence_rules(10));
+    let close = |world: &mut World, client: &Client| {
+        let selection = Selection::unfiltered(Audience::Connection(client.id.clone()));
+        let reason = String::new();
+        world.execute(Action::Close { selection, reason }).unwrap();
+    };
+    assert_eq!(
+        sessions_until_delayed(&mut world, "g", close),
+        Some(BURST + 1)
+    );
+}
+
+/// Returns a world in which the costly user is one change over its allowance, and that user's session.
+fn over_the_rate() -> (World, Client) {
+    let mut world = World::with_rules(presence_rules(10));
+    let mallory = world.open_as("mallory", &costly_user("m"));
+    use_burst(&mut world, &mallory, "g");
+    world.open_with(costly_session("last", &["g"]));
+    (world, mallory)
+}
+
+#[test]
+fn a_delayed_session_is_charged_only_when_it_opens() {
+    let (mut world, _) = over_the_rate();
+    let delayed = |delay_ms| Some(OpenError::Delayed { delay_ms });
+    for _ in 0..3 {
+        let outcome = world.try_open(costly_session("early", &["g"]));
+        assert_eq!(outcome.err(), delayed(CHANGE_MS));
+    }
+    world.wait_ms(CHANGE_MS);
+    world.open_with(costly_session("punctual", &["g"]));
+    let outcome = world.try_open(costly_session("next", &["g"]));
+    assert!(matches!(outcome, Err(OpenError::Delayed { .. })));
+}
+
+#[test]
+fn a_session_that_has_waited_opens_although_others_have_used_the_rate_since() {
+    let (mut world, _) = over_the_rate();
+    let open_id = OpenId(u64::MAX);
+    world.handle(Input::from(OpenRequest {
+        open_id,
+        session: costly_session("patient", &["g"]),
+        rewind: None,
+        has_waited: true,
+    }));
+    world.commit_all();
+    assert!(world.open_results[&open_id].is_ok());
+    assert_eq!(world.hub.take_stats().throttled, 1);
+}
+
+#[test]
+fn the_rate_delays_no_resume_no_other_user_and_no_session_without_watched_groups() {
+    let (mut world, mallory) = over_the_rate();
+    world.close(&mallory, SocketEnd::Lost);
+    assert!(
+        world
+            .try_resume("mallory", Subprotocol::JsonReliable)
+            .is_ok()
+    );
+    world.open_with(session_in("bob", "bob", &["g"]));
+    world.open_with(costly_session("elsewhere", &["unwatched"]));
+}
+
+#[test]
+fn an_end_is_charged_for_a_limited_number_of_leaves() {
+    let config = HubConfig {
+        groups_per_session_max: 10_000,
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    world.configure(presence_rules(10));
+    let groups = Vec::from_iter((0..MEMBERSHIP_BURST / 2).map(|n| format!("g{n}")));
+    let first = world.open_with(session_in("first", "ann", &groups));
+    world.close_normally(&first);
+    world.open_with(session_in("second", "ann", &groups));
+    let delay_ms = 1_000 * LEAVES_PER_END_MAX as u64 / MEMBERSHIPS_PER_SECOND;
+    let outcome = world.try_open(session_in("third", "ann", &groups));
+    assert_eq!(outcome.err(), Some(OpenError::Delayed { delay_ms }));
 }
 
 /// The number of large batches that fill the pool.

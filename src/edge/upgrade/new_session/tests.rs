@@ -459,7 +459,7 @@ async fn accept_then_fail_to_open(
     };
     let (connecting, result) =
         tokio::join!(respond, pending_session.call_connect_handler(&request));
-    (connecting, result.ok().unwrap().open().await.err())
+    (connecting, result.ok().unwrap().open(false).await.err())
 }
 
 #[tokio::test]

@@ -107,6 +107,7 @@ impl World {
                 open_id,
                 session,
                 rewind: Some(Rewind::parse(rewind).unwrap()),
+                has_waited: false,
             }
             .into(),
         );
