@@ -84,6 +84,8 @@ export interface ConnectedFrame extends Response {
   connectionId: string;
   userId?: string | null;
   reconnectionToken: string;
+  /** The groups that `complete` speaks for, if the URL has asked for a rewind. */
+  historyGroups?: string[];
 }
 
 export type StreamFrame =

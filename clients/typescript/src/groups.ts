@@ -76,7 +76,7 @@ export class Groups {
   /** The last message of this session that history keeps. */
   #latest = { sequenceId: 0, revision: 0 };
   /** The rewind of the token's groups, until all its messages have arrived. */
-  #opening: { awaited: number; revision: number; groupCount: number } | undefined;
+  #opening: { awaited: number; revision: number } | undefined;
   #sweepTimer: ReturnType<typeof setTimeout> | undefined;
   /** The joins of handles that wait until the store has been read, which tells whether the session is a member. */
   #earlyJoins: (() => unknown)[] | undefined = [];
@@ -279,13 +279,14 @@ export class Groups {
   }
 
   /** Continues the groups of a lost session. `groups` are the token's, and `rewind` is the result of `rewindOfToken`. */
-  onNewSession({ position, rewound = 0, complete }: ConnectedFrame, groups: string[], rewind: string | undefined): void {
+  onNewSession({ position, rewound = 0, complete, historyGroups }: ConnectedFrame, groups: string[], rewind: string | undefined): void {
     this.onPosition(position);
     // All that is kept need not reach back to the lost session.
-    const outcome = { position, complete: rewind !== REWIND_ALL && complete };
+    const filled = new Set(rewind !== REWIND_ALL && complete ? historyGroups : []);
     const inToken = new Set(groups);
     for (const name of inToken) this.#membership(name);
     for (const membership of this.#memberships.values()) {
+      const outcome = { position, complete: filled.has(membership.name) };
       const wasInToken = membership.isInToken;
       membership.isInToken = inToken.has(membership.name) && !isInternal(membership);
       if (membership.isInToken) this.#inboxOf(membership);
@@ -300,7 +301,7 @@ export class Groups {
       this.#store(membership);
       this.#storePlace(membership);
     }
-    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position), groupCount: inToken.size };
+    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position) };
     if (rewound === 0) this.#onOpened();
   }
 
@@ -496,22 +497,12 @@ export class Groups {
     this.#opening.awaited--;
     if (this.#opening.awaited > 0 && revision <= this.#opening.revision) return;
     this.#onOpened();
-    for (const membership of [...this.#memberships.values()]) this.#reportRejoin(membership);
-  }
-
-  /** `connected` speaks for those of the token's groups that have history, but does not name them. Only a message or a join tells. */
-  #mayLackHistory({ isInToken, hasHistory }: Membership): boolean {
-    return this.#opening !== undefined && this.#opening.groupCount > 1 && isInToken && !hasHistory;
   }
 
   /** The token's groups have caught up with the start of the session. */
   #onOpened(): void {
     const opening = this.#opening;
     if (!opening) return;
-    for (const membership of this.#memberships.values()) {
-      if (!membership.rejoined || !this.#mayLackHistory(membership)) continue;
-      for (const reader of readersOf(membership)) if (!reader.isJoined) this.#noteGap(membership, reader);
-    }
     this.#opening = undefined;
     for (const membership of this.#memberships.values()) {
       if (!membership.isInToken) continue;
@@ -530,7 +521,6 @@ export class Groups {
   #reportRejoin(membership: Membership): void {
     const { rejoined, joins } = membership;
     if (!rejoined || [...joins.keys()].some(({ isRejoin }) => isRejoin)) return;
-    if (this.#mayLackHistory(membership)) return;
     membership.rejoined = undefined;
     this.#owner.onRejoined(rejoined, isInternal(membership));
   }

@@ -3,10 +3,10 @@ import type { Codec, Content, Downstream, Upstream } from "./frames.js";
 import { toBytes } from "./payload.js";
 
 /**
- * How a property is encoded. `data` is a `MessageData`, which also takes the property `dataType`. An array lists the names of
- * an enum, and a schema describes an embedded message.
+ * How a property is encoded. `data` is a `MessageData`, which also takes the property `dataType`. `strings` is a repeated
+ * string. An array lists the names of an enum, and a schema describes an embedded message.
  */
-type Type = "string" | "integer" | "boolean" | "bytes" | "map" | "data" | string[] | Schema;
+type Type = "string" | "strings" | "integer" | "boolean" | "bytes" | "map" | "data" | string[] | Schema;
 
 /** The property name and type for each field number. */
 interface Schema {
@@ -60,7 +60,7 @@ const UPSTREAM: Schema = {
 };
 
 const SYSTEM: Schema = {
-  1: ["connected", { 1: string("connectionId"), 2: string("userId"), 3: string("reconnectionToken"), ...POSITION }],
+  1: ["connected", { 1: string("connectionId"), 2: string("userId"), 3: string("reconnectionToken"), ...POSITION, 1005: ["historyGroups", "strings"] }],
   2: ["disconnected", { 2: string("message") }],
   1001: ["unsubscribed", { 1: subscription, 2: error }],
 };
@@ -129,7 +129,7 @@ function encode(schema: Schema, message: Properties): Uint8Array {
 /** Returns one value for each occurrence of the field. */
 function encodeValues(type: Type, value: any, { dataType }: Content): (number | Uint8Array)[] {
   if (type === "integer" || type === "boolean") return [Number(value)];
-  if (type === "string") return [encoder.encode(value)];
+  if (type === "string" || type === "strings") return [value].flat().map((text) => encoder.encode(text));
   if (type === "bytes") return [toBytes(value)];
   if (type === "map") return Object.entries(value).map(([key, value]) => encode(MAP_ENTRY, { key, value }));
   if (type === "data") return [encode(MESSAGE_DATA, { [dataType!]: dataType === "json" ? JSON.stringify(value) : value })];
@@ -181,6 +181,8 @@ function decode(schema: Schema, bytes: Uint8Array): Properties {
 function decodeField(message: Properties, name: string, type: Type, bytes: Uint8Array): void {
   if (type === "string") {
     message[name] = decoder.decode(bytes);
+  } else if (type === "strings") {
+    (message[name] ??= []).push(decoder.decode(bytes));
   } else if (type === "bytes") {
     message[name] = new Uint8Array(bytes);
   } else if (type === "map") {

@@ -163,6 +163,20 @@ test("group handles", async (t) => {
     assert.deepEqual(client.events.rejoined, [{ group: "kept.mixed", complete: true }, { group: "mixed", complete: false }]);
   });
 
+  for (const protocol of PROTOCOLS) {
+    await t.test(`a token's group that has never had a message has no gap if it has history, in ${protocol}`, async (t) => {
+      const route = await deployment.route();
+      const [busy, silent, plain] = ["kept.talkative", "kept.silent", "unkept"].map((name) => `${name}-${protocol}`);
+      const client = await connect(t, route, { protocol, claims: { groups: [busy, silent, plain] } });
+      const messages = collect(client);
+      await loseSession(route, client, () => publishAll(producer, busy, [1]));
+      await assertValues(messages, [1]);
+      await until("the rejoins", () => client.events.rejoined.length === 3);
+      const outcomes = Object.fromEntries(client.events.rejoined.map(({ group, complete }) => [group, complete]));
+      assert.deepEqual(outcomes, { [busy]: true, [silent]: true, [plain]: false });
+    });
+  }
+
   await t.test("a handle whose session is lost before its rewind arrives does not skip messages in silence", async (t) => {
     for (const [missed, complete] of [[1, true], [5, false]]) {
       const [route, group] = [await deployment.route(), `kept.unrewound-${missed}`];

@@ -243,7 +243,12 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
 }
 
 fn summarize_position(fields: Option<&PositionFields>) -> String {
-    let Some(PositionFields { position, rewind }) = fields else {
+    let Some(PositionFields {
+        position,
+        rewind,
+        history_groups,
+    }) = fields
+    else {
         return String::new();
     };
     let mut summary = format!(" @{}", position.split_once('.').unwrap().1);
@@ -256,6 +261,9 @@ fn summarize_position(fields: Option<&PositionFields>) -> String {
     }
     if let Some(after @ 1..) = rewind.after {
         summary += &format!(" after {after}");
+    }
+    for group in history_groups {
+        summary += &format!(" in {}", group.as_str());
     }
     summary
 }

@@ -325,6 +325,9 @@ pub struct PositionFields {
     pub position: String,
     /// The outcome of the rewind. Set for a join that took effect, and in a `connected` message.
     pub rewind: Option<RewindOutcome>,
+    /// The groups that `rewind` speaks for: those of a new session's groups that have history. Empty except in the
+    /// `connected` message of a client that has asked for a rewind, because other clients may not expect a long one.
+    pub history_groups: Vec<GroupName>,
 }
 
 impl PositionFields {
@@ -334,6 +337,7 @@ impl PositionFields {
         rewound: Option<u32>,
         complete: Option<bool>,
         after: Option<SequenceId>,
+        history_groups: Vec<GroupName>,
     ) -> Option<Box<Self>> {
         let rewind = rewound.map(|rewound| RewindOutcome {
             rewound,
@@ -343,6 +347,7 @@ impl PositionFields {
         Some(Box::new(Self {
             position: position?,
             rewind,
+            history_groups,
         }))
     }
 }

@@ -146,7 +146,13 @@ fn an_ack_says_where_its_rewind_starts_even_at_0() {
     let ack = Downstream::Ack {
         ack_id: 1,
         error: None,
-        position: PositionFields::decode(Some("e.1".into()), Some(2), Some(true), Some(0)),
+        position: PositionFields::decode(
+            Some("e.1".into()),
+            Some(2),
+            Some(true),
+            Some(0),
+            Vec::new(),
+        ),
     };
     let cases: [(_, _, &[u8]); 2] = [
         (Encoding::Json, FrameKind::Text, br#","rewoundAfter":0}"#),
@@ -159,6 +165,44 @@ fn an_ack_says_where_its_rewind_starts_even_at_0() {
         // A short frame has a header of two bytes.
         let decoded = decode_downstream(encoding, kind, &out.freeze().slice(2..));
         assert_eq!(decoded, Ok(ServerMessage::Control(ack.clone())));
+    }
+}
+
+#[test]
+fn connected_names_the_groups_with_history() {
+    let groups = ["a", "b"].map(|name| GroupName::new(name).unwrap());
+    let connected = Downstream::Connected {
+        connection_id: ConnectionId::new("c"),
+        user_id: None,
+        reconnection_token: None,
+        position: PositionFields::decode(
+            Some("e.1".into()),
+            Some(0),
+            Some(true),
+            None,
+            groups.into(),
+        ),
+    };
+    let cases: [(_, _, &[u8]); 2] = [
+        (
+            Encoding::Json,
+            FrameKind::Text,
+            br#","historyGroups":["a","b"]}"#,
+        ),
+        (
+            Encoding::Protobuf,
+            FrameKind::Binary,
+            b"\xea\x3e\x01a\xea\x3e\x01b",
+        ),
+    ];
+    for (encoding, kind, ending) in cases {
+        let mut out = BytesMut::new();
+        encode_downstream(encoding, &connected, &mut out);
+        assert!(out.ends_with(ending), "{out:?}");
+        // The length 126 announces two more bytes of header.
+        let header_bytes = if out[1] == 126 { 4 } else { 2 };
+        let decoded = decode_downstream(encoding, kind, &out.freeze().slice(header_bytes..));
+        assert_eq!(decoded, Ok(ServerMessage::Control(connected.clone())));
     }
 }
 

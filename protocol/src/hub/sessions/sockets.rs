@@ -158,9 +158,11 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Attaches the socket that opened a session, and announces the session to the client and the application.
+/// `opened` is the session's `Opened` record.
 pub fn attach_first(
     ctx: &mut LiveContext,
     id: &ConnectionId,
+    opened: &Body,
     open_id: OpenId,
     token: Option<ReconnectionToken>,
 ) {
@@ -169,22 +171,19 @@ pub fn attach_first(
     };
     attach(ctx, key, open_id);
     count_outgoing(ctx, key);
+    let position = history::positions::of_new_session(ctx, &ctx.sessions[key], opened);
     let session = &mut ctx.sessions[key];
     let SessionIdentity {
         connection_id,
         user_id,
         ..
     } = session.identity.clone();
-    let receipt = session
-        .receipts
-        .as_ref()
-        .and_then(|receipts| receipts.join_without_ack_at(session.opened_offset));
     // Ignore the returned waker: the socket's writer has not started yet, so there is nothing to wake.
     let _ = session.outbox.lock().reply_first(Downstream::Connected {
         connection_id,
         user_id,
         reconnection_token: token,
-        position: receipt.map(|receipt| history::positions::to_fields(receipt, *ctx.epoch)),
+        position,
     });
     let id = EventId::FromCounter(session.events.next_number());
     let connected = ConnectedEvent {

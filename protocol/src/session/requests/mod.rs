@@ -595,6 +595,7 @@ pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
             Some(Box::new(PositionFields {
                 position: first.to_string(),
                 rewind: None,
+                history_groups: Vec::new(),
             })),
         ),
         _ => (ErrorName::BadRequest, None),

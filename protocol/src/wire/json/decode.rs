@@ -522,7 +522,17 @@ fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeEr
         rewound.map_err(|_| Property::Rewound.invalid())?,
         object.boolean(Property::Complete)?,
         object.integer(Property::RewoundAfter)?,
+        history_groups(object)?,
     ))
+}
+
+fn history_groups(object: &Object<'_>) -> Result<Vec<GroupName>, DecodeError> {
+    let Some(text) = object.non_null_text(Property::HistoryGroups) else {
+        return Ok(Vec::new());
+    };
+    let names: Vec<String> =
+        serde_json::from_str(text).map_err(|_| Property::HistoryGroups.invalid())?;
+    names.iter().map(|name| Ok(GroupName::new(name)?)).collect()
 }
 
 fn message_type<'a>(object: &Object<'a>) -> Result<Cow<'a, str>, DecodeError> {

@@ -523,7 +523,12 @@ fn position_fields<M: SerializeMap>(
     object: &mut M,
     fields: Option<&PositionFields>,
 ) -> Result<(), M::Error> {
-    let Some(PositionFields { position, rewind }) = fields else {
+    let Some(PositionFields {
+        position,
+        rewind,
+        history_groups,
+    }) = fields
+    else {
         return Ok(());
     };
     object.serialize_entry("position", position)?;
@@ -531,6 +536,10 @@ fn position_fields<M: SerializeMap>(
         object.serialize_entry("rewound", &rewind.rewound)?;
         object.serialize_entry("complete", &rewind.is_complete)?;
         optional(object, "rewoundAfter", rewind.after)?;
+    }
+    if !history_groups.is_empty() {
+        let names = Vec::from_iter(history_groups.iter().map(GroupName::as_str));
+        object.serialize_entry("historyGroups", &names)?;
     }
     Ok(())
 }

@@ -60,6 +60,7 @@ properties! {
     From = "from",
     FromUserId = "fromUserId",
     Group = "group",
+    HistoryGroups = "historyGroups",
     Id = "id",
     IdleTimeoutMs = "idleTimeoutMs",
     InvocationId = "invocationId",

@@ -269,6 +269,10 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Connected(connected)),
         })) => {
             let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
+            let names = connected.history_groups.iter();
+            let history_groups = names
+                .map(|name| GroupName::new(name))
+                .collect::<Result<_, _>>()?;
             Downstream::Connected {
                 connection_id: ConnectionId::new(&connected.connection_id),
                 user_id,
@@ -278,6 +282,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                     connected.rewound,
                     connected.complete,
                     None,
+                    history_groups,
                 ),
             }
         }
@@ -304,6 +309,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 ack.rewound,
                 ack.complete,
                 ack.rewound_after,
+                Vec::new(),
             ),
         },
         Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,

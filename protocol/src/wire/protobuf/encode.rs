@@ -47,6 +47,8 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             reconnection_token,
             position,
         } => {
+            let groups = position.iter().flat_map(|fields| &fields.history_groups);
+            let history_groups = groups.map(|group| group.as_str().to_owned()).collect();
             let (position, rewound, complete) = position_fields(position.as_deref());
             DownstreamKind::System(schema::SystemMessage {
                 message: Some(System::Connected(schema::system_message::Connected {
@@ -59,6 +61,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                     position,
                     rewound,
                     complete,
+                    history_groups,
                 })),
             })
         }
@@ -273,7 +276,10 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
 
 /// Returns the values of the fields `position`, `rewound` and `complete`.
 fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u32>, Option<bool>) {
-    let Some(PositionFields { position, rewind }) = fields else {
+    let Some(PositionFields {
+        position, rewind, ..
+    }) = fields
+    else {
         return (None, None, None);
     };
     (

@@ -439,6 +439,9 @@ pub mod system_message {
         pub rewound: ::core::option::Option<u32>,
         #[prost(bool, optional, tag = "1003")]
         pub complete: ::core::option::Option<bool>,
+        /// The groups that `complete` speaks for. Set only if the URL asked for a rewind.
+        #[prost(string, repeated, tag = "1005")]
+        pub history_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Disconnected {

@@ -154,6 +154,7 @@ fn check_fields(
             Some(PositionFields {
                 position,
                 rewind: Some(outcome),
+                ..
             }),
             Some(expected),
         ) if *position == Position::new(EPOCH, offset).to_string() => {

@@ -5,15 +5,36 @@ use crate::log::{
     Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, ProducerEpoch,
     Receipt,
 };
-use crate::session::{AckWindow, Receipts, Rejection};
+use crate::session::{AckWindow, Receipts, Rejection, Session};
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
+/// Returns the fields of the `connected` message of the session that the record `opened` has just opened, if
+/// it has a receipt.
+pub fn of_new_session(
+    ctx: &LiveContext,
+    session: &Session,
+    opened: &Body,
+) -> Option<Box<PositionFields>> {
+    let receipts = session.receipts.as_ref()?;
+    let receipt = receipts.join_without_ack_at(session.opened_offset)?;
+    let mut fields = to_fields(receipt, *ctx.epoch);
+    if let Some((plan, groups)) = opened.rewind()
+        && plan.start.is_some()
+    {
+        let has_history =
+            |group: &&GroupName| ctx.state.rules.history_rule(group.as_str()).is_some();
+        fields.history_groups = groups.iter().filter(has_history).cloned().collect();
+    }
+    Some(fields)
+}
+
 /// Returns a receipt as the fields of an ack or a `connected` message.
-pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
+fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
     let position = Position::new(epoch, receipt.offset).to_text();
     Box::new(PositionFields {
         position,
         rewind: receipt.rewind,
+        history_groups: Vec::new(),
     })
 }
 

@@ -437,7 +437,7 @@ fn the_groups_of_a_token_are_merged_by_offset() {
     assert_eq!(
         world.read_frames(&alice),
         [
-            "connected @8 +4 incomplete",
+            "connected @8 +4 incomplete in g1 in g2",
             "1 b@3",
             "2 c@4",
             "3 d@6",
