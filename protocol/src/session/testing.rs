@@ -5,13 +5,30 @@ use std::task::{Wake, Waker};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{AttachId, MemoryBudget, Outbox, Ping, SharedMessage, TransmitStatus};
+use super::{AttachId, MemoryBudget, Outbox, Ping, SharedMessage, SharedOutbox, TransmitStatus};
 use crate::log::{MessageRef, Time};
 use crate::wire::limits::FRAME_PAYLOAD_BYTES_MAX;
 use crate::wire::{
     Downstream, Encoding, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind,
     PositionFields, Sender, ServerMessage, decode_downstream,
 };
+
+/// Hands a new session's `connected` message to its socket's writer, unless that has it, so that the session can be
+/// resumed.
+pub(crate) fn take_connected(outbox: &SharedOutbox, attach_id: AttachId) {
+    let mut outbox = outbox.lock();
+    if outbox.is_unannounced() {
+        let mut out = BytesMut::new();
+        outbox.transmit(
+            attach_id,
+            Time(0),
+            1,
+            &mut out,
+            &mut Vec::new(),
+            Waker::noop(),
+        );
+    }
+}
 
 /// Returns a text message to the group `g`.
 pub(crate) fn text_message(payload: &str) -> Message {

@@ -462,7 +462,7 @@ async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
 }
 
 #[tokio::test]
-async fn a_session_whose_open_was_cancelled_can_be_resumed() {
+async fn a_session_whose_open_was_cancelled_ends() {
     let fixture = TestEngine::new();
     let hub = fixture.hub().await;
     let append_block = fixture.block_appends();
@@ -473,11 +473,7 @@ async fn a_session_whose_open_was_cancelled_can_be_resumed() {
     let publisher = open(&hub, "publisher", &[]).await;
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
-    let resumed = hub
-        .resume(ConnectionId::new("impatient"), Subprotocol::JsonReliable)
-        .await
-        .unwrap();
-    assert_eq!(text(&transmit(&resumed).await[0]), ("hi", 1));
+    assert_eq!(hub.query(|hub| hub.session_count()).await, Ok(1));
 }
 
 async fn change_rule(

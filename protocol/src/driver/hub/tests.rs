@@ -3,6 +3,7 @@ use std::task::Waker;
 use super::*;
 use crate::hub::{Attachment, HubConfig, NewSession, OpenId, OpenRequest};
 use crate::log::{BootId, SessionIdentity};
+use crate::session::testing::take_connected;
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{
     ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol,
@@ -372,6 +373,7 @@ fn a_due_timer_fires_in_any_turn() {
     fixture.open();
     fixture.commit_appends();
     let session = fixture.attachments[0].session;
+    take_connected(&fixture.attachments[0].outbox, session.attach_id);
     let lost = Input::SocketClosed {
         session,
         end: crate::hub::SocketEnd::Lost,

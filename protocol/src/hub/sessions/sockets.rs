@@ -178,8 +178,7 @@ pub fn attach_first(
         user_id,
         ..
     } = session.identity.clone();
-    // Ignore the returned waker: the socket's writer has not started yet, so there is nothing to wake.
-    let _ = session.outbox.lock().reply_first(Downstream::Connected {
+    session.outbox.lock().announce(Downstream::Connected {
         connection_id,
         user_id,
         reconnection_token: token,
@@ -291,7 +290,8 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
 /// Handles a closed or lost socket:
 ///
 /// * If the session is unreliable, or the client closed with code 1000 (normal closure) or violated the
-///   protocol, the session ends once its pending requests are resolved.
+///   protocol, the session ends once its pending requests are resolved. So does a new session whose `connected`
+///   message has not been sent, because nobody can resume it.
 /// * Otherwise the session waits for its client to resume. A close frame without a code shortens the wait,
 ///   because the client has probably stopped.
 ///
@@ -315,6 +315,8 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         }
         return;
     }
+    // Decide under the same lock as the detach, after which the writer can't send the reconnection token.
+    let can_resume = session.identity.subprotocol.is_reliable() && !outbox.is_unannounced();
     if let SocketEnd::Violation(close) = end {
         ctx.wakers.extend(outbox.close(CloseRequest::Now(close)));
     } else {
@@ -327,9 +329,8 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     if session.phase != Phase::Live {
         return;
     }
-    let is_reliable = session.identity.subprotocol.is_reliable();
     let reason = match end {
-        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode if is_reliable => {
+        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode if can_resume => {
             on_detached(ctx, key, end != SocketEnd::Lost);
             expiry::report_lost_socket(ctx, key);
             expiry::start_retention(ctx, key, ctx.now);

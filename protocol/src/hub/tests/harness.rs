@@ -21,7 +21,7 @@ use crate::log::{
     ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
     WebhookRecord,
 };
-use crate::session::testing::drain;
+use crate::session::testing::{drain, take_connected};
 use crate::session::{Charge, OutboxLimits, Ping, Principal, Request, TransmitStatus};
 use crate::wire::{
     ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
@@ -520,10 +520,9 @@ impl World {
     }
 
     pub fn close(&mut self, client: &Client, end: SocketEnd) {
-        self.handle(Input::SocketClosed {
-            session: client.attachment.session,
-            end,
-        });
+        let session = client.attachment.session;
+        take_connected(&client.attachment.outbox, session.attach_id);
+        self.handle(Input::SocketClosed { session, end });
     }
 
     pub fn lose_socket(&mut self, client: &Client) {

@@ -1,8 +1,9 @@
-//! The short retention after a close frame without a code.
+//! The short retention after a close frame without a code, and the end of a session that nobody can resume.
 
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{HubConfig, Input, SocketEnd};
+use crate::session::testing::take_connected;
 
 const SHORT_RETENTION_MS: u64 = 10_000;
 
@@ -96,4 +97,43 @@ fn a_session_whose_gateway_is_gone_has_the_full_retention() {
     cluster.declare_gone(A, B);
     cluster.commit_all();
     assert_ends_after(&mut cluster[A], RETENTION_MS);
+}
+
+#[test]
+fn a_session_ends_with_its_socket_if_connected_was_never_sent() {
+    for end in [
+        SocketEnd::Lost,
+        SocketEnd::Closed,
+        SocketEnd::ClosedWithoutCode,
+    ] {
+        let mut world = World::new();
+        let alice = world.open_with(new_session("alice"));
+        let session = alice.attachment.session;
+        world.handle(Input::SocketClosed { session, end });
+        world.commit_all();
+        assert_eq!(world.hub.session_count(), 0);
+    }
+}
+
+#[test]
+fn a_session_stays_if_connected_is_being_written_when_its_socket_is_lost() {
+    let mut world = World::new();
+    let alice = world.open_with(new_session("alice"));
+    take_connected(&alice.attachment.outbox, alice.attachment.session.attach_id);
+    world.close(&alice, SocketEnd::Lost);
+    assert_ends_after(&mut world, RETENTION_MS);
+}
+
+#[test]
+fn a_session_stays_if_a_resume_is_lost_before_it_has_repeated_connected() {
+    let mut world = World::new();
+    let alice = world.open("alice");
+    world.round_trip(&alice, super::streams::start("s"));
+    world.lose_socket(&alice);
+    let session = world.resume(&alice).attachment.session;
+    let end = SocketEnd::Lost;
+    world.handle(Input::SocketClosed { session, end });
+    world.commit_all();
+    let alice = world.resume(&alice);
+    assert_eq!(world.read_frames(&alice), ["connected"]);
 }

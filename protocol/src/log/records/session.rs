@@ -233,7 +233,7 @@ pub enum Permission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndReason {
-    /// The client closed the session, or a session that is not reliable lost its socket.
+    /// The client closed the session, or a session that can't be resumed lost its socket.
     #[n(0)]
     ClientClosed,
     /// The client violated the protocol, or a request failed in a way that can only be reported by closing

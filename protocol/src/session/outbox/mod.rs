@@ -180,6 +180,8 @@ pub struct Outbox {
     /// backlog is full, later publishes are refused too, so that they can't overtake its retry. The flag
     /// stays set when that socket is lost, because the socket's queued requests may still be executed.
     pub(crate) is_order_strict: bool,
+    /// True while the socket that opened the session is attached.
+    is_first_socket: bool,
     subprotocol: Subprotocol,
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
@@ -249,6 +251,7 @@ impl Outbox {
             attach_id: AttachId(0),
             is_attached: false,
             is_order_strict: false,
+            is_first_socket: false,
             is_freed: false,
             closing: None,
             writer_waker: None,
@@ -464,6 +467,24 @@ impl Outbox {
         self.insert_reply(self.replies_sent, 0, ReplyContent::Message(message))
     }
 
+    /// Queues `Connected` for the socket that has opened the session. Its writer has not started yet.
+    pub fn announce(&mut self, connected: Downstream) {
+        self.is_first_socket = true;
+        self.reply_first(connected);
+    }
+
+    /// Returns true if no byte of the message that `announce` has queued can have left the gateway. The client then
+    /// has no reconnection token.
+    pub fn is_unannounced(&self) -> bool {
+        let first = self.replies.front().map(|reply| &reply.content);
+        self.is_first_socket
+            && self.replies_sent == 0
+            && matches!(
+                first,
+                Some(ReplyContent::Message(Downstream::Connected { .. }))
+            )
+    }
+
     /// Holds back the messages that are delivered from now on, until `release_messages` is called. Replies
     /// that are queued meanwhile are sent before those messages. This lets a join's ack precede the messages
     /// of its rewind.
@@ -586,6 +607,7 @@ impl Outbox {
         self.reply_bytes = 0;
         self.unanswered_pings = 0;
         self.early_ack = None;
+        self.is_first_socket = false;
         self.closing = None;
         self.update_charge();
         let wakers = [
