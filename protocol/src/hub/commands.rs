@@ -9,6 +9,7 @@
 //! of the sessions, the refusal is appended too. Its retries then get the same response even if the sessions
 //! have changed.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use super::apply::recipients::{candidates, selected_where};
@@ -263,7 +264,9 @@ fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPl
             session.outbox.lock().free_capacity()
         })
     };
-    let plan = ctx.rewind_check().plan(*rewind, groups, is_new, free)?;
+    let plan = ctx
+        .rewind_check()
+        .plan(*rewind, groups, is_new, free, &Cell::new(0))?;
     Ok(plan.filter(|plan| plan.is_wanted() || session.is_some()))
 }
 

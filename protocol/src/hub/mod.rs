@@ -101,7 +101,8 @@ pub use output::{
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
 pub use sessions::pacing::{
-    BATCHES_BYTES_MAX, LEAVES_PER_END_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND,
+    BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
+    MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, REWIND_CHARGE_MS, VISIT_WEIGHT,
 };
 
 pub use crate::log::{HistoryMessage, Worker};

@@ -56,9 +56,10 @@ pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle,
 pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork,
-    HubChecks, Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue,
-    ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, WaitingInvocations, ack_for_applied,
+    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BATCH_WEIGHT_MAX,
+    BacklogCheck, BatchWork, HubChecks, Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection,
+    Request, RequestQueue, ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, WaitingInvocations,
+    ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};

@@ -591,6 +591,7 @@ impl Session {
         };
         let BatchWork { records, call } = requests.next_batch(
             steps,
+            hub.weigh,
             hub.must_wait,
             |message, arrived_at, ack_ids_in_batch, queue| {
                 if close.is_some() {

@@ -4,15 +4,21 @@
 //! * Changes of membership are cheap to send, and costly to pass on to watchers and event handlers. So those
 //!   that are passed on, or that rewind, have a rate for each principal. That includes the groups that a session
 //!   starts and ends in.
-//! * The batches in flight are a pool, because a request waits in the store's queue behind all of them.
+//! * The batches in flight are a pool, because a request waits behind all of them, in the store and in the fold.
+//!   A rewind takes time already when it is checked, even if it is then refused. So it stays charged for a while.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::SessionKey;
+use super::table::Group;
+use crate::hub::Timer;
 use crate::hub::features::rules::HubRules;
-use crate::log::{SessionIdentity, Time};
-use crate::session::{Account, Charge, Holdings, Pool, Principal, Request, Session};
+use crate::hub::timer::Timers;
+use crate::log::{Audience, Body, MessageRecord, SessionIdentity, Time};
+use crate::session::{
+    Account, BATCH_WEIGHT_MAX, Charge, Holdings, Pool, Principal, Request, Session,
+};
 use crate::wire::{GroupName, Upstream};
 
 /// The number of changes that a principal may make at once. That is twice a session's default limit on groups,
@@ -27,10 +33,19 @@ const MEMBERSHIP_US: u64 = 1_000_000 / MEMBERSHIPS_PER_SECOND;
 /// session without a long wait. Their joins have been charged in full.
 pub const LEAVES_PER_END_MAX: usize = 1_000;
 
-/// The size of a hub's batches in flight at which their largest holder waits, in bytes.
-pub const BATCHES_BYTES_MAX: usize = 16 << 20;
-/// Smaller batches are not charged, which keeps the usual request cheap.
-const BATCH_BYTES_MIN: usize = 4 << 10;
+/// The weight of a hub's batches in flight at which their largest holder waits: some tens of milliseconds of work.
+pub const BATCHES_WEIGHT_MAX: usize = 4 * BATCH_WEIGHT_MAX;
+/// Lighter batches are not charged, which keeps the usual request cheap.
+const BATCH_WEIGHT_MIN: usize = 4 << 10;
+/// The weight of a message, or of a record without messages, apart from its bytes.
+pub const MESSAGE_WEIGHT: usize = 1 << 10;
+/// The weight of delivering a message to one member.
+pub const DELIVERY_WEIGHT: usize = 16;
+/// The weight of a kept message or part that a rewind looks at, when it is checked and again in the fold.
+pub const VISIT_WEIGHT: usize = 64;
+/// The time for which a rewind stays charged, in milliseconds. One principal's rewinds can fill the pool only once in
+/// this time, so they leave most of it to others.
+pub const REWIND_CHARGE_MS: u64 = 100;
 
 /// A hub's state for pausing sessions. It is local to this gateway.
 #[derive(Debug)]
@@ -40,6 +55,8 @@ pub struct Pacing {
     /// The length of `refilled_at` at which its past times are removed.
     sweep_len: usize,
     batches: Arc<Pool>,
+    /// The charges of recent rewinds, oldest first, each with the time at which it ends.
+    rewinds: VecDeque<(Time, Charge)>,
     /// The sessions that wait for room in `batches`, oldest first.
     waiting: VecDeque<(SessionKey, Principal)>,
     /// The number of each principal's sessions in `waiting`.
@@ -53,7 +70,8 @@ impl Default for Pacing {
         Self {
             refilled_at: BTreeMap::new(),
             sweep_len: 0,
-            batches: Pool::new(BATCHES_BYTES_MAX),
+            batches: Pool::new(BATCHES_WEIGHT_MAX),
+            rewinds: VecDeque::new(),
             waiting: VecDeque::new(),
             waiting_counts: Holdings::default(),
             next: None,
@@ -80,7 +98,7 @@ impl Pacing {
     }
 
     /// Returns the time until the changes charged so far are within the principal's allowance, if they exceed it.
-    pub fn delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
+    fn delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
         let now_us = now.0.saturating_mul(1_000);
         let burst_end = now_us.saturating_add(MEMBERSHIP_BURST * MEMBERSHIP_US);
         let delay_us = self.refilled_at.get(&principal)?.saturating_sub(burst_end);
@@ -103,22 +121,77 @@ impl Pacing {
         false
     }
 
-    /// Returns the charge to keep while a batch of this many bytes is in flight.
+    /// Returns the charge to keep while a batch of this weight is in flight.
     #[inline]
-    pub fn charge_batch(&self, account: Account, bytes: usize) -> Option<Charge> {
-        (bytes >= BATCH_BYTES_MIN).then(|| self.batches.charge(account, bytes))
+    pub fn charge_batch(&self, account: Account, weight: usize) -> Option<Charge> {
+        (weight >= BATCH_WEIGHT_MIN).then(|| self.batches.charge(account, weight))
+    }
+
+    /// Charges for rewinds that have looked at `visits` messages, until `REWIND_CHARGE_MS` after `now`.
+    #[inline]
+    pub fn charge_rewinds(
+        &mut self,
+        now: Time,
+        timers: &mut Timers,
+        account: Account,
+        visits: usize,
+    ) {
+        if let Some(charge) = self.charge_batch(account, visits * VISIT_WEIGHT) {
+            let end = now.plus_ms(REWIND_CHARGE_MS);
+            self.rewinds.push_back((end, charge));
+            timers.set(end, Timer::RewindCharges);
+        }
+    }
+
+    /// Ends the charges of rewinds that are due at `now`.
+    pub fn release_rewinds(&mut self, now: Time) {
+        while self.rewinds.front().is_some_and(|(end, _)| *end <= now) {
+            self.rewinds.pop_front();
+        }
+    }
+
+    /// Returns the time for which a new session must wait, if its groups have a rate, in milliseconds.
+    pub fn opening_delay_ms(&self, now: Time, account: Account) -> Option<u64> {
+        let pool_delay_ms = (!self.batches.admits(account, 1)).then_some(REWIND_CHARGE_MS);
+        self.delay_ms(now, account.principal).max(pool_delay_ms)
     }
 
     /// Returns the session that has waited longest, if there is room for its batch now.
     #[inline]
     pub fn pop_waiting(&mut self) -> Option<SessionKey> {
-        if self.waiting.is_empty() || self.batches.used() >= BATCHES_BYTES_MAX {
+        if self.waiting.is_empty() || self.batches.used() >= BATCHES_WEIGHT_MAX {
             return None;
         }
         let (key, principal) = self.waiting.pop_front()?;
         self.waiting_counts.remove(principal, 1);
         self.next = Some(key);
         Some(key)
+    }
+}
+
+/// Returns the weight of a client's record, without its bytes. `groups` are the groups that have members.
+pub fn record_weight(groups: &BTreeMap<GroupName, Group>, body: &Body) -> usize {
+    let message_weight = |group: &GroupName| {
+        let members = groups.get(group).map_or(0, |members| members.len());
+        MESSAGE_WEIGHT + members * DELIVERY_WEIGHT
+    };
+    match body {
+        Body::Message(MessageRecord::Published(published)) => {
+            published.groups.iter().map(message_weight).sum()
+        }
+        Body::Message(MessageRecord::Streamed(streamed)) => {
+            streamed.message_count().max(1) * message_weight(&streamed.stream.options.group)
+        }
+        Body::Message(MessageRecord::Transaction(transaction)) => {
+            let mut weight = MESSAGE_WEIGHT;
+            for item in &transaction.items {
+                if let Audience::Group(group) = &item.message.selection.audience {
+                    weight += message_weight(group);
+                }
+            }
+            weight
+        }
+        _ => MESSAGE_WEIGHT,
     }
 }
 

@@ -3,7 +3,9 @@
 //! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
 //! expensive to validate, so that other sessions get their turn. `pacing` has the other causes of a pause.
 
-use super::pacing::membership_cost;
+use std::cell::Cell;
+
+use super::pacing::{VISIT_WEIGHT, membership_cost, record_weight};
 use super::{end, rate_limit};
 use crate::hub::features::state::NewRecord;
 use crate::hub::features::{history, invocations, reports, streams};
@@ -13,8 +15,8 @@ use crate::hub::{
 };
 use crate::log::{Body, FailureCertainty};
 use crate::session::{
-    AppendOutcome, Arrival, BacklogCheck, CloseRequest, EventCall, HubChecks, Join, JoinLimits,
-    NextBatch, Phase, Request, Session,
+    AppendOutcome, Arrival, BATCH_WEIGHT_MAX, BacklogCheck, CloseRequest, EventCall, HubChecks,
+    Join, JoinLimits, NextBatch, Phase, Request, Session,
 };
 use crate::wire::{Close, Downstream, Encoding, ErrorName};
 
@@ -83,14 +85,14 @@ pub fn receive(
 ///   gateway, and no invocation is running, it queues the session's release.
 /// * No request is queued. The requests that a rate limit has delayed are then served, which may start a
 ///   batch after all. If there are none of those either, a finishing session is ended.
-/// * The session is paused, or has to pause because the batches in flight are too large.
+/// * The session is paused, or has to pause because the batches in flight are too heavy.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
     invocations::start_waiting(ctx, key);
     let rewinds = ctx.rewind_check();
-    let Some(session) = ctx.sessions.get_mut(key) else {
+    let Some((session, groups)) = ctx.sessions.get_with_groups(key) else {
         return;
     };
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
@@ -150,11 +152,12 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     let user_id = session.identity.user_id.as_ref();
     let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
     let mut paused_until = None;
+    let visits = Cell::new(0);
     let mut must_wait = |request: &Request| {
         if let Some(cost) = membership_cost(&ctx.state.rules, user_bytes, request) {
             paused_until = ctx.pacing.charge_changes(ctx.now, principal, cost);
         }
-        paused_until.is_some()
+        paused_until.is_some() || visits.get() * VISIT_WEIGHT >= BATCH_WEIGHT_MAX
     };
     let plan_rewind = |join: Join<'_>| {
         rewinds.plan(
@@ -162,6 +165,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             std::slice::from_ref(join.group),
             |_| join.is_new || join.rewind.is_some(),
             || join.outbox.lock().free_capacity(),
+            &visits,
         )
     };
     let admission = ctx
@@ -179,6 +183,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         check_backlog: check_backlog
             .as_mut()
             .map(|check| check as &mut BacklogCheck),
+        weigh: &|body| record_weight(groups, body),
         must_wait: &mut must_wait,
         check_presence_suffix: &|group| ctx.state.rules.check_presence_suffix(group),
         plan_rewind: &plan_rewind,
@@ -199,11 +204,13 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     } else if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
     }
+    ctx.pacing
+        .charge_rewinds(ctx.now, ctx.timers, account, visits.get());
     let batch = session.requests.batch_number();
     if let Some(last) = records.last() {
         ctx.backpressure.on_append(last.key.append.counter);
-        let bytes = session.requests.batch_bytes();
-        if let Some(charge) = ctx.pacing.charge_batch(account, bytes) {
+        let weight = session.requests.batch_weight();
+        if let Some(charge) = ctx.pacing.charge_batch(account, weight) {
             session.requests.hold_for_batch(charge);
         }
     }

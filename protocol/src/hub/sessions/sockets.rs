@@ -1,5 +1,6 @@
 //! Opens sessions, and attaches and detaches their sockets (R6).
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -53,17 +54,20 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
     }
     let principal = Session::principal_of(&identity);
+    let account = ctx.budget.account(principal);
     let changes = pacing::opening_cost(&ctx.state.rules, &identity, &groups, rewind.is_some());
     if changes.is_some()
         && !has_waited
-        && let Some(delay_ms) = ctx.pacing.delay_ms(ctx.now, principal)
+        && let Some(delay_ms) = ctx.pacing.opening_delay_ms(ctx.now, account)
     {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
-    let rewind = match ctx
-        .rewind_check()
-        .plan(rewind, &groups, |_| true, || ctx.config.outbox)
-    {
+    let visits = Cell::new(0);
+    let check = ctx.rewind_check();
+    let plan = check.plan(rewind, &groups, |_| true, || ctx.config.outbox, &visits);
+    ctx.pacing
+        .charge_rewinds(ctx.now, ctx.timers, account, visits.get());
+    let rewind = match plan {
         Ok(plan) => plan,
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),
     };

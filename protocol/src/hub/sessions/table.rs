@@ -117,6 +117,14 @@ impl SessionTable {
         self.sessions.get_mut(key)
     }
 
+    /// Like `get_mut`, but also returns the groups that have members.
+    pub fn get_with_groups(
+        &mut self,
+        key: SessionKey,
+    ) -> Option<(&mut Session, &BTreeMap<GroupName, Group>)> {
+        Some((self.sessions.get_mut(key)?, &self.indexes.by_group))
+    }
+
     pub fn values(&self) -> impl Iterator<Item = &Session> {
         self.sessions.values()
     }

@@ -4,11 +4,12 @@ use super::harness::*;
 use super::presence::presence_rules;
 use super::presence_events::event_rules;
 use crate::hub::{
-    Action, AppendId, BATCHES_BYTES_MAX, HubConfig, Input, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
-    MEMBERSHIPS_PER_SECOND, NewSession, OpenError, OpenId, OpenRequest, SocketEnd,
+    Action, AppendId, BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, HubConfig, Input, LEAVES_PER_END_MAX,
+    MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, NewSession, OpenError, OpenId,
+    OpenRequest, SocketEnd,
 };
 use crate::log::{Audience, FailureCertainty, Rules, Selection};
-use crate::session::Request;
+use crate::session::{BATCH_WEIGHT_MAX, Request};
 use crate::wire::{Subprotocol, Upstream};
 
 /// Each change of the user that `costly_user` returns counts as this many.
@@ -264,7 +265,7 @@ const BATCHES_MAX: usize = 4;
 
 /// Sends a publish that counts as a large batch.
 fn send_large(world: &mut World, client: &Client, ack_id: u64) {
-    let bytes = BATCHES_BYTES_MAX / BATCHES_MAX;
+    let bytes = BATCHES_WEIGHT_MAX / BATCHES_MAX;
     let message = publish(ack_id, "g", "a");
     client.attachment.outbox.lock().add_requests(1, bytes);
     world.handle(Input::Requests {
@@ -307,6 +308,46 @@ fn the_user_with_the_most_bytes_in_flight_waits_and_others_do_not() {
     for client in &clients {
         assert_eq!(world.read_frames(client), ["ack 0"]);
     }
+}
+
+#[test]
+fn a_flood_of_empty_messages_waits_too() {
+    const MESSAGES: usize = 1_000;
+    let mut world = World::new();
+    let clients = (0..100).map(|n| world.open_as(&format!("m{n}"), "mallory"));
+    let clients: Vec<_> = clients.collect();
+    let bob = world.open_as("bob", "bob");
+    for client in &clients {
+        world.send(client, (0..MESSAGES).map(|_| publish(None, "g", "")));
+    }
+    world.send(&bob, [publish(1, "g", "a")]);
+    let batches = in_flight(&world);
+    let flooders_max = BATCHES_WEIGHT_MAX.div_ceil(MESSAGES * MESSAGE_WEIGHT);
+    assert!(batches.len() <= flooders_max + 1, "{batches:?}");
+    assert_eq!(batches.last(), Some(&"bob"));
+}
+
+#[test]
+fn a_batch_ends_when_it_causes_many_deliveries_and_the_next_one_continues() {
+    const MEMBERS: usize = 500;
+    const MESSAGES: usize = 100;
+    const TRANSACTIONS: u64 = 12;
+    let mut world = World::new();
+    let members = (0..MEMBERS).map(|n| world.open_in(&format!("m{n}"), &["g"]));
+    let members: Vec<_> = members.collect();
+    let mallory = world.open("mallory");
+    let messages = [("g", ""); MESSAGES];
+    world.send(
+        &mallory,
+        (0..TRANSACTIONS).map(|n| transaction(n, &messages, None)),
+    );
+    let weight = MESSAGES * (MESSAGE_WEIGHT + MEMBERS * DELIVERY_WEIGHT);
+    assert_eq!(world.appends[0].1.len(), BATCH_WEIGHT_MAX.div_ceil(weight));
+    world.commit_all();
+    let acks: Vec<_> = (0..TRANSACTIONS).map(|n| format!("ack {n}")).collect();
+    assert_eq!(world.read_frames(&mallory), acks);
+    let delivered = members[0].attachment.outbox.lock().message_count();
+    assert_eq!(delivered, MESSAGES * TRANSACTIONS as usize);
 }
 
 #[test]

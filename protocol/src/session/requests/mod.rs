@@ -43,6 +43,10 @@ use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstre
 /// An append fails as a whole, so retries that were combined without a limit might never fit a small log.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
 
+/// The weight at which a batch ends. A batch's weight stands for the time that the store and the fold need for it. It
+/// is the size of its requests in bytes, plus an amount for each message and delivery.
+pub const BATCH_WEIGHT_MAX: usize = 4 << 20;
+
 /// A request whose validation takes more than this many steps is costly, and its steps count towards
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
@@ -166,7 +170,9 @@ struct Batch {
     slots: VecDeque<(Slot, usize)>,
     /// The arrival of the first request.
     arrival: Arrival,
-    /// The memory reserved for the batch's joins, and the charge for its bytes if it is large.
+    /// See [`BATCH_WEIGHT_MAX`].
+    weight: usize,
+    /// The memory reserved for the batch's joins, and the charge for its weight if it is heavy.
     charges: Vec<Charge>,
 }
 
@@ -261,6 +267,7 @@ impl RequestQueue {
     ///
     /// * when the session has spent so much time on costly requests that it must pause (see `is_paused`);
     /// * before a request for which `must_wait` returns true. The session then pauses too;
+    /// * when its weight has reached [`BATCH_WEIGHT_MAX`];
     /// * before and after a user event, which forms a batch of its own;
     /// * before a request from another socket than the batch's first request, because after a resume the
     ///   client may repeat a request that is in this batch;
@@ -272,12 +279,13 @@ impl RequestQueue {
     ///   publish, for example;
     /// * before a request that would take it over `APPEND_BYTES_MAX`, while the log may be full.
     ///
-    /// `steps` returns the cost of validating a request.
+    /// `steps` returns the cost of validating a request, and `weigh` the weight of a record, without its bytes.
     /// `classify` returns a request's slot. Its arguments are the request, its arrival time, the ack ids of the
     /// records that are already in the batch, and the queue, which still has the request at its front.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
+        weigh: impl Fn(&Body) -> usize,
         mut must_wait: impl FnMut(&Request) -> bool,
         mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot,
     ) -> BatchWork {
@@ -294,7 +302,9 @@ impl RequestQueue {
             _ => None,
         };
         let mut batch_bytes = 0;
+        let mut weight = 0;
         while !self.is_paused()
+            && weight < BATCH_WEIGHT_MAX
             && let Some((arrival, request @ Request { message, bytes })) = self.queue.front()
             && arrival.socket == batch_arrival.socket
             && only_from_worker.is_none_or(|only| only == message.is_from_worker())
@@ -346,6 +356,7 @@ impl RequestQueue {
                 {
                     ack_ids.insert(ack.ack_id);
                 }
+                weight += bytes + weigh(&record.body);
                 records.push(Arc::clone(record));
             }
             slots.push_back((slot, bytes));
@@ -363,6 +374,7 @@ impl RequestQueue {
             self.batch = Some(Box::new(Batch {
                 slots,
                 arrival: batch_arrival,
+                weight,
                 charges: Vec::new(),
             }));
         }
@@ -374,11 +386,6 @@ impl RequestQueue {
         if let Some(batch) = &mut self.batch {
             batch.charges.push(charge);
         }
-    }
-
-    /// Iterates over the unresolved slots, each with the size of its request.
-    fn slots(&self) -> impl Iterator<Item = &(Slot, usize)> {
-        self.batch.iter().flat_map(|batch| &batch.slots)
     }
 
     fn slots_mut(&mut self) -> impl Iterator<Item = &mut Slot> {
@@ -412,9 +419,9 @@ impl RequestQueue {
         self.steps = STEPS_BEFORE_PAUSE;
     }
 
-    /// Returns the size of the batch's requests on the wire, in bytes.
-    pub fn batch_bytes(&self) -> usize {
-        self.slots().map(|(_, bytes)| bytes).sum()
+    /// Returns the weight of the batch in flight, or 0 if there is none.
+    pub fn batch_weight(&self) -> usize {
+        self.batch.as_ref().map_or(0, |batch| batch.weight)
     }
 
     /// Ends the pause, after other sessions have been served.
@@ -468,7 +475,8 @@ impl RequestQueue {
 
     /// Iterates over the batch's records whose outcome is not known yet.
     pub fn unresolved_records(&self) -> impl Iterator<Item = &Arc<Record>> {
-        self.slots().filter_map(|(slot, _)| match slot {
+        let slots = self.batch.iter().flat_map(|batch| &batch.slots);
+        slots.filter_map(|(slot, _)| match slot {
             Slot::Append {
                 record,
                 outcome: AppendOutcome::Pending,

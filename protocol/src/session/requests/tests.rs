@@ -6,7 +6,9 @@ use crate::wire::{ConnectionId, GroupName};
 fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1), Some(2)]);
-    let first = requests.next_batch(|_| 0, |_| false, append_all()).records;
+    let first = requests
+        .next_batch(|_| 0, |_| 0, |_| false, append_all())
+        .records;
     assert_eq!((first.len(), requests.batch_number()), (2, 1));
     push(&mut requests, [Some(3)]);
     for record in &first {
@@ -18,7 +20,7 @@ fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     assert_eq!(
         (
             requests
-                .next_batch(|_| 0, |_| false, append_all())
+                .next_batch(|_| 0, |_| 0, |_| false, append_all())
                 .records
                 .len(),
             requests.batch_number()
@@ -33,6 +35,7 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     push(&mut requests, [Some(1), Some(2), Some(3), Some(4)]);
     let mut append = append_all();
     let BatchWork { records, .. } = requests.next_batch(
+        |_| 0,
         |_| 0,
         |_| false,
         |message, _, batch_ack_ids, _| match message.ack_id() {
@@ -55,7 +58,9 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
 fn an_outcome_is_set_only_once_and_only_for_its_own_record() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests.next_batch(|_| 0, |_| false, append_all()).records;
+    let records = requests
+        .next_batch(|_| 0, |_| 0, |_| false, append_all())
+        .records;
     let other = AppendKey {
         counter: 99,
         ..records[0].key.append
@@ -74,6 +79,7 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
     let mut received = Vec::new();
     let mut append = append_all();
     requests.next_batch(
+        |_| 0,
         |_| 0,
         |_| false,
         |message, _, batch_ack_ids, _| {
@@ -107,6 +113,7 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
         push(&mut requests, [Some(1), Some(1)]);
         let mut append = append_all();
         let BatchWork { records, .. } = requests.next_batch(
+            |_| 0,
             |_| 0,
             |_| false,
             |message, _, batch_ack_ids, _| {
@@ -144,7 +151,10 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
             },
         );
     }
-    for record in requests.next_batch(|_| 0, |_| false, append_all()).records {
+    for record in requests
+        .next_batch(|_| 0, |_| 0, |_| false, append_all())
+        .records
+    {
         requests.set_outcome(&record.key.append, AppendOutcome::Applied);
     }
     let resolved: Vec<ResolvedRequest> =
@@ -160,7 +170,9 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
 fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_not() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests.next_batch(|_| 0, |_| false, append_all()).records;
+    let records = requests
+        .next_batch(|_| 0, |_| 0, |_| false, append_all())
+        .records;
     assert!(requests.record_failure(FailureCertainty::Definite));
     assert!(!requests.record_failure(FailureCertainty::Indefinite));
     assert!(!requests.record_failure(FailureCertainty::Definite));
@@ -169,7 +181,7 @@ fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_no
     assert_eq!(requests.unresolved_records().count(), 0);
     resolve_all(&mut requests);
     push(&mut requests, [Some(2)]);
-    requests.next_batch(|_| 0, |_| false, append_all());
+    requests.next_batch(|_| 0, |_| 0, |_| false, append_all());
     assert!(requests.record_failure(FailureCertainty::Definite));
 }
 
@@ -179,7 +191,10 @@ fn queue_memory_is_released_after_a_burst() {
     push(&mut requests, (0..1_000).map(Some));
     let mut responses = 0;
     while requests.has_queued() {
-        for record in requests.next_batch(|_| 0, |_| false, append_all()).records {
+        for record in requests
+            .next_batch(|_| 0, |_| 0, |_| false, append_all())
+            .records
+        {
             requests.set_outcome(&record.key.append, AppendOutcome::Applied);
         }
         responses += resolve_all(&mut requests).len();

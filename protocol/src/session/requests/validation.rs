@@ -132,6 +132,8 @@ pub struct HubChecks<'a> {
     /// Checks a record against the backlog limits of subscriptions. Call it last, because it counts the
     /// messages of a record that passes towards those limits. `None` if the hub has no subscriptions.
     pub check_backlog: Option<&'a mut BacklogCheck<'a>>,
+    /// Returns the weight of a record, without its bytes.
+    pub weigh: &'a dyn Fn(&Body) -> usize,
     /// Charges a request to its principal. Returns true if the session must pause before it.
     pub must_wait: &'a mut dyn FnMut(&Request) -> bool,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.

@@ -1,5 +1,6 @@
 //! Checks and plans the rewind of a join before the join's record is appended.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use super::buffers::HistoryView;
@@ -30,6 +31,7 @@ impl RewindCheck<'_> {
     /// * `is_rewound` returns true for a group to rewind: one that the session is not in yet, or any for which
     ///   its client asks.
     /// * `free` returns the free space in the session's outbox.
+    /// * `visits` is increased by the number of messages that the rewind looks at, even if it is refused.
     ///
     /// Returns `None` if `asked` is `None` and none of `groups` has a history rule.
     ///
@@ -52,6 +54,7 @@ impl RewindCheck<'_> {
         groups: &[GroupName],
         is_rewound: impl Fn(&GroupName) -> bool,
         free: impl FnOnce() -> OutboxLimits,
+        visits: &Cell<usize>,
     ) -> Result<Option<Box<RewindPlan>>, RewindError> {
         let time = self.now.max(self.state.time());
         let views = views(self.state, groups, time, is_rewound);
@@ -82,9 +85,13 @@ impl RewindCheck<'_> {
             messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
             bytes_max: free.bytes_max as u64 / 2,
         };
+        if !is_wanted {
+            return Ok(Some(Box::new(plan)));
+        }
+        let selected = select(&plan, &views, time);
+        visits.set(visits.get() + selected.visited);
         // A client can't know how large streams are, so a count or a time leaves out those that don't fit.
         if let Some(start) = plan.start
-            && let selected = select(&plan, &views, time)
             && selected.is_clipped
             && (start.position().is_some() || !selected.has_streams)
         {

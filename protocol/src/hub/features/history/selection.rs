@@ -9,6 +9,9 @@ use crate::log::{
 };
 use crate::wire::limits::JOINED_BYTES_MAX;
 
+/// Joining this many bytes of a stream's parts takes about as long as looking at one message.
+const JOINED_BYTES_PER_VISIT: usize = 512;
+
 /// The messages that a rewind delivers to one session.
 #[derive(Debug)]
 pub struct Selected<'a> {
@@ -20,7 +23,7 @@ pub struct Selected<'a> {
     pub is_clipped: bool,
     /// True if a stream is among the messages, or among those left out.
     pub has_streams: bool,
-    /// The number of messages that were looked at, as a measure of the work done.
+    /// The number of messages that were looked at, as a measure of the work done. A large part counts as several.
     pub visited: usize,
 }
 
@@ -71,8 +74,7 @@ pub fn select<'a>(
         let Some(start) = plan.start.or_else(of_rule) else {
             continue;
         };
-        let (messages, is_complete) = select_in_group(view, start, time);
-        selected.visited += messages.len();
+        let (messages, is_complete) = select_in_group(view, start, time, &mut selected.visited);
         selected.is_complete &= is_complete;
         if *is_rewound {
             add_runs(&mut selected.runs, messages);
@@ -100,7 +102,8 @@ pub fn select<'a>(
     selected
 }
 
-/// Returns a group's messages from `start` on, oldest first, and whether none is missing.
+/// Returns a group's messages from `start` on, oldest first, and whether none is missing. Adds the number
+/// of messages that it looks at to `visited`.
 ///
 /// A stream counts as one message. A count or a time never splits a stream: the result reaches back to its first
 /// part, and has everything since. That holds for all open streams too, whose later parts will follow live. Only
@@ -109,6 +112,7 @@ fn select_in_group<'a>(
     view: &HistoryView<'a>,
     start: RewindStart,
     time: Time,
+    visited: &mut usize,
 ) -> (Vec<&'a HistoryMessage>, bool) {
     let is_wanted = |place: MessageRef, kept_at: Time, count: u32| match start {
         RewindStart::Last(wanted) => count < wanted,
@@ -134,9 +138,14 @@ fn select_in_group<'a>(
         if !is_within_stream && !is_wanted(kept.message_ref, kept.time, count) {
             break;
         }
+        *visited += 1;
+        if kept.stream.is_some() {
+            *visited += kept.message.payload.bytes.len() / JOINED_BYTES_PER_VISIT;
+        }
         if kept.expires_at.is_some_and(|expiry| expiry <= time) {
             // The rest of a stream could pass for all of it.
             if !may_split && kept.stream.is_some_and(|first| streams.remove(&first)) {
+                *visited += messages.len();
                 messages.retain(|newer| newer.stream != kept.stream);
                 count -= 1;
             }

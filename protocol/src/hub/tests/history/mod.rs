@@ -3,6 +3,7 @@
 mod buffers;
 mod checkpoints;
 mod gateways;
+mod pacing;
 mod rewind;
 mod streams;
 
