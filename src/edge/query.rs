@@ -10,6 +10,9 @@ use oncewire_protocol::wire::raw::RawTarget;
 use super::upgrade::Refusal;
 use crate::query::{Parameter, parameters};
 
+/// The most parameters that an upgrade's query may have. Each is passed on to the `connect` handler.
+const PARAMETERS_MAX: usize = 256;
+
 /// The query parameters that the Web PubSub client specification defines, and those of Oncewire.
 ///
 /// Names are case-insensitive. If a parameter occurs several times, the last value wins. An empty value
@@ -50,15 +53,19 @@ impl<'a> Query<'a> {
     /// Parses a percent-encoded query string, ignoring unknown parameters.
     ///
     /// # Errors
-    /// Fails if the value of a known parameter other than `oncewire_rewind` is not UTF-8.
+    /// Fails if there are more than `PARAMETERS_MAX` parameters, or if the value of a known one other than
+    /// `oncewire_rewind` is not UTF-8.
     pub(super) fn parse(query: &'a str) -> Result<Self, Refusal> {
         let mut parsed = Self::default();
-        for Parameter {
-            name,
-            value,
-            is_utf8,
-        } in parameters(query)
-        {
+        for (index, parameter) in parameters(query).enumerate() {
+            if index == PARAMETERS_MAX {
+                return Err(Refusal::TooManyParameters(PARAMETERS_MAX));
+            }
+            let Parameter {
+                name,
+                value,
+                is_utf8,
+            } = parameter;
             if name.eq_ignore_ascii_case("oncewire_rewind") {
                 parsed.rewind = Some(value);
             } else if let Some(field) = parsed.field_mut(&name) {
@@ -206,6 +213,14 @@ mod tests {
             );
         }
         assert!(Query::parse("group%FF=a").is_ok());
+    }
+
+    #[test]
+    fn the_number_of_parameters_is_limited() {
+        let query = "a&".repeat(PARAMETERS_MAX - 1) + "hub=chat";
+        assert_eq!(Query::parse(&query).unwrap().hub.unwrap(), "chat");
+        let refusal = Query::parse(&(query + "&b")).err();
+        assert_eq!(refusal, Some(Refusal::TooManyParameters(PARAMETERS_MAX)));
     }
 
     #[test]

@@ -95,8 +95,8 @@ fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
     }))
 }
 
-/// Groups values by name, in order of first occurrence. A linear search is enough, because the size of a
-/// request head is limited.
+/// Groups values by name, in order of first occurrence. A linear search is enough, because a request has
+/// at most a few hundred parameters and headers.
 fn group_by_name(pairs: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
     let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for (name, value) in pairs {

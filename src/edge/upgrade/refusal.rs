@@ -40,6 +40,8 @@ pub(in crate::edge) enum Refusal {
     ForeignOrigin,
     #[error("a query parameter is not valid UTF-8")]
     BadQuery,
+    #[error("the query has more than {0} parameters")]
+    TooManyParameters(usize),
     #[error("the query parameter {0} is not valid")]
     BadParameter(&'static str),
     #[error("the hub name is missing")]
@@ -86,9 +88,11 @@ pub(in crate::edge) enum Refusal {
 impl Refusal {
     pub(super) fn status(&self) -> StatusCode {
         match *self {
-            Self::NotAnUpgrade | Self::BadQuery | Self::BadParameter(_) | Self::BadMode => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::NotAnUpgrade
+            | Self::BadQuery
+            | Self::TooManyParameters(_)
+            | Self::BadParameter(_)
+            | Self::BadMode => StatusCode::BAD_REQUEST,
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
                 StatusCode::BAD_REQUEST
             }
@@ -325,6 +329,7 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::NoHub | Refusal::BadHub => UpgradeRefusal::Hub,
         Refusal::NoToken | Refusal::BadToken(_) | Refusal::ForbiddenGroup => UpgradeRefusal::Token,
         Refusal::BadQuery
+        | Refusal::TooManyParameters(_)
         | Refusal::BadParameter(_)
         | Refusal::BadGroup
         | Refusal::BadGroupInPath

@@ -454,6 +454,7 @@ fn client_errors_and_temporary_failures_have_different_statuses() {
     let statuses = [
         (Refusal::NotAnUpgrade, 400),
         (Refusal::BadQuery, 400),
+        (Refusal::TooManyParameters(256), 400),
         (Refusal::NoHub, 400),
         (Refusal::BadHub, 400),
         (Refusal::NoToken, 401),
