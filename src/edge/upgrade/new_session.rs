@@ -74,10 +74,6 @@ pub(super) struct PendingSession {
 }
 
 /// The result of an attempt to open a session.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the large variant is the usual one"
-)]
 pub(super) enum Opening {
     Done(AttachedClient),
     /// The principal must wait this long before it changes further memberships.

@@ -199,10 +199,12 @@ pub fn record_weight(groups: &BTreeMap<GroupName, Group>, body: &Body) -> usize 
 /// on or rewinds. `user_bytes` is the length of its user's id.
 #[inline]
 pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -> Option<u64> {
-    let has_rate = match &request.message {
-        Upstream::JoinGroup { group, rewind, .. } => is_costly_join(rules, group, rewind.is_some()),
-        Upstream::LeaveGroup { group, .. } => is_passed_on(rules, group, false),
-        _ => false,
+    let has_rate = if let Upstream::JoinGroup { group, rewind, .. } = &request.message {
+        is_costly_join(rules, group, rewind.is_some())
+    } else if let Upstream::LeaveGroup { group, .. } = &request.message {
+        is_passed_on(rules, group, false)
+    } else {
+        false
     };
     has_rate.then(|| cost_of(request.bytes + user_bytes))
 }
