@@ -1,7 +1,7 @@
 /** The client: it owns the session, and routes frames between the connection and the features. */
 import { backoff, cancellable, deferred, ignore, optional, randomId, within } from "./async.js";
 import { type ClientUrl, isPage, parseClientUrl, urlTextOf } from "./client_url.js";
-import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target } from "./connection.js";
+import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target, URL_IS_LATE } from "./connection.js";
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
@@ -436,9 +436,10 @@ export class OncewireClient {
   async #awaitUrl(): Promise<void> {
     const failed = this.#started.promise;
     for (let failures = 0; !this.#stopped; failures++) {
-      const asked = this.#freshUrl().catch((error) => this.#emit("error", error));
-      await within(URL_TIMEOUTS * this.#settings.responseTimeoutMs, Promise.race([asked, failed]));
+      const asked = this.#freshUrl().catch((error: Error) => error);
+      const outcome = await within(URL_TIMEOUTS * this.#settings.responseTimeoutMs, Promise.race([asked, failed]));
       if (this.#url) return;
+      this.#emit("error", (outcome as Error | undefined) ?? new Error(URL_IS_LATE));
       await within(backoff(failures), failed);
     }
   }
@@ -493,15 +494,17 @@ export class OncewireClient {
   #target(failures: number): Target {
     const session = this.#session;
     this.#isUrlFresh = !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
-    const url = session ? this.#resumeUrl(session) : this.#openingUrl();
+    const url = session ? this.#resumeUrl(session) : this.#openingUrl(failures);
     this.#isUrlUnused = false;
     return { url, codec: CODECS[session?.protocol ?? this.#settings.protocol], isResume: session !== undefined };
   }
 
-  async #openingUrl(): Promise<string> {
+  async #openingUrl(failures: number): Promise<string> {
     const attempt = this.#tokenRewind;
     attempt.rewind = undefined;
-    const { url, groups, owner } = this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
+    const { url, groups, owner, isExpired } = this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
+    // A browser hides the gateway's refusal. The token is tried all the same, because the clock may be wrong.
+    if (isExpired && failures > 0 && isPage()) this.#emit("error", new Error("getUrl has returned a token that has expired"));
     if (!this.#session) this.#journal.set(OWNER_KEY, owner);
     attempt.rewind = this.#groups.rewindOfToken(this.#hasStarted ? groups : [], attempt.attempts);
     if (this.#hasStarted) attempt.attempts++;
@@ -510,7 +513,11 @@ export class OncewireClient {
   }
 
   async #resumeUrl(session: Session): Promise<string> {
-    if (this.#isUrlFresh) this.#moveSession(session, await this.#freshUrl());
+    if (this.#isUrlFresh) {
+      // A resume needs no token, so the session must not expire while the application's server hangs.
+      const moved = this.#freshUrl().then((url) => this.#moveSession(session, url));
+      await within(this.#settings.responseTimeoutMs, moved);
+    }
     const url = resumeUrlOf(session);
     url.searchParams.set("oncewire_sequence", String(this.#inbox.storedId));
     // It lets the gateway notice that its log was rolled back. New messages would otherwise be dropped here as redeliveries.

@@ -10,6 +10,8 @@ export interface ClientUrl {
   readonly userId?: string;
   /** The token's groups. */
   readonly groups: string[];
+  /** True if the token had expired when it was read, by this machine's clock. */
+  readonly isExpired: boolean;
   /** Equal for the URLs that may share a stored session. */
   readonly owner: string;
 }
@@ -45,7 +47,8 @@ export function parseClientUrl(text: string): ClientUrl {
   const hub = /\/hubs\/([^/]+)\/?$/.exec(url.pathname)?.[1] ?? url.searchParams.get("hub") ?? url.pathname;
   // Only their rights tell the anonymous visitors of a page apart.
   const rights = userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
-  return { url, endpoint: endpoint.href, userId, groups, owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]) };
+  const isExpired = Number(claims.exp) * 1000 < Date.now();
+  return { url, endpoint: endpoint.href, userId, groups, isExpired, owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]) };
 }
 
 function toWebSocketUrl(text: string): URL | undefined {

@@ -16,6 +16,8 @@ export const CLOSE_TO_RESUME = 4000;
 export const CLOSE_SESSION_ENDED = 1008;
 const CLOSE_ABNORMAL = 1006;
 
+export const URL_IS_LATE = "getUrl did not answer in time";
+
 // Time is counted in timer ticks, so that a blocked event loop or a suspended machine does not make a good socket look dead.
 const TICKS_PER_TIMEOUT = 5;
 /** A socket that has been silent for this long gets a ping, even if no response is due. */
@@ -190,7 +192,9 @@ export class Connection {
     attempt.ticks++;
     if (attempt.isConfirmed && attempt.socket) return this.#checkAlive(attempt, attempt.socket);
     const limit = attempt.isResume ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT : CONNECT_TICKS;
-    if (attempt.ticks > Math.min(limit, CONNECT_TICKS)) this.#drop(attempt, "the gateway did not accept the connection in time");
+    if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
+    this.#drop(attempt, attempt.socket ? "the gateway did not accept the connection in time" : URL_IS_LATE);
+    if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
   }
 
   #checkAlive(attempt: Attempt, { receivedBytes, bufferedBytes }: Socket): void {

@@ -9,13 +9,18 @@ const FROZEN_OWNER_MS = 30_000;
 /** Stands in for the name of a lock while no page has the store open, where there are no Web Locks. */
 const RELEASED = "released";
 
+/** The key in `localStorage` of the tickets that are no longer valid, and how many it keeps. */
+const SPENT_KEY = "oncewire-client#spent";
+const SPENT_MAX = 500;
+
 /** The page's stores by name. */
 const stores = new Map<string, Store>();
 
 /**
  * A store in the tab's `sessionStorage`, which survives a reload. `name` must be unique among the page's running clients.
  *
- * Duplicating a tab copies its storage. The copy is discarded if the original is still open, so each tab has its own session.
+ * Duplicating a tab copies its storage. A copy is discarded if another is in use, or has been used since, so each tab has its own
+ * session. For that, `localStorage` keeps a list of random numbers.
  * If the browser denies the storage, the client emits one `error`, and keeps its session in memory.
  */
 export function sessionStore(name: string): Store {
@@ -27,6 +32,7 @@ function newSessionStore(name: string): Store {
   const lockKey = `oncewire-client/${encodeURIComponent(name)}`;
   const prefix = `${lockKey}/`;
   const keys = () => Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
+  const ticket = new Ticket(`${lockKey}#ticket`);
   let release: (() => void) | undefined;
   let fallback: Store | undefined;
   let isOpen = false;
@@ -35,18 +41,34 @@ function newSessionStore(name: string): Store {
     const inherited = sessionStorage.getItem(lockKey);
     const lockName = `oncewire-client/${randomId()}`;
     if (navigator.locks) release = inherited === null ? undefined : await acquire(inherited);
-    const isInherited = navigator.locks ? release !== undefined : inherited === RELEASED;
-    if (!isInherited) for (const key of keys()) sessionStorage.removeItem(key);
+    const isFree = navigator.locks ? release !== undefined : inherited === RELEASED;
+    if (!isFree || ticket.isSpent()) {
+      release?.();
+      release = undefined;
+      for (const key of keys()) sessionStorage.removeItem(key);
+      // Another tab may have this ticket, and go on with it.
+      sessionStorage.removeItem(ticket.key);
+    }
     if (!release) {
       sessionStorage.setItem(lockKey, lockName);
-      release = navigator.locks ? await acquire(lockName) : markOnLeaving(lockKey);
+      if (navigator.locks) release = await acquire(lockName);
     }
+    ticket.renew();
+    addEventListener("pagehide", leave);
     return new Map(keys().map((key) => [key.slice(prefix.length), sessionStorage.getItem(key)!]));
+  }
+
+  /** Outdates the copies that were made while this page used the store. */
+  function leave(event?: PageTransitionEvent): void {
+    if (fallback || !ticket.isHeld()) return;
+    ticket.renew();
+    // Without locks, a copy that is made while this page lives lacks the mark. A page in the back/forward cache may come back.
+    if (!navigator.locks && !event?.persisted) sessionStorage.setItem(lockKey, RELEASED);
   }
 
   return {
     get isVolatile() {
-      return fallback !== undefined;
+      return fallback !== undefined || !ticket.isHeld();
     },
     async open(warn) {
       if (isOpen) throw new StoreLockedError(`another client of this page is using the store ${name}`);
@@ -60,9 +82,14 @@ function newSessionStore(name: string): Store {
         return fallback.open();
       }
     },
-    write: async (changes) => (fallback ? fallback.write(changes) : write(prefix, changes)),
+    async write(changes) {
+      if (fallback) return fallback.write(changes);
+      if (ticket.isHeld()) write(prefix, changes);
+    },
     async close() {
       isOpen = false;
+      removeEventListener("pagehide", leave);
+      leave();
       release?.();
       release = undefined;
       await fallback?.close();
@@ -70,16 +97,43 @@ function newSessionStore(name: string): Store {
   };
 }
 
-/** Does the work of a lock on a page without TLS: a copy that is made while this page lives lacks the mark. Returns the release. */
-function markOnLeaving(lockKey: string): () => void {
-  const mark = () => sessionStorage.setItem(lockKey, RELEASED);
-  // A page in the back/forward cache may come back, and use its session again.
-  const onPageHide = ({ persisted }: PageTransitionEvent) => persisted || mark();
-  addEventListener("pagehide", onPageHide);
-  return () => {
-    removeEventListener("pagehide", onPageHide);
-    mark();
-  };
+/**
+ * A random number that is stored with the session, and replaced whenever a page takes or leaves the store. Two tabs that went on
+ * from the same ticket would use the same ids for different requests, and each miss the messages of the other.
+ */
+class Ticket {
+  #value: string | undefined;
+
+  constructor(readonly key: string) {}
+
+  /** False once the storage was cleared, or another page of the tab has taken it while this one was in the back/forward cache. */
+  isHeld(): boolean {
+    return this.#value !== undefined && sessionStorage.getItem(this.key) === this.#value;
+  }
+
+  isSpent(): boolean {
+    return spentTickets().includes(sessionStorage.getItem(this.key) ?? "");
+  }
+
+  renew(): void {
+    const old = sessionStorage.getItem(this.key);
+    const value = randomId();
+    sessionStorage.setItem(this.key, value);
+    this.#value = value;
+    try {
+      if (old) localStorage.setItem(SPENT_KEY, [...spentTickets(), old].slice(-SPENT_MAX).join());
+    } catch {
+      // The lock still keeps two open tabs apart.
+    }
+  }
+}
+
+function spentTickets(): string[] {
+  try {
+    return localStorage.getItem(SPENT_KEY)?.split(",") ?? [];
+  } catch {
+    return [];
+  }
 }
 
 /** A reload can't interrupt a synchronous function, so only a full storage could leave a part of the changes. */

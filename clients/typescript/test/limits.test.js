@@ -18,6 +18,7 @@ async function setUp(t, options) {
   peer.ackIds = () => peer.frames.flatMap(({ ackId }) => ackId ?? []);
   server.on("connection", (socket, { url }) => {
     peer.socket = socket.on("error", () => {});
+    if (peer.refuses?.()) return socket.terminate();
     peer.urls.push(new URL(url, "ws://peer").searchParams);
     if (!url.includes("awps_")) peer.say({ type: "system", event: "connected", connectionId: `c${peer.urls.length}`, reconnectionToken: "secret" });
     socket.on("message", (text) => {
@@ -153,6 +154,32 @@ test("a malformed frame, a failing listener and a failing getUrl cost no message
   const started = assert.rejects(other.start(), { name: "ClosedError" });
   await until("a second attempt", () => other.events.error.length > 1);
   await Promise.all([other.close(), started]);
+});
+
+test("a getUrl that hangs is an error, with and without a stored session", async (t) => {
+  const store = memoryStore();
+  await (await setUp(t, { store })).client.suspend();
+  for (const options of [{}, { store }]) {
+    const client = clientOf(t, undefined, { getUrl: () => new Promise(() => {}), responseTimeoutMs: 20, ...options });
+    client.start().catch(() => {});
+    await until("the error", () => client.events.error[0]?.message.startsWith("getUrl did not answer"));
+  }
+});
+
+test("a resume goes on without a getUrl that hangs", async (t) => {
+  const { getUrl, peer } = await setUp(t);
+  let failures;
+  function hangsOnResume() {
+    if (!client.connectionId) return getUrl();
+    failures ??= client.events.disconnected.length;
+    return new Promise(() => {});
+  }
+  const client = clientOf(t, undefined, { getUrl: hangsOnResume, responseTimeoutMs: 1_000 });
+  await client.start();
+  peer.refuses = () => failures === undefined;
+  peer.socket.terminate();
+  await until("the resume", () => failures && client.status === "connected");
+  assert.equal(client.events.disconnected.length, failures);
 });
 
 test("getUrl can return a response, with text or a JSON string, and an error status is retried", async (t) => {

@@ -32,7 +32,7 @@ export function chromiumPath() {
 
 export class Browser {
   /** A browser that trusts the key of `gateway`'s certificate, and no other; closed before the gateway is stopped. */
-  static async launch(gateway, { breaksConnections = false, refusals = [], ...contextOptions } = {}) {
+  static async launch(gateway, { breaksConnections = false, refusals = [], hasBackForwardCache = false, ...contextOptions } = {}) {
     const browser = new Browser();
     browser.errors = [];
     browser.breaksConnections = breaksConnections;
@@ -40,7 +40,8 @@ export class Browser {
     browser.refusals = refusals;
     browser.isCluster = gateway.isCluster;
     const args = gateway.keyHash ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`] : FLAGS;
-    browser.chromium = await chromium.launch({ executablePath: chromiumPath(), args });
+    const ignoreDefaultArgs = hasBackForwardCache ? ["--disable-back-forward-cache"] : [];
+    browser.chromium = await chromium.launch({ executablePath: chromiumPath(), args, ignoreDefaultArgs });
     gateway.welcome(async () => {
       await browser.chromium.close();
       assert.deepEqual(browser.errors, [], "the pages had errors");

@@ -62,7 +62,7 @@ test("the client in a page", async (t) => {
   const gateway = await Gateway.start(t, { toml: CONFIG });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const origin = await serveApplication(t, proxy);
-  const browser = await Browser.launch({ welcome: (leave) => t.after(leave) }, { breaksConnections: true });
+  const browser = await Browser.launch({ welcome: (leave) => t.after(leave) }, { breaksConnections: true, hasBackForwardCache: true });
   const service = serviceOf(gateway);
 
   const rest = async (method, path, json) => (await fetchRest(gateway, method, `chat/${path}`, { json })).body;
@@ -171,6 +171,93 @@ test("the client in a page", async (t) => {
       assert.ok(states.every(({ attempt, truncated }) => attempt === 1 && !truncated));
     }, before);
   }
+
+  /** Opens a tab with a copy of the page's storage, as duplicating it does. */
+  async function duplicate(page, before) {
+    const entries = await page.evaluate(() => Object.entries(sessionStorage));
+    const copy = await browser.page();
+    for (const script of [prepare, before]) if (script) await copy.addInitScript(script);
+    await copy.goto(origin);
+    await copy.evaluate((entries) => entries.forEach(([key, value]) => sessionStorage.setItem(key, value)), entries);
+    return copy;
+  }
+  const resumes = (page) => page.evaluate(() => connect({ isStored: true }).then(({ resumed }) => resumed));
+  const isDuplicate = (page) => page.evaluate(() => client.publish("tabs", { text: "yes" }).then(({ duplicate }) => duplicate));
+
+  /** Returns to the previous page, which must come from the back/forward cache. */
+  async function goBack(page) {
+    await page.evaluate(() => history.back());
+    await until("the cached page", () => page.evaluate(() => globalThis.isFirst).catch(() => false));
+  }
+
+  for (const [name, before] of [["with", undefined], ["without", withoutLocks]]) {
+    await inTab(`of two copies of a storage, only one continues its session, ${name} Web Locks`, async (page) => {
+      await resumes(page);
+      await page.reload();
+      const copy = await duplicate(page, before);
+      assert.deepEqual([await resumes(copy), await isDuplicate(copy)], [true, false]);
+      await copy.close();
+      assert.deepEqual([await resumes(page), await isDuplicate(page)], [false, false]);
+    }, before);
+
+    await inTab(`a copy does not take the session while the original reloads, ${name} Web Locks`, async (page) => {
+      await resumes(page);
+      const copy = await duplicate(page, before);
+      await page.reload();
+      assert.deepEqual([await resumes(copy), await resumes(page)], [false, true]);
+      await copy.close();
+    }, before);
+  }
+
+  for (const [name, isStored, before] of [["the default store", false], ["sessionStore without Web Locks", true, withoutLocks]]) {
+    await inTab(`a page from the back/forward cache misses nothing, with ${name}`, async (page) => {
+      const group = `cached-${isStored}`;
+      const enter = async ([group, isStored]) => {
+        await connect({ isStored });
+        const handle = client.group(group, { rewind: "10" });
+        globalThis.got = collect(handle);
+        await handle.ready;
+      };
+      await page.evaluate(enter, [group, isStored]);
+      await page.evaluate(() => (globalThis.isFirst = true));
+      await send(group, [1]);
+      await waitForValue(page, "got", 1);
+      await page.goto(`${origin}/next`);
+      await page.evaluate(enter, [group, isStored]);
+      await send(group, [2]);
+      await waitForValue(page, "got", 2);
+      const next = await page.evaluate(() => client.connectionId);
+      await goBack(page);
+      await send(group, [3]);
+      await until("the third", async () => (await valuesOf(page, "got")).includes(3));
+      assert.deepEqual(await valuesOf(page, "got"), [1, 2, 3]);
+
+      // The storage has the session of the next page, which is in the cache now.
+      await page.reload();
+      await page.evaluate(enter, [group, isStored]);
+      assert.notEqual(await page.evaluate(() => client.connectionId), next);
+    }, before);
+  }
+
+  await inTab("a page whose storage was cleared ends its session when it is left", async (page) => {
+    await page.evaluate(() => connect({ isStored: true }).then(() => client.join("cleared")).then(() => sessionStorage.clear()));
+    await page.reload();
+    await hasMembers("cleared", 0);
+  });
+
+  await inTab("a token that has expired is an error, and the next valid one connects", async (page) => {
+    const expired = (await serviceOf(proxy).getClientAccessToken({ expirationTimeInMinutes: -60 })).url;
+    await page.evaluate(async (url) => {
+      await load();
+      globalThis.url = url;
+      globalThis.client = new library.OncewireClient({ getUrl: () => globalThis.url });
+      for (const name of Object.keys(events)) client.on(name, (event) => events[name].push(event));
+      void client.start();
+    }, expired);
+    await page.waitForFunction(() => events.error[0]?.message.includes("expired"));
+    await page.evaluate((url) => (globalThis.url = url), (await serviceOf(proxy).getClientAccessToken()).url);
+    await page.waitForFunction(() => client.status === "connected");
+  });
 
   await inTab("four reloads with the default store leave one member", async (page) => {
     for (const load of numbers(5)) {
