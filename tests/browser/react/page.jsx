@@ -1,14 +1,16 @@
 /** Renders the hooks that a test names, in StrictMode, and puts their latest results into `results`. */
 import { useChat } from "@ai-sdk/react";
+import { sessionStore } from "oncewire-client";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import { OncewireProvider, useConnection, useMessages, usePresence, useStream } from "oncewire-client/react";
 import { StrictMode, useEffect, useMemo, useRef } from "react";
+import { flushSync } from "react-dom";
 import { createRoot } from "react-dom/client";
 
 const fetchHistory = (before) => fetch(`/api/history?before=${before}`);
 const textOf = ({ parts }) => parts.map(({ text }) => text).join("");
 
-Object.assign(globalThis, { results: {}, commits: [], finished: [], textOf });
+Object.assign(globalThis, { results: {}, commits: [], finished: [], textOf, flushSync });
 
 const HOOKS = {
   connection: useConnection,
@@ -57,7 +59,7 @@ globalThis.show = (user, calls) => {
   const getUrl = () => fetch(`/api/url?user=${user}`);
   root.render(
     <StrictMode>
-      <OncewireProvider user={user} getUrl={getUrl}>
+      <OncewireProvider user={user} getUrl={getUrl} store={globalThis.isStored ? sessionStore("page") : undefined}>
         <Probes user={user} calls={calls} />
       </OncewireProvider>
     </StrictMode>,

@@ -61,8 +61,12 @@ export class Scene {
   broken = new Set();
   /** While this is true, pages wait for their client URLs. */
   holdsUrls = false;
+  /** A function that the server awaits with the body of each question, before it publishes that. */
+  beforeQuestion = () => {};
+  /** While this is true, the server publishes a question, and then answers with 503. */
+  losesResponses = false;
 
-  static async start(t, { aiVersion = 7 } = {}) {
+  static async start(t, { aiVersion = 7, isStored = false } = {}) {
     const scene = new Scene();
     const guests = [];
     t.after(() => Promise.all(guests.map((leave) => leave())));
@@ -74,6 +78,7 @@ export class Scene {
     t.after(() => server.close().closeAllConnections());
     scene.origin = `http://127.0.0.1:${server.address().port}`;
     scene.browser = await Browser.launch({ welcome: (leave) => guests.push(leave) }, { breaksConnections: true, refusals: [503] });
+    await scene.browser.context.addInitScript((isStored) => (globalThis.isStored = isStored), isStored);
     return scene;
   }
 
@@ -128,6 +133,19 @@ export class Scene {
     return until(`${count} completed jobs`, async () => (await this.rest("GET", "subscriptions/answers")).completed === count);
   }
 
+  hasMembers(count) {
+    return until(`${count} members`, async () => (await this.rest("GET", `groups/${ROOM}/connections`)).value.length === count);
+  }
+
+  /** Ends the pages' sessions, as a sleep past their retention does, and lets them open new ones after `meanwhile`. */
+  async sleep(meanwhile) {
+    this.holdsUrls = true;
+    await serviceOf(this.gateway).closeAllConnections();
+    await this.hasMembers(0);
+    await meanwhile();
+    this.holdsUrls = false;
+  }
+
   /** Connects a client that may publish. */
   async publisher(t, userId) {
     const { url } = await serviceOf(this.gateway).getClientAccessToken({ userId, roles: ["webpubsub.sendToGroup"] });
@@ -153,11 +171,12 @@ export class Scene {
     });
     app.get("/api/history", async ({ query }, response) => response.json(await this.rest("GET", `groups/${ROOM}/messages?last=4&before=${query.before}`)));
     app.post("/api/chat", async ({ body }, response) => {
+      await this.beforeQuestion(body);
       const { chatId, answerId, message } = body;
       const [userId] = answerId.split(":");
       const question = { group: chatId, dataType: "json", data: { type: "question", answerId, userId, message } };
       await this.rest("POST", ":transaction", { messages: [question, { group: "questions", dataType: "json", data: body }] });
-      response.end();
+      response.sendStatus(this.losesResponses ? 503 : 200);
     });
     app.post("/api/chat/stop", async ({ body }, response) => {
       await this.publish({ type: "stop", answerId: body.answerId });

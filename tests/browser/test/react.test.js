@@ -121,6 +121,15 @@ test("loading ends if the session is lost during the rewind, and the next rewind
   await page.expect(() => results.room.isLoading, false);
 });
 
+test("StrictMode's trial unmount does not end the stored session", async (t) => {
+  const scene = await Scene.start(t, { isStored: true });
+  const page = await scene.open("ada", { room: ["messages", ROOM], connection: ["connection"] });
+  const connectionId = () => page.evaluate(() => results.connection.client.connectionId);
+  const before = await connectionId();
+  await page.again();
+  assert.equal(await connectionId(), before);
+});
+
 test("a refusal is the hook's error", async (t) => {
   const scene = await Scene.start(t);
   const page = await scene.open("ada", {

@@ -36,17 +36,11 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
   useEffect(() => {
     if (user === null || user === undefined) return;
     const client = new OncewireClient({ ...latest.current, getUrl: () => latest.current.getUrl() });
-    let connection: Connection = { status: "connecting", client };
     let isCurrent = true;
-    const update = (change: Partial<Connection>) => {
-      connection = { ...connection, ...change };
-      if (isCurrent) setState({ user, connection });
-    };
-    client.on("status", (status) => update({ status }));
-    client.on("connected", ({ userId }) => update({ userId, error: undefined }));
-    client.on("error", (error) => update({ error }));
-    client.start().catch((error) => update({ error }));
-    update({});
+    // StrictMode unmounts at once. Closing a client that had started would end the stored session, and drop its requests.
+    queueMicrotask(() => {
+      if (isCurrent) start(client, (connection) => isCurrent && setState({ user, connection }));
+    });
     return () => {
       isCurrent = false;
       setState(undefined);
@@ -58,6 +52,20 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
   // The effect runs after the first render for a new user, which must not show the previous user's data.
   const value = state && state.user === user ? state.connection : IDLE;
   return createElement(Context.Provider, { value }, children);
+}
+
+/** Starts a client, and reports each of its states. */
+function start(client: OncewireClient, onChange: (connection: Connection) => void): void {
+  let connection: Connection = { status: "connecting", client };
+  const update = (change: Partial<Connection>) => {
+    connection = { ...connection, ...change };
+    onChange(connection);
+  };
+  client.on("status", (status) => update({ status }));
+  client.on("connected", ({ userId }) => update({ userId, error: undefined }));
+  client.on("error", (error) => update({ error }));
+  client.start().catch((error) => update({ error }));
+  update({});
 }
 
 /** Returns the client and its state. Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
