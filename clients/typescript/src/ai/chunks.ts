@@ -1,6 +1,7 @@
 /** Turns the states of an answer into the chunks of the AI SDK. It does no I/O. */
 import type { UIMessageChunk } from "ai";
 
+import { GAP } from "../react/entries.js";
 import { AnswerError } from "./errors.js";
 import { isAwaited, textOf, type Turn } from "./turns.js";
 
@@ -49,7 +50,10 @@ export class Chunks {
 
   #end({ status, stream }: Turn): UIMessageChunk {
     if (status === "stopped") throw abortError();
-    if (stream?.error) throw new AnswerError(stream.error.name, stream.error.message);
+    if (status === "failed") {
+      const { name, message } = stream?.error ?? GAP;
+      throw new AnswerError(name, message);
+    }
     if (this.#part && !this.#hasEndedText) {
       this.#hasEndedText = true;
       return { type: "text-end", id: this.#part.id };

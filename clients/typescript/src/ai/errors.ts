@@ -12,7 +12,7 @@ export class AnswerError extends Error {
   override readonly name = "AnswerError";
 
   constructor(
-    /** The name of the stream's error, such as `Stale`, `UserError` or `IdleTimeout`. */
+    /** The name of the stream's error, such as `Stale`, `UserError` or `IdleTimeout`. `Gap` means that the page has missed how it went on. */
     readonly code: string,
     message = "the answer was interrupted",
   ) {

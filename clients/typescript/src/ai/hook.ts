@@ -1,12 +1,13 @@
 /** `useChat` runs this user's requests. The messages come from the group, so that all pages agree and text can be replaced. */
-import { useChat, type UseChatHelpers } from "@ai-sdk/react";
-import { type ChatInit, type ChatTransport, generateId } from "ai";
+import { Chat, useChat, type UseChatHelpers } from "@ai-sdk/react";
+import type { ChatInit } from "ai";
 import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
 
 import { type MessagesOptions, type MessagesResult, useMessages } from "../react/hooks.js";
 import { useConnection, useLatest } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import { useGate } from "./gate.js";
+import { Responses } from "./responses.js";
 import { type RequestOptions, Room, type TrustOptions } from "./room.js";
 import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./turns.js";
 
@@ -33,45 +34,41 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   const { client } = useConnection();
   const { messages: _, error: groupError, ...group } = useMessages(id, { rewind, fetchHistory });
   const options = useLatest({ ...request, replacesAttempts: true });
-  const { room, transport, key } = useMemo(() => {
+  const callbacks = useLatest({ onFinish, onError });
+  const previous = useRef<ChatMessage[]>([]);
+  // A chat that `useChat` makes itself always uses the latest transport, and so could post a question to the next room.
+  const { room, responses, instance } = useMemo(() => {
     const room = new Room(client, id, rewind, () => options.current);
-    // `useChat` starts empty when its id changes. Each client gets a new id, so that no user sees the previous one's chat.
-    return { room, transport: transportOf(room), key: `${id} ${client ? generateId() : ""}` };
-  }, [client, id, rewind, options]);
+    const responses = new Responses(room);
+    const instance = new Chat<ChatMessage>({
+      id,
+      transport: responses,
+      onError: (error) => callbacks.current.onError?.(error),
+      onFinish(event) {
+        const turn = room.turn(event.message.id);
+        const messages = toMessages(room.turns(), previous.current);
+        callbacks.current.onFinish?.({ ...event, message: turn ? toAnswer(turn) : event.message, messages });
+      },
+    });
+    return { room, responses, instance };
+  }, [client, id, rewind, options, callbacks]);
+  useEffect(() => responses.mount(), [responses]);
+  const chat = useChat({ chat: instance });
 
   const turns = useSyncExternalStore(room.subscribe, room.turns, () => NO_TURNS);
-  const previous = useRef<ChatMessage[]>([]);
   const messages = useMemo(() => toMessages(turns, previous.current), [turns]);
   useEffect(() => {
     previous.current = messages;
   }, [messages]);
 
-  const chat = useChat<ChatMessage>({
-    id: key,
-    transport,
-    onError,
-    onFinish(event) {
-      const turn = room.turn(event.message.id);
-      onFinish?.({ ...event, message: turn ? toAnswer(turn) : event.message, messages: toMessages(room.turns(), messages) });
-    },
-  });
-
-  // The question may be from before a reload or from another tab, or a new attempt may have followed a failed one.
-  const last = room.own().at(-1);
-  const awaited = last && isAwaited(last) ? last.answerId : undefined;
   const isIdle = chat.status === "ready" || chat.status === "error";
-  const needsResume = awaited !== undefined && isIdle && !room.failure();
-  const { resumeStream } = chat;
+  const unreadId = isIdle && !room.failure() ? room.unread()?.answerId : undefined;
   useEffect(() => {
-    if (needsResume) void resumeStream();
-  }, [needsResume, awaited, resumeStream]);
-  // A Stop from before a reload must still reach a job that begins later.
-  useEffect(() => {
-    if (!group.isLoading) room.enforceStops();
-  }, [room, group.isLoading]);
+    if (unreadId !== undefined) void instance.resumeStream();
+  }, [unreadId, instance]);
 
   const [stopFailure, setStopFailure] = useState<{ room: Room; error: Error }>();
-  const latest = useLatest({ chat, room, client, id });
+  const latest = useLatest({ chat, room, responses, client, id });
   const { isWaiting, wait, cancel } = useGate(!group.isLoading);
   const actions = useMemo((): Pick<ChatResult, "sendMessage" | "regenerate" | "clearError"> => {
     const current = () => toMessages(latest.current.room.turns(), previous.current);
@@ -81,19 +78,20 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
       async sendMessage(message, requestOptions) {
         setStopFailure(undefined);
         if (room.isLoading() && !(await waitForChat())) return;
+        const { chat, responses } = latest.current;
         // A request carries the messages that `useChat` has.
-        latest.current.chat.setMessages(current());
-        return latest.current.chat.sendMessage(message, requestOptions);
+        chat.setMessages(current());
+        return chat.sendMessage(message, { ...requestOptions, metadata: responses.stops });
       },
       regenerate({ messageId, ...requestOptions } = {}) {
         const known = current();
-        const { chat, room } = latest.current;
+        const { chat, room, responses } = latest.current;
         const newest = chat.messages.at(-1);
         // A question whose request has failed is known only to `useChat`.
         const unsent = newest?.role === "user" && !known.some(({ id }) => id === newest.id) ? [newest] : [];
         chat.setMessages([...known, ...unsent]);
         const lastId = unsent[0]?.id ?? room.own().at(-1)?.answerId;
-        return chat.regenerate({ ...requestOptions, messageId: messageId ?? lastId });
+        return chat.regenerate({ ...requestOptions, messageId: messageId ?? lastId, metadata: responses.stops });
       },
       clearError() {
         setStopFailure(undefined);
@@ -104,21 +102,14 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   const stop = useCallback(async () => {
     setStopFailure(undefined);
     cancel();
+    responses.stops++;
     await room.stop().catch((error) => setStopFailure({ room, error }));
-  }, [room, cancel]);
+  }, [room, responses, cancel]);
 
   const error = chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
   // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
   let status = isWaiting ? "submitted" : chat.status;
-  if (last && awaited) status = last.status === "waiting" ? "submitted" : "streaming";
+  const last = room.own().at(-1);
+  if (last && isAwaited(last) && !room.failure()) status = last.status === "waiting" ? "submitted" : "streaming";
   return { ...group, ...actions, id, messages, status, error, stop };
-}
-
-function transportOf(room: Room): ChatTransport<ChatMessage> {
-  // `useChat` is also idle once the first of two overlapping responses has ended.
-  const wants = (turn: Turn) => isAwaited(turn) && !room.isFollowed(turn.answerId);
-  return {
-    sendMessages: ({ messages, abortSignal, headers, body }) => room.ask(messages, abortSignal, { headers, body }),
-    reconnectToStream: ({ abortSignal }: { chatId: string; abortSignal?: AbortSignal }) => room.resume(abortSignal, wants),
-  };
 }

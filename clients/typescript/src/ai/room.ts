@@ -1,16 +1,22 @@
 /** One chat: questions and Stops go to the application's server, and everything comes back through the chat's group. */
 import { type ChatRequestOptions, generateId, type UIMessage, type UIMessageChunk } from "ai";
 
-import { deferred } from "../async.js";
+import { deferred, ignore, within } from "../async.js";
 import { ClosedError, type OncewireClient } from "../index.js";
 import { type Entry, isFinal } from "../react/entries.js";
 import { Source } from "../react/timeline.js";
 import { abortError, Chunks } from "./chunks.js";
-import { ChatRequestError } from "./errors.js";
-import { type ChatMessage, type Question, toTurns, type Turn } from "./turns.js";
+import { AnswerError, ChatRequestError } from "./errors.js";
+import { type ChatMessage, isAwaited, type Question, toTurns, type Turn, type Turns } from "./turns.js";
 
 /** The questions and the Stops of this page that a room remembers. It needs them only until the group has them. */
 const SENT_MAX = 100;
+
+/** How long a question waits for the request of the one before it. */
+const QUESTION_ORDER_MS = 30_000;
+
+/** How long a Stop keeps the page in a chat that it has left. The stopped job may never begin, or may have had its last attempt. */
+const STOP_WATCH_MS = 600_000;
 
 /** How questions and Stops are sent to the application's server. */
 export interface RequestOptions {
@@ -49,10 +55,13 @@ export class Room {
   readonly #listeners = new Set<() => void>();
   #asked: Question[] = [];
   #stopped: string[] = [];
-  /** The answers that `#enforceStop` is watching. */
-  readonly #enforced = new Set<string>();
+  /** For each stopped answer, the attempt that the last Stop has met. */
+  readonly #stoppedAttempts = new Map<string, string>();
   readonly #followed = new Set<string>();
-  #cache?: { entries: readonly Entry[]; turns: Turn[] };
+  /** The answers whose last response has ended with an error. */
+  #interrupted: string[] = [];
+  #lastQuestion: Promise<unknown> = Promise.resolve();
+  #cache?: { entries: readonly Entry[]; turns: Turns };
 
   constructor(client: OncewireClient | undefined, id: string, rewind: number, options: () => RoomOptions) {
     if (rewind === 0) throw new TypeError("a chat needs a rewind, and a group with history");
@@ -63,8 +72,12 @@ export class Room {
   }
 
   readonly subscribe = (listener: () => void): (() => void) => {
-    const unsubscribe = this.#source.subscribe(listener);
+    const unsubscribe = this.#source.subscribe(() => {
+      this.#repeatStops();
+      listener();
+    });
     this.#listeners.add(listener);
+    this.#repeatStops();
     return () => {
       this.#listeners.delete(listener);
       unsubscribe();
@@ -72,17 +85,7 @@ export class Room {
   };
 
   /** The same array until something changes. */
-  readonly turns = (): Turn[] => {
-    const entries = this.#source.snapshot().messages;
-    if (this.#cache?.entries !== entries) {
-      const { trustedUserIds = [] } = this.#options();
-      const trusted = entries.filter(({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId));
-      const published = new Set(trusted.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
-      this.#asked = this.#asked.filter(({ answerId }) => !published.has(answerId));
-      this.#cache = { entries, turns: toTurns(trusted, this.#asked, this.#stopped) };
-    }
-    return this.#cache.turns;
-  };
+  readonly turns = (): Turn[] => this.#allTurns().shown;
 
   /** True until the rewind has arrived, or has failed. */
   isLoading(): boolean {
@@ -98,16 +101,22 @@ export class Room {
     return this.turns().find((turn) => turn.answerId === answerId);
   }
 
-  /** The turns of the client's user, and those without a user, oldest first. An anonymous client takes all for its own. */
+  /** The turns of the client's user, oldest first. */
   own(): Turn[] {
-    const userId = this.#client?.userId;
-    const isOwn = (question: Question) => !userId || !question.userId || question.userId === userId;
-    return this.turns().filter(({ question }) => question && isOwn(question));
+    return this.turns().filter((turn) => this.#isOwn(turn));
   }
 
-  /** True while a response of `ask` or `resume` is waiting for this answer. */
-  isFollowed(answerId: string): boolean {
-    return this.#followed.has(answerId);
+  /**
+   * The answer that needs a response. Its question may be from before a reload or from another tab, or it has gone on, or even
+   * ended, since its response has failed.
+   */
+  unread(): Turn | undefined {
+    const own = this.own();
+    const isUnread = (turn: Turn) => {
+      if (this.#followed.has(turn.answerId) || turn.status === "failed") return false;
+      return this.#interrupted.includes(turn.answerId) || (turn === own.at(-1) && isAwaited(turn));
+    };
+    return own.filter(isUnread).at(-1);
   }
 
   /** Posts the last message as a question, and returns its answer. `signal` does not stop the job, because an unmount aborts it too. */
@@ -120,14 +129,16 @@ export class Room {
     return this.#whenLoaded(() => this.#ask(message, context, signal, request));
   }
 
-  /** Returns the whole answer to the user's last question, or `null` if there is none or `wants` declines it. */
-  async resume(signal: AbortSignal | undefined, wants: (turn: Turn) => boolean): Promise<ReadableStream<UIMessageChunk> | null> {
+  /** Returns the whole answer of the turn that `choose` returns once the chat has loaded, or `null` if there is none or it was stopped. */
+  async resume(signal: AbortSignal | undefined, choose: () => Turn | undefined): Promise<ReadableStream<UIMessageChunk> | null> {
     return this.#whenLoaded(async () => {
       this.#throwIfFailed();
-      this.enforceStops();
-      if (signal?.aborted) return null;
-      const turn = this.own().at(-1);
-      return turn && wants(turn) ? this.#follow(turn.answerId, signal) : null;
+      const turn = choose();
+      if (!turn || signal?.aborted) return null;
+      this.#interrupted = this.#interrupted.filter((id) => id !== turn.answerId);
+      if (turn.status !== "stopped") return this.#follow(turn.answerId, signal);
+      this.#watchStop(turn.answerId);
+      return null;
     });
   }
 
@@ -135,16 +146,35 @@ export class Room {
   async stop(): Promise<void> {
     if (!this.#client) return;
     await this.#whenLoaded(() => {
-      const open = this.own().filter(({ status }) => status !== "complete" && status !== "stopped");
-      return Promise.all(open.map(({ answerId }) => this.#stop(answerId)));
+      const open = this.#ownJobs().filter(({ status }) => status !== "complete" && status !== "stopped");
+      return Promise.all(open.map((turn) => this.#stop(turn)));
     });
   }
 
-  /** Takes over the Stops of an earlier page. */
-  enforceStops(): void {
-    for (const { answerId, status } of this.own()) {
-      if (status === "stopped") this.#enforceStop(answerId);
+  #allTurns(): Turns {
+    const { messages: entries, gapAfter } = this.#source.snapshot();
+    if (this.#cache?.entries !== entries) {
+      const { trustedUserIds = [] } = this.#options();
+      const trusted = entries.filter(({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId));
+      const published = new Set(trusted.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
+      this.#asked = this.#asked.filter(({ answerId }) => !published.has(answerId));
+      this.#cache = { entries, turns: toTurns(trusted, gapAfter, this.#asked, this.#stopped) };
     }
+    return this.#cache.turns;
+  }
+
+  /** Like `own`, but also with the turns that are no longer shown. */
+  #ownJobs(): Turn[] {
+    const { replaced, shown } = this.#allTurns();
+    return [...replaced, ...shown].filter((turn) => this.#isOwn(turn));
+  }
+
+  /** A question without a user is everybody's, and an anonymous client takes all for its own. */
+  #isOwn({ question, answerId }: Turn): boolean {
+    const userId = this.#client?.userId;
+    // The question is older than the loaded messages.
+    if (!question) return answerId.split(":").slice(0, -1).join(":") === userId;
+    return !userId || !question.userId || question.userId === userId;
   }
 
   /** Runs `action` once the rewind has arrived or failed, and keeps the session in the group until it has ended. */
@@ -176,23 +206,34 @@ export class Room {
     this.#asked = [...this.#asked, question].slice(-SENT_MAX);
     this.#followed.add(answerId);
     this.#changed();
+    // Of two requests that are under way together, the server could publish either first.
+    const posted = within(QUESTION_ORDER_MS, this.#lastQuestion).then(() => this.#post("", { answerId, message, messages }, request));
+    this.#lastQuestion = posted.catch(ignore);
     try {
-      await this.#post("", { answerId, message, messages }, request);
+      await posted;
       return this.#follow(answerId, signal);
     } catch (error) {
       this.#asked = this.#asked.filter((one) => one !== question);
       this.#followed.delete(answerId);
+      // The server may have published the question nevertheless.
+      this.#interrupt(answerId);
       this.#changed();
       throw error;
     }
   }
 
-  async #stop(answerId: string): Promise<void> {
+  #interrupt(answerId: string): void {
+    this.#interrupted = [...this.#interrupted, answerId].slice(-SENT_MAX);
+  }
+
+  async #stop(turn: Turn): Promise<void> {
+    const { answerId } = turn;
+    const posted = this.#postStop(turn);
     this.#stopped = [...this.#stopped, answerId].slice(-SENT_MAX);
     this.#changed();
     try {
-      await this.#post("/stop", { answerId });
-      this.#enforceStop(answerId);
+      await posted;
+      this.#watchStop(answerId);
     } catch (error) {
       this.#stopped = this.#stopped.filter((id) => id !== answerId);
       this.#changed();
@@ -200,24 +241,41 @@ export class Room {
     }
   }
 
-  /** The gateway can cancel only an open stream, not a job that waits. So the Stop is repeated for each attempt that opens. */
-  #enforceStop(answerId: string): void {
-    if (this.#enforced.has(answerId)) return;
-    this.#enforced.add(answerId);
-    let stoppedAttempt = 0;
-    const check = () => {
-      const turn = this.turn(answerId);
-      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) {
-        this.#enforced.delete(answerId);
-        return unsubscribe();
-      }
-      if (turn.stream?.status !== "open" || turn.stream.attempt === stoppedAttempt) return;
-      stoppedAttempt = turn.stream.attempt;
+  async #postStop(turn: Turn): Promise<void> {
+    const { answerId } = turn;
+    this.#stoppedAttempts.set(answerId, attemptOf(turn));
+    if (this.#stoppedAttempts.size > SENT_MAX) this.#stoppedAttempts.delete(this.#stoppedAttempts.keys().next().value!);
+    try {
+      await this.#post("/stop", { answerId });
+    } catch (error) {
+      this.#stoppedAttempts.delete(answerId);
+      throw error;
+    }
+  }
+
+  /**
+   * The gateway can cancel only an open stream, not a job that waits. So a Stop is repeated for each attempt that opens, whichever
+   * of the user's pages has sent it.
+   */
+  #repeatStops(): void {
+    for (const turn of this.#ownJobs()) {
+      const { answerId, status, stream } = turn;
+      if (status !== "stopped" || stream?.status !== "open" || this.#stoppedAttempts.get(answerId) === attemptOf(turn)) continue;
       // After a failure, the next part causes another try.
-      this.#post("/stop", { answerId }).catch(() => (stoppedAttempt = 0));
+      this.#postStop(turn).catch(ignore);
+    }
+  }
+
+  /** Keeps the session in the group until a stopped job has ended, so that the Stop can be repeated. */
+  #watchStop(answerId: string): void {
+    const ended = deferred();
+    const check = () => {
+      const turn = this.#ownJobs().find((turn) => turn.answerId === answerId);
+      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) ended.resolve();
     };
     const unsubscribe = this.subscribe(check);
     check();
+    void within(STOP_WATCH_MS, ended.promise).then(unsubscribe);
   }
 
   /** Returns an answer as the chunks of a response, from its beginning. */
@@ -254,6 +312,7 @@ export class Room {
       }
     };
     const releaseAndThrow = (error: unknown) => {
+      if (error instanceof AnswerError) this.#interrupt(answerId);
       release();
       throw error;
     };
@@ -282,4 +341,9 @@ export class Room {
     this.#cache = undefined;
     for (const listener of [...this.#listeners]) listener();
   }
+}
+
+/** The count alone would not do, because it starts anew when the room joins again. */
+function attemptOf({ stream }: Turn): string {
+  return `${stream?.attempt} ${stream?.position}`;
 }

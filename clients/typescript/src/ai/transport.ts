@@ -39,7 +39,8 @@ export class OncewireChatTransport<Message extends UIMessage = UIMessage> implem
 
   /** Gives the answer to the last question from its beginning, also if it was completed during the reload. */
   reconnectToStream({ chatId, abortSignal }: { chatId: string; abortSignal?: AbortSignal }): Promise<ReadableStream<UIMessageChunk> | null> {
-    return this.#room(chatId).resume(abortSignal, ({ status }) => status !== "stopped");
+    const room = this.#room(chatId);
+    return room.resume(abortSignal, () => room.own().at(-1));
   }
 
   /**

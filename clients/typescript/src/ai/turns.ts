@@ -27,11 +27,22 @@ export interface Turn {
   readonly status: AnswerStatus;
 }
 
-/** `entries` must be those of trusted publishers. `asked` and `stopped` are what this page has sent, and the group may not have yet. */
-export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, stopped: Iterable<string>): Turn[] {
+/** The turns of a chat, oldest first. */
+export interface Turns {
+  readonly shown: Turn[];
+  /** Those whose question was asked again. Their jobs may still run. */
+  readonly replaced: Turn[];
+}
+
+/**
+ * `entries` must be those of trusted publishers, and `gapAfter` is that of their snapshot. `asked` and `stopped` are what this page
+ * has sent, and the group may not have yet.
+ */
+export function toTurns(entries: readonly Entry[], gapAfter: number, asked: Iterable<Question>, stopped: Iterable<string>): Turns {
   const questions = new Map<string, Question>();
   const streams = new Map<string, StreamText>();
   const stops = new Set(stopped);
+  const askedBeforeGap = new Set<string>();
   // The answers' ids in the order of the chat, by question. A question that is asked again keeps its place, and gets the new answer.
   const places = new Map<string, string>();
   const addQuestion = (question: Question) => {
@@ -41,22 +52,27 @@ export function toTurns(entries: readonly Entry[], asked: Iterable<Question>, st
     places.set(JSON.stringify([question.userId, question.message.id]), question.answerId);
   };
 
-  for (const { data, stream } of entries) {
+  for (const { data, stream, key } of entries) {
     if (stream) {
       streams.set(stream.id, stream);
       if (!questions.has(stream.id)) places.set(stream.id, stream.id);
     } else if (isQuestion(data.json)) {
       addQuestion(data.json);
+      if (key <= gapAfter) askedBeforeGap.add(data.json.answerId);
     } else if (data.json?.type === "stop") {
       stops.add(data.json.answerId);
     }
   }
   for (const question of asked) addQuestion(question);
 
-  return [...places.values()].map((answerId) => {
+  const toTurn = (answerId: string): Turn => {
     const stream = streams.get(answerId);
-    return { answerId, question: questions.get(answerId), stream, status: statusOf(stream, stops.has(answerId)) };
-  });
+    const status = statusOf(stream, stops.has(answerId), askedBeforeGap.has(answerId));
+    return { answerId, question: questions.get(answerId), stream, status };
+  };
+  const shown = new Set(places.values());
+  const replaced = [...questions.keys()].filter((answerId) => !shown.has(answerId));
+  return { shown: [...shown].map(toTurn), replaced: replaced.map(toTurn) };
 }
 
 /** True if the answer is still to come, or is being written. */
@@ -114,10 +130,12 @@ function isQuestion(json: any): json is Question {
   return typeof id === "string" && Array.isArray(parts) && parts.every(isPart);
 }
 
-function statusOf(stream: StreamText | undefined, isStopped: boolean): AnswerStatus {
+function statusOf(stream: StreamText | undefined, isStopped: boolean, isBeforeGap: boolean): AnswerStatus {
   // A Stop can come too late. A worker that finds the Stop before it begins completes an empty answer.
   if (stream?.status === "complete") return isStopped && stream.text === "" ? "stopped" : "complete";
   if (isStopped || stream?.error?.name === "Cancelled") return "stopped";
-  if (!stream || stream.error?.name === "Stale") return "waiting";
+  // The whole answer may have been in the gap.
+  if (!stream) return isBeforeGap ? "failed" : "waiting";
+  if (stream.error?.name === "Stale") return "waiting";
   return stream.status === "open" ? "streaming" : "failed";
 }

@@ -10,6 +10,9 @@ export type Entry = Pick<GroupMessage, "metadata" | "fromUserId" | "revision" | 
   readonly key: number;
 } & ({ readonly data: Payload; readonly stream?: undefined } | { readonly data?: undefined; readonly stream: StreamText });
 
+/** The error of a stream whose further messages may have been in a gap. The gateway has no error of this name. */
+export const GAP = { name: "Gap", message: "the page was away for longer than history reaches back" };
+
 let lastKey = 0;
 
 /** True if no other attempt can follow. */
@@ -24,6 +27,12 @@ export class Entries {
   #entries = new Map<number, Entry>();
   /** The keys of the streams that can still change, by id. Several users can write under one id. */
   readonly #unfinished = new Map<string, number[]>();
+  #gapAfter = 0;
+
+  /** The entries up to this key were there before the last gap. */
+  get gapAfter(): number {
+    return this.#gapAfter;
+  }
 
   get size(): number {
     return this.#entries.size;
@@ -53,6 +62,18 @@ export class Entries {
       revision: first.revision,
       position: first.position,
     });
+  }
+
+  /** Notes that messages are missing from here on. A stream whose end may be among them fails, until another part of it arrives. */
+  addGap(): void {
+    this.#gapAfter = lastKey;
+    for (const entry of this.list()) {
+      const { stream } = entry;
+      if (!stream || isFinal(stream)) continue;
+      // The next attempt starts anew, so the text of a stale one is no part of the answer.
+      const text = stream.error?.name === "Stale" ? "" : stream.text;
+      this.#set({ ...entry, data: undefined, stream: { ...stream, text, status: "failed", error: GAP, truncated: true } });
+    }
   }
 
   /**

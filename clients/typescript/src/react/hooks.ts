@@ -16,7 +16,7 @@ export interface MessagesOptions {
 }
 
 /** The result of `useMessages`. */
-export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError"> {
+export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError" | "gapAfter"> {
   /** A `RefusedError` if the gateway has refused the join, or why the last `loadOlder` has failed. */
   readonly error?: Error;
   /** Puts a page of older messages in front. It rejects only without `fetchHistory`; other failures set `error`. */
@@ -26,7 +26,7 @@ export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError
 /** Joins a group, and returns its last messages, up to 10,000, each once and in order. */
 export function useMessages(group: string, { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {}): MessagesResult {
   const source = useSource(group, rewind);
-  const { failure, historyError, ...snapshot } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
+  const { failure, historyError, gapAfter: _, ...snapshot } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
   const latest = useLatest(fetchHistory);
   const loadOlder = useCallback(async () => {
     if (!latest.current) throw new TypeError("loadOlder needs the option fetchHistory");

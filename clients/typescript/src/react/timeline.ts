@@ -15,6 +15,8 @@ export interface Snapshot {
   readonly isLoading: boolean;
   /** False if history could not supply all of the rewind, or of the gap after a lost session. */
   readonly complete: boolean;
+  /** The entries up to this key were there before the last gap that history could not fill. */
+  readonly gapAfter: number;
   /** True if `loadOlder` may bring more. */
   readonly hasOlder: boolean;
   /** True while `loadOlder` is under way. */
@@ -25,7 +27,7 @@ export interface Snapshot {
   readonly historyError?: Error;
 }
 
-export const LOADING: Snapshot = { messages: [], isLoading: true, complete: true, hasOlder: false, isLoadingOlder: false };
+export const LOADING: Snapshot = { messages: [], isLoading: true, complete: true, gapAfter: 0, hasOlder: false, isLoadingOlder: false };
 
 const timelines = new WeakMap<OncewireClient, Map<string, Timeline>>();
 
@@ -91,8 +93,10 @@ class Timeline {
     // A group without history refuses every rewind.
     this.#group = client.group(group, rewind > 0 ? { rewind: String(rewind) } : {});
     this.#stopListening = client.on("rejoined", (rejoined) => {
+      if (rejoined.group !== group) return;
       // The rest of the rewind may now come in fewer messages, or not at all.
-      if (rejoined.group === group && this.#joinPosition !== undefined) this.#isLoading = false;
+      if (this.#joinPosition !== undefined) this.#isLoading = false;
+      if (!rejoined.complete && !this.#group.complete) this.#entries.addGap();
       this.#notifySoon();
     });
     void this.#read();
@@ -166,6 +170,7 @@ class Timeline {
       messages: this.#entries.list(),
       isLoading: false,
       complete: this.#group.complete,
+      gapAfter: this.#entries.gapAfter,
       hasOlder: this.#hasOlder(),
       isLoadingOlder: this.#loadingOlder !== undefined,
       failure: this.#failure,
