@@ -161,7 +161,7 @@ impl Dispatcher<'_> {
                 Timer::UsageScan => eviction.continue_scan(ctx),
                 Timer::EvictionPause => eviction.end_pause(),
                 Timer::Pause(key) => requests::end_pause(ctx, key),
-                Timer::RewindCharges => ctx.pacing.release_rewinds(ctx.now),
+                Timer::LastingCharges => ctx.pacing.release_lasting(ctx.now),
                 Timer::RateLimit(key) => {
                     rate_limit::release_throttled(ctx, key);
                     requests::append_next_batch(ctx, key);

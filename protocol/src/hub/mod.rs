@@ -101,8 +101,8 @@ pub use output::{
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
 pub use sessions::pacing::{
-    BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
-    MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, REWIND_CHARGE_MS, VISIT_WEIGHT,
+    BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LASTING_CHARGE_MS, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
+    MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, VISIT_WEIGHT,
 };
 
 pub use crate::log::{HistoryMessage, Worker};

@@ -22,8 +22,8 @@ pub enum Timer {
     EvictionPause,
     /// A paused session may continue.
     Pause(SessionKey),
-    /// The charge for a rewind ends, which makes room for the batches of paused sessions.
-    RewindCharges,
+    /// A lasting charge of `pacing` ends, which makes room for the batches of paused sessions.
+    LastingCharges,
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
     /// A session's access token has expired. Set only for sessions that must end when their token expires.

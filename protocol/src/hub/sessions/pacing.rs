@@ -6,6 +6,7 @@
 //!   starts and ends in.
 //! * The batches in flight are a pool, because a request waits behind all of them, in the store and in the fold.
 //!   A rewind takes time already when it is checked, even if it is then refused. So it stays charged for a while.
+//!   So does a batch while its hub exceeds the memory budget, or a flood would outrun eviction.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -43,9 +44,11 @@ pub const MESSAGE_WEIGHT: usize = 1 << 10;
 pub const DELIVERY_WEIGHT: usize = 16;
 /// The weight of a kept message or part that a rewind looks at, when it is checked and again in the fold.
 pub const VISIT_WEIGHT: usize = 64;
-/// The time for which a rewind stays charged, in milliseconds. One principal's rewinds can fill the pool only once in
-/// this time, so they leave most of it to others.
-pub const REWIND_CHARGE_MS: u64 = 100;
+/// While a hub exceeds the memory budget, each batch also gets a lasting charge of this many times its weight.
+pub const SHORTAGE_FACTOR: usize = 4;
+/// The duration of a lasting charge, in milliseconds. One principal's rewinds can fill the pool only once in this
+/// time, so they leave most of it to others.
+pub const LASTING_CHARGE_MS: u64 = 100;
 
 /// A hub's state for pausing sessions. It is local to this gateway.
 #[derive(Debug)]
@@ -55,8 +58,8 @@ pub struct Pacing {
     /// The length of `refilled_at` at which its past times are removed.
     sweep_len: usize,
     batches: Arc<Pool>,
-    /// The charges of recent rewinds, oldest first, each with the time at which it ends.
-    rewinds: VecDeque<(Time, Charge)>,
+    /// The lasting charges, oldest first, each with the time at which it ends.
+    lasting: VecDeque<(Time, Charge)>,
     /// The sessions that wait for room in `batches`, oldest first.
     waiting: VecDeque<(SessionKey, Principal)>,
     /// The number of each principal's sessions in `waiting`.
@@ -71,7 +74,7 @@ impl Default for Pacing {
             refilled_at: BTreeMap::new(),
             sweep_len: 0,
             batches: Pool::new(BATCHES_WEIGHT_MAX),
-            rewinds: VecDeque::new(),
+            lasting: VecDeque::new(),
             waiting: VecDeque::new(),
             waiting_counts: Holdings::default(),
             next: None,
@@ -127,32 +130,32 @@ impl Pacing {
         (weight >= BATCH_WEIGHT_MIN).then(|| self.batches.charge(account, weight))
     }
 
-    /// Charges for rewinds that have looked at `visits` messages, until `REWIND_CHARGE_MS` after `now`.
+    /// Charges `weight` until `LASTING_CHARGE_MS` after `now`.
     #[inline]
-    pub fn charge_rewinds(
+    pub fn charge_lasting(
         &mut self,
         now: Time,
         timers: &mut Timers,
         account: Account,
-        visits: usize,
+        weight: usize,
     ) {
-        if let Some(charge) = self.charge_batch(account, visits * VISIT_WEIGHT) {
-            let end = now.plus_ms(REWIND_CHARGE_MS);
-            self.rewinds.push_back((end, charge));
-            timers.set(end, Timer::RewindCharges);
+        if let Some(charge) = self.charge_batch(account, weight) {
+            let end = now.plus_ms(LASTING_CHARGE_MS);
+            self.lasting.push_back((end, charge));
+            timers.set(end, Timer::LastingCharges);
         }
     }
 
-    /// Ends the charges of rewinds that are due at `now`.
-    pub fn release_rewinds(&mut self, now: Time) {
-        while self.rewinds.front().is_some_and(|(end, _)| *end <= now) {
-            self.rewinds.pop_front();
+    /// Ends the lasting charges that are due at `now`.
+    pub fn release_lasting(&mut self, now: Time) {
+        while self.lasting.front().is_some_and(|(end, _)| *end <= now) {
+            self.lasting.pop_front();
         }
     }
 
     /// Returns the time for which a new session must wait, if its groups have a rate, in milliseconds.
     pub fn opening_delay_ms(&self, now: Time, account: Account) -> Option<u64> {
-        let pool_delay_ms = (!self.batches.admits(account, 1)).then_some(REWIND_CHARGE_MS);
+        let pool_delay_ms = (!self.batches.admits(account, 1)).then_some(LASTING_CHARGE_MS);
         self.delay_ms(now, account.principal).max(pool_delay_ms)
     }
 

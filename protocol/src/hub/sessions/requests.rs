@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use super::pacing::{VISIT_WEIGHT, membership_cost, record_weight};
+use super::pacing::{SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
 use super::{end, rate_limit};
 use crate::hub::features::state::NewRecord;
 use crate::hub::features::{history, invocations, reports, streams};
@@ -204,12 +204,16 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     } else if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
     }
+    let weight = session.requests.batch_weight();
+    let mut lasting_weight = visits.get() * VISIT_WEIGHT;
+    if ctx.budget.is_exceeded_by_hub() {
+        lasting_weight += SHORTAGE_FACTOR * weight;
+    }
     ctx.pacing
-        .charge_rewinds(ctx.now, ctx.timers, account, visits.get());
+        .charge_lasting(ctx.now, ctx.timers, account, lasting_weight);
     let batch = session.requests.batch_number();
     if let Some(last) = records.last() {
         ctx.backpressure.on_append(last.key.append.counter);
-        let weight = session.requests.batch_weight();
         if let Some(charge) = ctx.pacing.charge_batch(account, weight) {
             session.requests.hold_for_batch(charge);
         }

@@ -65,8 +65,12 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let visits = Cell::new(0);
     let check = ctx.rewind_check();
     let plan = check.plan(rewind, &groups, |_| true, || ctx.config.outbox, &visits);
-    ctx.pacing
-        .charge_rewinds(ctx.now, ctx.timers, account, visits.get());
+    ctx.pacing.charge_lasting(
+        ctx.now,
+        ctx.timers,
+        account,
+        visits.get() * pacing::VISIT_WEIGHT,
+    );
     let rewind = match plan {
         Ok(plan) => plan,
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),

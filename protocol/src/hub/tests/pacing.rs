@@ -4,12 +4,12 @@ use super::harness::*;
 use super::presence::presence_rules;
 use super::presence_events::event_rules;
 use crate::hub::{
-    Action, AppendId, BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, HubConfig, Input, LEAVES_PER_END_MAX,
-    MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, NewSession, OpenError, OpenId,
-    OpenRequest, SocketEnd,
+    Action, AppendId, BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, HubConfig, Input, LASTING_CHARGE_MS,
+    LEAVES_PER_END_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, NewSession,
+    OpenError, OpenId, OpenRequest, SocketEnd,
 };
 use crate::log::{Audience, FailureCertainty, Rules, Selection};
-use crate::session::{BATCH_WEIGHT_MAX, Request};
+use crate::session::{BATCH_WEIGHT_MAX, MemoryCharge, Request};
 use crate::wire::{Subprotocol, Upstream};
 
 /// Each change of the user that `costly_user` returns counts as this many.
@@ -348,6 +348,30 @@ fn a_batch_ends_when_it_causes_many_deliveries_and_the_next_one_continues() {
     assert_eq!(world.read_frames(&mallory), acks);
     let delivered = members[0].attachment.outbox.lock().message_count();
     assert_eq!(delivered, MESSAGES * TRANSACTIONS as usize);
+}
+
+#[test]
+fn while_the_memory_budget_is_exceeded_heavy_batches_are_spaced_out() {
+    const BUDGET: usize = 1 << 20;
+    let mut world = World::with_config(settings(), BUDGET);
+    let mallory = world.open_as("mallory", "mallory");
+    let bob = world.open_as("bob", "bob");
+    // Memory that eviction has not freed yet.
+    let mut backlog = MemoryCharge::new(&world.budget);
+    backlog.set(2 * BUDGET);
+    let flood = || (0..BATCH_WEIGHT_MAX / MESSAGE_WEIGHT / 2).map(|_| publish(None, "g", ""));
+    for _ in 0..2 {
+        world.send(&mallory, flood());
+        world.commit_all();
+    }
+    world.send(&mallory, [publish(1, "g", "a")]);
+    world.send(&bob, [publish(1, "g", "a")]);
+    assert_eq!(in_flight(&world), ["bob"]);
+    drop(backlog);
+    assert_eq!(
+        frames_after(&mut world, &mallory, LASTING_CHARGE_MS),
+        ["ack 1"]
+    );
 }
 
 #[test]

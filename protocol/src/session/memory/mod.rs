@@ -58,6 +58,8 @@ const NOTIFICATION_BYTES_MAX: usize = 256 * 1024 * 1024;
 const HUB_STATE_DIVISOR: usize = 4;
 /// The minimum memory for hub-wide state, in bytes.
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
+/// A hub that uses at most the budget divided by this number is not blamed when the hard limit is passed.
+const SMALL_HUB_DIVISOR: usize = 8;
 /// The size up to which the response to an invocation is stored however short memory is, in bytes.
 const SMALL_RESPONSE_BYTES: usize = 4096;
 /// The minimum reservation of a new session, in bytes. For a small budget, the minimum is lowered to 1/256 of
@@ -235,13 +237,23 @@ impl MemoryBudget {
     }
 
     /// Returns true if an account may add this many bytes of session state. Session state is a [`Pool`] of the
-    /// budget's size. Also, all memory in use must stay within the hard limit, 1.5 times the budget.
+    /// budget's size. Also, all memory in use must stay within the hard limit, 1.5 times the budget, unless this hub
+    /// is too small to be the cause.
     pub fn can_reserve(&self, account: Account, bytes: usize) -> bool {
         let state = &self.process.session_state;
         let thresholds = self.thresholds();
         let committed = self.root().used_bytes() + state.used() + thresholds.partial_bytes;
-        committed.saturating_add(bytes) <= thresholds.hard_limit()
+        let hub_bytes = (self.used_bytes() + self.state_bytes()).saturating_add(bytes);
+        let is_small_hub = hub_bytes <= thresholds.budget_bytes / SMALL_HUB_DIVISOR;
+        (is_small_hub || committed.saturating_add(bytes) <= thresholds.hard_limit())
             && state.admits_within(thresholds.budget_bytes, account, bytes)
+    }
+
+    /// Returns true if the process is over its budget, and this hub's messages take more than half of it.
+    #[inline]
+    pub fn is_exceeded_by_hub(&self) -> bool {
+        let root = self.root();
+        self.used_bytes() > root.limit_bytes() / 2 && root.used_bytes() > root.limit_bytes()
     }
 
     /// Reserves the bytes of session state that an in-flight record will add, if `can_reserve` allows it. Drop
@@ -612,7 +624,7 @@ mod tests {
     use super::*;
     use crate::log::MessageRef;
     use crate::session::SharedMessage;
-    use crate::wire::{Message, Metadata, Payload, PayloadKind, Sender};
+    use crate::wire::{HubName, Message, Metadata, Payload, PayloadKind, Sender};
 
     fn message(bytes: usize, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
         let payload = Payload {
@@ -660,6 +672,20 @@ mod tests {
         let mut charge = PartialCharge::new(budget, account, Some(aborted.clone()));
         assert!(charge.set(bytes));
         (charge, move || aborted.0.load(Ordering::Relaxed))
+    }
+
+    #[test]
+    fn past_the_hard_limit_only_small_hubs_can_reserve() {
+        const BUDGET: usize = 1 << 20;
+        let root = Arc::new(MemoryBudget::new(BUDGET));
+        let hub = |name| root.for_hub(HubId::of(&HubName::new(name).unwrap()));
+        let (flooded, quiet) = (hub("flooded"), hub("quiet"));
+        let _flood = message(2 * BUDGET, &flooded);
+        assert!(flooded.is_exceeded_by_hub() && !quiet.is_exceeded_by_hub());
+        assert!(!flooded.can_reserve(flooded.application(), 1));
+        let share = BUDGET / SMALL_HUB_DIVISOR;
+        assert!(quiet.can_reserve(quiet.application(), share));
+        assert!(!quiet.can_reserve(quiet.application(), share + 1));
     }
 
     #[test]

@@ -12,6 +12,10 @@ use super::{BURST_MESSAGES_MAX, Burst, SharedMessage};
 use crate::session::limits::shrink_if_empty;
 use crate::wire::SequenceId;
 
+/// A longer queue grows by only a quarter. The queues of a group's members all grow with the same message, so doubling
+/// would take the process far past its memory budget before eviction could react.
+const DOUBLING_RUNS_MAX: usize = 256;
+
 /// An unacknowledged message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry<'a> {
@@ -104,12 +108,23 @@ impl Entries {
 
     fn push_run(&mut self, first_id: SequenceId, content: RunContent) {
         let run = Run { first_id, content };
-        if self.runs.capacity() == 0 {
-            // A quiet session never needs more, and the first push would allocate for four.
-            self.runs.reserve_exact(1);
+        if self.runs.len() == self.runs.capacity() {
+            self.grow();
         }
         self.len += run.len();
         self.runs.push_back(run);
+    }
+
+    /// Starts with the one run that a quiet session needs, and doubles up to `DOUBLING_RUNS_MAX`.
+    #[cold]
+    fn grow(&mut self) {
+        let len = self.runs.len();
+        let additional = if len < DOUBLING_RUNS_MAX {
+            len.max(1)
+        } else {
+            len / 4
+        };
+        self.runs.reserve_exact(additional);
     }
 
     #[inline(always)]
@@ -218,6 +233,18 @@ impl Entries {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_queue_never_grows_by_more_than_a_quarter() {
+        let mut entries = Entries::default();
+        for id in 1..20_000 {
+            let before = entries.memory_bytes();
+            entries.push_run(id, RunContent::Expired);
+            assert!(
+                entries.len() <= DOUBLING_RUNS_MAX || entries.memory_bytes() <= before + before / 4
+            );
+        }
+    }
 
     #[test]
     fn a_run_takes_at_most_24_bytes() {

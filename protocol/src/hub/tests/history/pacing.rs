@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::hub::tests::streams::appends::parts;
-use crate::hub::{BATCHES_WEIGHT_MAX, REWIND_CHARGE_MS, VISIT_WEIGHT};
+use crate::hub::{BATCHES_WEIGHT_MAX, LASTING_CHARGE_MS, VISIT_WEIGHT};
 use crate::wire::Subprotocol;
 
 const PARTS: usize = 16_384;
@@ -43,7 +43,7 @@ fn the_long_rewinds_of_one_user_take_turns_and_another_user_does_not_wait() {
         assert_eq!(answered(&mut world, &clients), REWINDS_MAX);
         assert_eq!(world.round_trip(&bob, request).len(), 2);
         for _ in 0..2 {
-            world.wait_ms(REWIND_CHARGE_MS - 1);
+            world.wait_ms(LASTING_CHARGE_MS - 1);
             assert_eq!(answered(&mut world, &clients), 0);
             world.wait_ms(1);
             assert_eq!(answered(&mut world, &clients), REWINDS_MAX);
@@ -63,7 +63,7 @@ fn refused_rewinds_are_charged_too() {
     let requests = (0..10 * REWINDS_MAX as u64).map(|n| rewind(n, "g", at(0)));
     world.send(&clients[0], requests);
     let mut refusals = 0;
-    for _ in 1..REWIND_CHARGE_MS {
+    for _ in 1..LASTING_CHARGE_MS {
         world.wait_ms(1);
         refusals += world.read_frames(&clients[0]).len();
     }
@@ -82,7 +82,7 @@ fn new_sessions_that_rewind_are_delayed_while_their_user_fills_the_pool() {
     for n in 0..REWINDS_MAX {
         world.open_with(session(&format!("n{n}"), "mallory"));
     }
-    let delay_ms = REWIND_CHARGE_MS;
+    let delay_ms = LASTING_CHARGE_MS;
     let outcome = world.try_open(session("late", "mallory"));
     assert_eq!(outcome.err(), Some(OpenError::Delayed { delay_ms }));
     world.open_with(session("bob", "bob"));
