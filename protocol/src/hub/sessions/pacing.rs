@@ -178,14 +178,15 @@ pub fn record_weight(groups: &BTreeMap<GroupName, Group>, body: &Body) -> usize 
         let members = groups.get(group).map_or(0, |members| members.len());
         MESSAGE_WEIGHT + members * DELIVERY_WEIGHT
     };
-    match body {
-        Body::Message(MessageRecord::Published(published)) => {
-            published.groups.iter().map(message_weight).sum()
-        }
-        Body::Message(MessageRecord::Streamed(streamed)) => {
+    let Body::Message(record) = body else {
+        return MESSAGE_WEIGHT;
+    };
+    match record {
+        MessageRecord::Published(published) => published.groups.iter().map(message_weight).sum(),
+        MessageRecord::Streamed(streamed) => {
             streamed.message_count().max(1) * message_weight(&streamed.stream.options.group)
         }
-        Body::Message(MessageRecord::Transaction(transaction)) => {
+        MessageRecord::Transaction(transaction) => {
             let mut weight = MESSAGE_WEIGHT;
             for item in &transaction.items {
                 if let Audience::Group(group) = &item.message.selection.audience {
@@ -194,7 +195,8 @@ pub fn record_weight(groups: &BTreeMap<GroupName, Group>, body: &Body) -> usize 
             }
             weight
         }
-        _ => MESSAGE_WEIGHT,
+        // Only the application sends these, and its commands form no batches.
+        MessageRecord::Sent(_) => MESSAGE_WEIGHT,
     }
 }
 

@@ -218,6 +218,9 @@ test("an undelivered disconnected event is delivered after a crash, with the sam
   assert.equal(disconnected.context.connectionId, client.connectionId);
   const attempts = application.turnedAway.filter((wire) => wire["ce-connectionid"] === client.connectionId);
   assert.deepEqual([...new Set(attempts.map((wire) => wire["ce-id"]))], [disconnected.wire["ce-id"]]);
+  // The application notes an event before it responds. Later calls of the handler let that response arrive.
+  const other = await Client.connect(t, gateway);
+  await other.event("e", "x");
   // The event is not delivered again after a graceful restart.
   await gateway.stop();
   await gateway.launch();
