@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use oncewire_protocol::filter::{Filter, Subject};
 use oncewire_protocol::log::{
-    BootId, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Page, PageId, Record,
-    RequestKind, decode_history_page, decode_requests, encode_history_page, encode_requests,
+    BootId, ChunkCheckpoint, DecodedPage, HubCheckpoint, MessageCheckpoint, Offset, Page, PageId,
+    Record, RequestKind, decode_history_page, decode_requests, encode_history_page,
+    encode_requests,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,7 +22,8 @@ pub fn record(data: &[u8]) {
     );
 }
 
-/// Checks that a decoded page round-trips. The checksum is corrected first, because no fuzzer would find it.
+/// Checks that a decoded page round-trips. The header of its first block is corrected first, because no fuzzer would
+/// find it.
 pub fn page(data: &[u8]) {
     // The id of the page among the protocol crate's fixtures.
     let id = PageId {
@@ -30,15 +32,21 @@ pub fn page(data: &[u8]) {
         number: 2,
     };
     let mut stored = data.to_vec();
-    if let Some((header, encoded)) = stored.split_at_mut_checked(9) {
-        header[1..].copy_from_slice(&xxh3_64(encoded).to_le_bytes());
+    if let Some((header, content)) = stored.split_at_mut_checked(20) {
+        header[..8].copy_from_slice(&xxh3_64(id.to_string().as_bytes()).to_le_bytes());
+        header[8..12].copy_from_slice(&(content.len() as u32).to_le_bytes());
+        header[12..].copy_from_slice(&xxh3_64(content).to_le_bytes());
     }
-    let Some(page) = Page::decode(id, &stored) else {
-        assert_eq!(Page::decode(id, data), None);
-        return;
-    };
-    assert_eq!(Page::decode(id, data).is_some(), data == stored);
-    assert_eq!(Page::decode(id, &page.encode()), Some(page));
+    for bytes in [data, &stored] {
+        if let Some(DecodedPage { page, .. }) = Page::decode(id, bytes) {
+            let encoded = page.encode();
+            let holes = Vec::new();
+            assert_eq!(
+                Page::decode(id, &encoded),
+                Some(DecodedPage { page, holes })
+            );
+        }
+    }
 }
 
 /// Checks that a parsed filter round-trips, and can be evaluated without a panic.

@@ -7,13 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
-use oncewire_protocol::log::{DeliveryCounts, ExtentId, MessageRef};
+use oncewire_protocol::log::{DeliveryCounts, Loss, MessageRef};
 use oncewire_protocol::wire::{ConnectionId, HubName, SubscriptionName};
-use prometheus_client::metrics::counter::Counter;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::scanner::{ScanError, Scanner};
+use super::scanner::{ScanCounters, ScanError, Scanner};
 use super::{CommandError, Engine, HubHandle};
 use crate::store::LogReader;
 
@@ -98,11 +97,11 @@ impl DeliveryAudit {
 ///
 /// # Errors
 /// Fails if the store can't be read for a reason that may pass.
-pub async fn lost_extents(
+pub async fn find_losses(
     hub: &Hub,
     log: &dyn LogReader,
-) -> Result<Vec<(SubscriptionName, ExtentId)>, ScanError> {
-    let scanner = Scanner::new(Counter::default());
+) -> Result<Vec<(SubscriptionName, Loss)>, ScanError> {
+    let scanner = Scanner::new(ScanCounters::default());
     let mut losses = Vec::new();
     for SubscriptionStatus { name, .. } in hub.subscriptions(None, usize::MAX) {
         let mut next = Some(MessageRef::default());
@@ -110,8 +109,8 @@ pub async fn lost_extents(
             && let Ok((mut read, after)) = hub.backlogs().check_backlog(&name, from)
         {
             scanner.read_backlog(log, &mut read).await?;
-            for (_, extent) in read.lost_extents() {
-                losses.push((name.clone(), extent));
+            for loss in read.losses() {
+                losses.push((name.clone(), loss));
             }
             next = after;
         }

@@ -141,29 +141,50 @@ impl HubHandle {
         name: &SubscriptionName,
         request: Option<IdempotencyKey>,
     ) -> Result<Option<u64>, BacklogError> {
-        let give_up = |extents| Action::purge(name.clone(), PurgeTarget::Lost(extents));
         if self.is_executed(request).await? {
             return Ok(None);
         }
-        self.catch_up().await?;
         let mut total = 0;
         let mut next = Some(MessageRef::default());
         while let Some(from) = next {
-            let name = name.clone();
-            let (mut read, after) = self
-                .query(move |hub| hub.backlogs().check_backlog(&name, from))
-                .await??;
-            self.serve(&mut read).await?;
-            // The fold skips an extent that was not lost but moved, because that has changed its id.
-            for lost in read.lost_extents().chunks(PURGE_EXTENTS_MAX) {
-                let extents = lost.iter().map(|(_, extent)| *extent).collect();
-                let count = self.execute_counted(give_up(extents), None).await?;
-                total += count.unwrap_or(0);
-            }
+            let (count, after) = self.purge_lost_step(name, from).await?;
+            total += count;
             next = after;
         }
-        self.remember(request, give_up(Vec::new())).await?;
+        let no_op = Action::purge(name.clone(), PurgeTarget::Lost(Vec::new()));
+        self.remember(request, no_op).await?;
         Ok(Some(total))
+    }
+
+    /// Gives up what one read of the backlog lacks. Returns the number of messages, and the place at which the next
+    /// step starts.
+    async fn purge_lost_step(
+        &self,
+        name: &SubscriptionName,
+        from: MessageRef,
+    ) -> Result<(u64, Option<MessageRef>), BacklogError> {
+        let mut total = 0;
+        // The fold skips a loss whose extent has changed meanwhile, so only another read shows that none is left.
+        for _ in 0..STEP_ATTEMPTS_MAX {
+            self.catch_up().await?;
+            let queried = name.clone();
+            let plan = move |hub: &Hub| hub.backlogs().check_backlog(&queried, from);
+            let (mut read, after) = self.query(plan).await??;
+            self.serve(&mut read).await?;
+            let losses = read.losses();
+            if losses.is_empty() {
+                return Ok((total, after));
+            }
+            for chunk in losses.chunks(PURGE_EXTENTS_MAX) {
+                let action = Action::purge(name.clone(), PurgeTarget::Lost(chunk.to_vec()));
+                total += self.execute_counted(action, None).await?.unwrap_or(0);
+            }
+        }
+        // The step goes on where it began, because giving up extents has moved its end.
+        if total > 0 {
+            return Ok((total, Some(from)));
+        }
+        Err(CommandError::Unavailable.into())
     }
 
     /// Replays as many dead letters as fit into one record. Returns their number, and the place at which the

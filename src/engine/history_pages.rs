@@ -2,9 +2,10 @@
 //! records from the log, in the caller's task.
 
 use oncewire_protocol::hub::{HistoryPage, Hub, PageError, PageReader, PageStart};
+use oncewire_protocol::log::{Offset, Record};
 use oncewire_protocol::wire::GroupName;
 
-use super::scanner::ScanError;
+use super::scanner::{ScanError, ScanPermit};
 use super::{Engine, HubHandle};
 
 /// The reason why a page of history was not read.
@@ -51,12 +52,7 @@ impl Engine {
                 Some(permit) => permit,
                 None => permit.insert(hub.0.scanner.acquire().await),
             };
-            match permit
-                .scan(&hub.0.log, from, |offset, record| {
-                    reader.read(offset, record)
-                })
-                .await
-            {
+            match scan_past_holes(permit, hub, from, &mut reader).await {
                 Ok(()) => {}
                 Err(ScanError::Trimmed { first }) => reader.on_trimmed(first),
                 Err(error) => {
@@ -72,5 +68,25 @@ impl Engine {
             .history_scanned_bytes
             .inc_by(page.scanned_bytes);
         Ok(page)
+    }
+}
+
+/// Serves the scan that `reader` has planned, which begins at `from`.
+async fn scan_past_holes(
+    permit: &ScanPermit<'_>,
+    hub: &HubHandle,
+    mut from: Offset,
+    reader: &mut PageReader,
+) -> Result<(), ScanError> {
+    loop {
+        let read = |offset, record: &Record| reader.read(offset, record);
+        let outcome = permit.scan(&hub.0.log, from, read).await;
+        let Err(ScanError::Hole(offsets)) = outcome else {
+            return outcome;
+        };
+        from = offsets.end;
+        if !reader.on_hole(from) {
+            return Ok(());
+        }
     }
 }

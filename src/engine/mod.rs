@@ -45,7 +45,7 @@ mod task;
 mod unavailable;
 mod write_queue;
 
-pub use audit::{DeliveryAudit, lost_extents};
+pub use audit::{DeliveryAudit, find_losses};
 pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
@@ -96,7 +96,7 @@ use cluster::Node;
 use compactor::StorageMonitor;
 use fatal::FatalErrors;
 use hubs::HubRegistry;
-use scanner::Scanner;
+use scanner::{ScanCounters, Scanner};
 use stats::RecentSessionEnds;
 use subscriptions::Pulls;
 
@@ -224,8 +224,8 @@ impl Engine {
             hub_retention: options.hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
-            scanner: Scanner::new(options.counters.metrics.page_reads.clone()),
-            hub_scanner: Scanner::new(options.counters.metrics.page_reads.clone()),
+            scanner: Scanner::new(ScanCounters::from(&*options.counters)),
+            hub_scanner: Scanner::new(ScanCounters::from(&*options.counters)),
             stored_backlogs: Pool::new(usize::MAX),
             memory_backlogs: Pool::new(usize::MAX),
             restore_pool: BlockingPool::default(),

@@ -2,6 +2,7 @@
 //! outside the hub's task, so that it does not delay the hub (R15). An error fails only that scan, whereas a
 //! hub that can't read its log ends the process.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::store::{LogReader, StoreError, StoreErrorCause};
-use crate::telemetry::LogThrottle;
+use crate::telemetry::{Counters, LogThrottle};
 
 /// The capacity of a pool of running scans. A scan that the pool refuses waits.
 const GATEWAY_SCANS_MAX: usize = 4;
@@ -32,6 +33,9 @@ pub enum ScanError {
         /// The oldest offset that the log still has.
         first: Offset,
     },
+    /// The records at these offsets are lost. A new scan can go on after them. The hub's task reports the damage.
+    #[error("the records from offset {} up to {} are lost", .0.start.0, .0.end.0)]
+    Hole(Range<Offset>),
     /// The store has failed.
     #[error(transparent)]
     Store(StoreError),
@@ -54,7 +58,23 @@ struct Shared {
     /// Notified when a permit is dropped.
     released: Notify,
     failure_throttle: LogThrottle,
-    page_reads: Counter,
+    counters: ScanCounters,
+}
+
+/// The metrics that scans add to.
+#[derive(Default)]
+pub(super) struct ScanCounters {
+    pub page_reads: Counter,
+    pub damage: Counter,
+}
+
+impl From<&Counters> for ScanCounters {
+    fn from(counters: &Counters) -> Self {
+        Self {
+            page_reads: counters.metrics.page_reads.clone(),
+            damage: counters.metrics.storage_damage.clone(),
+        }
+    }
 }
 
 /// A permit to run any number of scans, one at a time. It counts against `GATEWAY_SCANS_MAX` until it is
@@ -66,12 +86,12 @@ pub(super) struct ScanPermit<'a> {
 
 impl Scanner {
     /// Creates a scanner with a new pool, for no particular hub.
-    pub(super) fn new(page_reads: Counter) -> Self {
+    pub(super) fn new(counters: ScanCounters) -> Self {
         let shared = Shared {
             scans: Pool::new(GATEWAY_SCANS_MAX),
             released: Notify::new(),
             failure_throttle: LogThrottle::new("old records of a log could not be read", ""),
-            page_reads,
+            counters,
         };
         Self {
             shared: Arc::new(shared),
@@ -112,10 +132,7 @@ impl Scanner {
         let permit = self.acquire().await;
         while let Some(source) = read.next_source() {
             let outcome = match source {
-                Source::Page(id) => {
-                    self.shared.page_reads.inc();
-                    read_page(log, id, read).await
-                }
+                Source::Page(id) => self.read_page(log, id, read).await,
                 Source::Log(from) => {
                     permit
                         .scan(log, from, |offset, record| read.on_record(offset, record))
@@ -125,16 +142,43 @@ impl Scanner {
             match outcome {
                 Ok(()) => {}
                 // This is not logged, because the hub has usually just moved the messages into a page.
-                Err(ScanError::Trimmed { .. }) => read.on_damage(),
+                Err(ScanError::Trimmed { first }) => read.on_trimmed(first),
+                Err(ScanError::Hole(offsets)) => read.on_hole(offsets),
                 Err(error) => {
                     self.report(&error);
                     if !matches!(&error, ScanError::Store(error) if error.is_damaged()) {
                         return Err(error);
                     }
+                    self.shared.counters.damage.inc();
                     read.on_damage();
                 }
             }
             tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    async fn read_page(
+        &self,
+        log: &dyn LogReader,
+        id: PageId,
+        read: &mut BacklogRead,
+    ) -> Result<(), ScanError> {
+        let Shared {
+            counters,
+            failure_throttle,
+            ..
+        } = &*self.shared;
+        counters.page_reads.inc();
+        let Ok(page) = timeout(READ_TIMEOUT, log.page(id)).await else {
+            return Err(ScanError::NoResponse);
+        };
+        let is_intact = read.on_page(page.map_err(ScanError::Store)?.as_deref());
+        if !is_intact {
+            counters.damage.inc();
+            if failure_throttle.should_log(Instant::now()) {
+                tracing::warn!(page = %id, "a page of a subscription is damaged");
+            }
         }
         Ok(())
     }
@@ -162,6 +206,7 @@ impl ScanPermit<'_> {
                 StoreErrorCause::Trimmed { first } => ScanError::Trimmed {
                     first: Offset(first),
                 },
+                StoreErrorCause::Hole { offsets, .. } => ScanError::Hole(offsets),
                 _ => ScanError::Store(error),
             })?;
             for (offset, record) in &records {
@@ -183,18 +228,6 @@ impl Drop for ScanPermit<'_> {
     }
 }
 
-async fn read_page(
-    log: &dyn LogReader,
-    id: PageId,
-    read: &mut BacklogRead,
-) -> Result<(), ScanError> {
-    let Ok(page) = timeout(READ_TIMEOUT, log.page(id)).await else {
-        return Err(ScanError::NoResponse);
-    };
-    read.on_page(page.map_err(ScanError::Store)?.as_deref());
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
@@ -205,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_hub_that_fills_the_pool_of_scans_is_the_only_one_that_waits() {
-        let root = Scanner::new(Counter::default());
+        let root = Scanner::new(ScanCounters::default());
         let [busy, other] = ["busy", "other"].map(|hub| root.for_hub(&HubName::new(hub).unwrap()));
         let mut permits = Vec::new();
         for _ in 0..GATEWAY_SCANS_MAX {

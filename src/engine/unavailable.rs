@@ -43,6 +43,7 @@ impl HubUnavailable {
             Self::Log(error) => matches!(
                 error.cause,
                 StoreErrorCause::Damaged { .. }
+                    | StoreErrorCause::Hole { .. }
                     | StoreErrorCause::HistoryLost { .. }
                     | StoreErrorCause::UnknownVersion { .. }
                     | StoreErrorCause::Trimmed { .. }
@@ -76,7 +77,7 @@ impl HubUnavailable {
     }
 
     /// Returns true if the hub contains data from a newer version of the gateway that this one can't read.
-    pub(super) fn is_newer_version(&self) -> bool {
+    pub fn is_newer_version(&self) -> bool {
         match self {
             Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
             other => matches!(

@@ -43,6 +43,9 @@ struct Page {
     /// be kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     before: Option<String>,
+    /// False if the page has passed damaged records, which may have had messages of the group. Otherwise left out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    complete: Option<bool>,
     /// The URL of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_link: Option<Url>,
@@ -95,6 +98,7 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         first: page.first.to_string(),
         end: page.end.to_string(),
         before: page.before.map(Position::to_text),
+        complete: (!page.is_complete).then_some(false),
         next_link: next_link.transpose()?,
     };
     page_response(api, request, &page)

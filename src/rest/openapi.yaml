@@ -1472,6 +1472,7 @@ components:
               first: { type: string, description: The position right before the oldest kept message. }
               end: { type: string, description: "The position up to which the pages reach, unless `top` ends them earlier." }
               before: { type: string, description: "With `last`: the `before` of the next older listing. The last page lacks it if nothing older is kept." }
+              complete: { type: boolean, description: "False if the page has passed damaged records, which may have had messages of the group. Otherwise absent." }
               nextLink: { type: string, description: The URL of the next page. The last page has none. }
     NotKept:
       description: The group has no history rule, and the hub has no log retention.

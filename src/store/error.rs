@@ -1,6 +1,8 @@
 //! The error type of all stores.
 
-use oncewire_protocol::log::FailureCertainty;
+use std::ops::Range;
+
+use oncewire_protocol::log::{FailureCertainty, Offset};
 
 pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
@@ -70,7 +72,18 @@ impl StoreError {
 
     /// Returns true if stored data is corrupt, or a file is missing.
     pub fn is_damaged(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Damaged { .. })
+        matches!(
+            self.cause,
+            StoreErrorCause::Damaged { .. } | StoreErrorCause::Hole { .. }
+        )
+    }
+
+    /// Returns the offsets of the records that a read lacks, if it can go on after them.
+    pub fn hole(&self) -> Option<Range<Offset>> {
+        let StoreErrorCause::Hole { offsets, .. } = &self.cause else {
+            return None;
+        };
+        Some(offsets.clone())
     }
 
     /// Returns true if the log has lost history.
@@ -121,8 +134,16 @@ pub enum StoreErrorCause {
         /// A description of the damage.
         detail: String,
     },
+    /// The next records of a log are damaged or missing. Later ones may be intact.
+    #[error("{location}: the records from offset {} up to {} are damaged or missing", offsets.start.0, offsets.end.0)]
+    Hole {
+        /// The file that should have them.
+        location: String,
+        /// Their offsets.
+        offsets: Range<Offset>,
+    },
     /// Data that was acknowledged is no longer stored. The hub's sessions can't be resumed, and opening the
-    /// hub keeps failing until an operator starts a new epoch.
+    /// hub keeps failing until an operator repairs it.
     #[error("{location}: history is lost: {detail}")]
     HistoryLost {
         /// The directory or stream that holds the log.

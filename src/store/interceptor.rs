@@ -9,7 +9,7 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use tokio::sync::watch;
 
 use super::error::Result;
-use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
+use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, Tail};
 
 /// Hooks that replace a log's operations on records and pages.
 pub trait Interceptor: Send + Sync + 'static {
@@ -105,6 +105,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
 
     fn health(&self) -> watch::Receiver<LogHealth> {
         self.log.health()
+    }
+
+    fn damage(&self) -> watch::Receiver<Vec<StoreError>> {
+        self.log.damage()
     }
 
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {

@@ -27,7 +27,7 @@ pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineLog,
-    OfflineStore, ScanItem, SegmentReport, disk_usage, new_epoch, remove_hub,
+    OfflineStore, RepairedHub, ScanItem, SegmentReport, disk_usage, remove_hub,
     sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
@@ -148,7 +148,7 @@ pub trait Log: Send + Sync + 'static {
     /// Like [`Log::tail`], for a reader of old records. The records that it has yet to read do not count in
     /// [`LogHealth::lag_records`].
     ///
-    /// Records that are lost or damaged are never skipped: the stream yields `Trimmed` or `Damaged`.
+    /// Records that are lost or damaged are never skipped: the stream yields `Trimmed`, `Hole` or `Damaged`.
     fn scan(&self, from: Offset) -> Tail {
         self.tail(from)
     }
@@ -171,6 +171,13 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns a receiver for the log's current health and its changes.
     fn health(&self) -> watch::Receiver<LogHealth>;
+
+    /// Returns a receiver for the damage that has been found in the log's records and checkpoints since it was opened,
+    /// oldest first. After a change, the caller must write a whole checkpoint, or the next start may fail. The list
+    /// stays empty in a store whose replicas make up for damage.
+    fn damage(&self) -> watch::Receiver<Vec<StoreError>> {
+        watch::channel(Vec::new()).1
+    }
 
     /// Allows the log to discard the records before `before`. An offset past the end covers all records.
     ///

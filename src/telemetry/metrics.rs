@@ -137,6 +137,8 @@ metrics! {
     page_reads: Counter = Counter::default() => "page_reads",
     /// Pages of subscriptions' backlogs that were written to the store.
     page_writes: Counter = Counter::default() => "page_writes",
+    /// Findings of damaged bytes in a hub's log, checkpoint or pages.
+    storage_damage: Counter = Counter::default() => "storage_damage",
     /// Duration of each event handler call, including retries.
     handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.

@@ -89,7 +89,7 @@ fn a_missing_data_directory_gets_a_helpful_error() {
         for command in [
             &["inspect"][..],
             &["verify"],
-            &["new-epoch"],
+            &["repair"],
             &["backup", "--to", "backup"],
             &["remove", "--hub", "chat"],
         ] {

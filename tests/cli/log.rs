@@ -20,7 +20,7 @@ fn copy_hub(directory: &Path) {
 }
 
 #[test]
-fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
+fn a_damaged_hub_is_inspected_repaired_and_removed_without_affecting_others() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
@@ -39,18 +39,22 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
             "{stdout}"
         );
     }
-    let (code, stdout, stderr) = log(directory.path(), &["new-epoch", "--hub", "other"]);
+    let (code, stdout, _) = log(directory.path(), &["repair", "--dry-run"]);
     assert_eq!(
-        (code, stdout.as_str()),
-        (
-            0,
-            "hub other: empty, in a new epoch; earlier sessions can't resume\n"
-        ),
-        "{stderr}"
+        (code, stdout.contains("hub other: would be repaired")),
+        (0, true),
+        "{stdout}"
+    );
+    assert!(!directory.path().join("data/damaged").exists());
+    let (code, stdout, stderr) = log(directory.path(), &["repair"]);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(
+        stdout.contains("hub chat: not damaged\n") && stdout.contains("hub other: repaired\n"),
+        "{stdout}"
     );
     let (_, stdout, _) = log(directory.path(), &["verify"]);
     assert!(
-        stdout.contains("hub chat: 3 records") && stdout.contains("hub other: 0 records"),
+        stdout.contains("hub chat: 3 records") && stdout.contains("hub other: 3 records"),
         "{stdout}"
     );
 
@@ -74,7 +78,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
 fn a_missing_hub_is_named() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    for command in ["inspect", "verify", "new-epoch", "remove"] {
+    for command in ["inspect", "verify", "repair", "remove"] {
         let (code, stdout, stderr) = log(directory.path(), &[command, "--hub", "nobody"]);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(
@@ -193,7 +197,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     );
     let (_, stdout, _) = log(&restored, &["inspect"]);
     assert!(
-        stdout.contains("backup: the next start begins a new epoch"),
+        stdout.contains("backup or repair: the next start begins a new epoch"),
         "{stdout}"
     );
     let running = RunningProcess::start(&mut oncewire_in(
@@ -223,22 +227,22 @@ fn has_only_backed_up_records(directory: &Path) -> bool {
 }
 
 #[test]
-fn an_unused_directory_is_backed_up_and_new_epoch_can_keep_its_data() {
+fn an_unused_directory_is_backed_up_and_a_restored_one_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
-    let (code, stdout, _) = log(directory.path(), &["new-epoch", "--keep"]);
+    let (code, stdout, _) = log(directory.path(), &["repair", "--restored"]);
     assert_eq!(
         (code, stdout.as_str()),
         (
             0,
-            "hub chat: the next start begins a new epoch; earlier sessions can't resume\n"
+            "hub chat: not damaged. The next start begins a new epoch and ends its sessions, and all else is kept\n"
         )
     );
     let (_, stdout, _) = log(directory.path(), &["inspect"]);
     assert!(
-        stdout.contains("backup: the next start begins a new epoch"),
+        stdout.contains("backup or repair: the next start begins a new epoch"),
         "{stdout}"
     );
     assert!(stdout.contains("sessions opened: 1"), "{stdout}");
@@ -287,10 +291,10 @@ fn a_backup_skips_a_damaged_hub_and_names_it() {
 }
 
 #[test]
-fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
+fn a_log_can_be_inspected_and_verified_and_a_repair_leaves_it_alone() {
     let directory = tempfile::tempdir().unwrap();
     let log = |command: &str| log(directory.path(), &[command]);
-    for command in ["inspect", "verify", "new-epoch"] {
+    for command in ["inspect", "verify", "repair"] {
         let (code, _, stderr) = log(command);
         assert_eq!(code, 1, "{command} of a directory that is not there");
         assert!(stderr.contains("data"), "{stderr}");
@@ -312,27 +316,21 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
     assert_eq!(
         (
             code,
-            verified.contains("hub chat: 3 records, 0 checkpoints, 1 sessions: ok")
+            verified.contains("hub chat: 3 records, 1 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{verified}"
     );
 
-    let (code, told, _) = log("new-epoch");
+    let (code, told, _) = log("repair");
+    assert_eq!((code, told.as_str()), (0, "hub chat: not damaged\n"));
+    assert_eq!(log("inspect").1, before);
+    let (code, _, stderr) = self::log(directory.path(), &["repair", "--discard"]);
     assert_eq!(
-        (code, told.contains("hub chat: empty, in a new epoch")),
-        (0, true),
-        "{told}"
+        (code, stderr.contains("only for NATS")),
+        (2, true),
+        "{stderr}"
     );
-    let (_, after, _) = log("inspect");
-    let epoch = |text: &str| {
-        text.lines()
-            .find(|line| line.contains("epoch "))
-            .unwrap()
-            .to_owned()
-    };
-    assert_ne!(epoch(&before), epoch(&after));
-    assert!(after.contains("records: 0"), "{after}");
 }
 
 #[test]

@@ -853,7 +853,7 @@ fn a_data_directory_that_is_in_use_is_refused_by_name() {
     for arguments in [
         &["dev", "--listen", "127.0.0.1:0"][..],
         &["log", "verify", "--data-dir", "data"],
-        &["log", "new-epoch", "--data-dir", "data"],
+        &["log", "repair", "--data-dir", "data"],
     ] {
         let (code, stdout, stderr) =
             run_to_completion(&mut oncewire_in(directory.path(), arguments));

@@ -25,11 +25,18 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     .await;
     log(&["verify", "--hub", "chat"], 0, &["1 sessions: ok"]).await;
     log(&["remove", "--hub", "other"], 1, &["there is no hub other"]).await;
-    log(&["new-epoch"], 1, &["stop all gateways first"]).await;
-    a.stop().await;
-    log(&["new-epoch", "--keep"], 2, &["--keep"]).await;
+    log(&["repair", "--discard"], 0, &["hub chat: not damaged"]).await;
     log(
-        &["new-epoch", "--data-dir", "typed"],
+        &["repair", "--restored", "--discard"],
+        1,
+        &["stop all gateways first"],
+    )
+    .await;
+    a.stop().await;
+    log(&["repair", "--restored"], 1, &["Add --discard"]).await;
+    log(&["verify", "--hub", "chat"], 0, &["1 sessions: ok"]).await;
+    log(
+        &["repair", "--data-dir", "typed"],
         1,
         &["no data directory typed"],
     )
@@ -40,6 +47,7 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
         .request("$JS.API.STREAM.PURGE.OW_H_chat", r#"{"keep":1}"#)
         .unwrap();
     log(&["verify"], 1, &["hub chat: failed: the log begins at"]).await;
+    log(&["repair"], 1, &["the log begins at", "Add --discard"]).await;
     cluster
         .nats
         .request("$JS.API.STREAM.DELETE.OW_H_chat", "")
@@ -47,10 +55,22 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     log(
         &["verify"],
         1,
-        &["the stream is gone", "oncewire log new-epoch"],
+        &["the stream is gone", "oncewire log repair --discard"],
     )
     .await;
-    log(&["new-epoch"], 0, &["hub chat: empty, in a new epoch"]).await;
+    log(&["repair"], 1, &["the stream is gone", "Add --discard"]).await;
+    log(
+        &["repair", "--discard", "--dry-run"],
+        0,
+        &["hub chat: would be emptied"],
+    )
+    .await;
+    log(
+        &["repair", "--discard"],
+        0,
+        &["hub chat: empty, in a new epoch"],
+    )
+    .await;
     let a = cluster.node("a").await;
     a.reliable("bob")
         .await

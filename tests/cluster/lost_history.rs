@@ -7,7 +7,7 @@ use super::nodes::*;
 use crate::support::*;
 
 const CHAT_IS_DAMAGED: &str = r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;
-const LOSS: [&str; 2] = ["history is lost", "oncewire log new-epoch --hub"];
+const LOSS: [&str; 2] = ["history is lost", "oncewire log repair --discard"];
 
 async fn session_in(node: &Node, hub: &str) -> Socket {
     let connector = Connector::new(node.address)
@@ -27,9 +27,9 @@ async fn expect_reported(cluster: &Cluster) {
     );
 }
 
-async fn new_epoch(cluster: &Cluster, hub: &str) {
+async fn discard(cluster: &Cluster, hub: &str) {
     expect_output(
-        &mut cluster.command(&["log", "new-epoch", "--hub", hub]),
+        &mut cluster.command(&["log", "repair", "--discard", "--hub", hub]),
         0,
         &["in a new epoch"],
     )
@@ -47,7 +47,7 @@ async fn expect_back_in_service(node: &Node, old: &Identity) {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_new_epoch() {
+async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_discard() {
     let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
     let ann = a.reliable("ann").await;
@@ -85,12 +85,12 @@ async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_new_epo
     expect_reported(&cluster).await;
 
     expect_output(
-        &mut cluster.command(&["log", "new-epoch"]),
+        &mut cluster.command(&["log", "repair", "--restored", "--discard", "--hub", "other"]),
         1,
         &["stop all gateways first"],
     )
     .await;
-    new_epoch(&cluster, HUB).await;
+    discard(&cluster, HUB).await;
     for node in [&a, &b] {
         expect_back_in_service(node, &identity).await;
     }
@@ -136,10 +136,10 @@ async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_r
         node.kill().await;
     }
     expect_reported(&cluster).await;
-    new_epoch(&cluster, "idle").await;
+    discard(&cluster, "idle").await;
     let a = cluster.node("a").await;
     a.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
-    new_epoch(&cluster, HUB).await;
+    discard(&cluster, HUB).await;
     expect_back_in_service(&a, &identity).await;
 }
 

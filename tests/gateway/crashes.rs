@@ -223,7 +223,7 @@ async fn after_a_new_epoch_old_tokens_are_refused_at_once() {
     let (subscriber, _publisher) = pair(&site).await;
     site.kill().await;
     let begun = tokio::process::Command::new(BINARY)
-        .args(["log", "new-epoch", "--data-dir"])
+        .args(["log", "repair", "--restored", "--data-dir"])
         .arg(site.data_dir())
         .output();
     assert!(begun.await.unwrap().status.success());

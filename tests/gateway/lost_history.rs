@@ -95,7 +95,7 @@ async fn expect_both_messages(address: SocketAddr, hub: &str, identity: &Identit
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epoch() {
+async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_is_repaired() {
     let killed = KilledGatewayData::new().await;
     // The journal would repair the commit if that happened to share its sync with the other hub.
     std::fs::remove_file(killed.path().join("journal-0")).unwrap();
@@ -121,11 +121,11 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epo
         );
         let log = log_output(child).await;
         assert!(
-            log.contains("history is lost") && log.contains("oncewire log new-epoch"),
+            log.contains("history is lost") && log.contains("oncewire log repair"),
             "{log}"
         );
     }
-    assert!(killed.log_command(&["new-epoch", "--hub", HUB]) && killed.log_command(&["verify"]));
+    assert!(killed.log_command(&["repair", "--hub", HUB]) && killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
     resume(address, HUB, &killed.subscriber)
         .await
@@ -151,13 +151,13 @@ async fn garbage_after_the_newest_segment_is_ignored() {
 #[tokio::test]
 async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
     let killed = KilledGatewayData::new().await;
-    // An empty segment at the log's end, as after a roll: the one that `new-epoch` leaves has no records.
+    // An empty segment at the log's end, as after a roll: that of a new hub has no records.
     let end = u64::from_le_bytes(
         std::fs::read(killed.path().join(format!("high-water/{HUB}.mark"))).unwrap()[16..24]
             .try_into()
             .unwrap(),
     );
-    assert!(killed.log_command(&["new-epoch", "--hub", OTHER]));
+    assert!(killed.log_command(&["remove", "--hub", OTHER]));
     let store =
         oncewire::store::EmbeddedStore::open(killed.path(), |_| oncewire::config::Durability::Sync)
             .unwrap();

@@ -160,6 +160,11 @@ impl HubDriver {
         self.hub.handle(now, input);
     }
 
+    /// Returns true once [`HubDriver::drain`] has been called.
+    pub fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
     /// Closes all sockets with code 1008, which tells clients not to resume, because the log has lost history
     /// (R12).
     pub fn abandon(mut self) {

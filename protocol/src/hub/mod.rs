@@ -20,6 +20,7 @@
 //! * `commands`: validates the application's requests.
 //! * `features`: the features, their hub-wide state and their hooks. Start here to add one.
 //! * `checkpoint`: saves and restores the state.
+//! * `repair`: recovers the state from damaged storage.
 //! * `inspect`: queries, listings, statistics and tracing.
 
 #![cfg_attr(
@@ -43,6 +44,7 @@ mod inspect;
 mod output;
 mod ownership;
 mod proposals;
+mod repair;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -99,6 +101,7 @@ pub use output::{
     SessionEnded, UserEvent,
 };
 pub use ownership::counts::HolderCounts;
+pub use repair::{Repair, RepairError, RepairReport, RepairedSubscription, Search, StoredParts};
 pub use sessions::SessionKey;
 pub use sessions::pacing::{
     BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LASTING_CHARGE_MS, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,

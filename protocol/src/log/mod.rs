@@ -46,19 +46,20 @@ mod tests;
 
 pub use checkpoint::{
     AppliedAppends, BacklogCheckpoint, CHECKPOINT_VERSION, CHUNKS, CheckpointChange,
-    CheckpointError, CheckpointKey, ChunkCheckpoint, DeathCause, DeliveryCounts, EarlierRetention,
-    HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark,
-    MessageCheckpoint, MessageRef, NodeCheckpoint, OffsetRange, OpenMessage,
-    PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE, ReasonRef, Receipt,
-    ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage, RequestRange,
-    RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
-    SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint,
-    Worker, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
+    CheckpointError, CheckpointKey, ChunkCheckpoint, DeathCause, DefinitionsCheckpoint,
+    DeliveryCounts, EarlierRetention, HistoryCheckpoint, HistoryItem, HistoryMessage,
+    HubCheckpoint, Lease, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
+    OffsetRange, OpenMessage, PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
+    ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
+    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
+    SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition,
+    SubscriptionsCheckpoint, Worker, chunk_of, decode_history_page, decode_requests,
+    encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
-pub use page::{Extent, ExtentId, Item, Page, PageId};
+pub use page::{DecodedPage, Extent, ExtentId, Item, Page, PageId};
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
@@ -66,7 +67,7 @@ pub use records::{
     BodyInfo, Checked, ClusterRecord, CommandRecord, Configured, Confirmation, DELAY_SECONDS_MAX,
     DeliveryId, Disconnected, ENCODED_EXTENT_BYTES, EndReason, EndedStream, EventId, EventSubject,
     Fingerprint, HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRecord, HistoryRule,
-    IdempotencyKey, IdentifiedMessage, Import, Invoked, Key, LogRetention, MESSAGE_ID_KEY,
+    IdempotencyKey, IdentifiedMessage, Import, Invoked, Key, LogRetention, Loss, MESSAGE_ID_KEY,
     MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState, NewPage, NodeGone,
     NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent,
     OpenStream, OpenStreamsById, Opened, PRESENCE_SUFFIX, Paged, PartSet, Permission,

@@ -1,14 +1,18 @@
 //! Pages: immutable copies of a subscription's messages, which let the log be trimmed.
 //!
+//! A page is a series of blocks, each with its own checksum, so that damage costs only the blocks that it hits.
+//! All integers are little-endian.
+//!
 //! ```text
-//! byte 0        format version
-//! bytes 1..9    XXH3-64 of the rest, little-endian
-//! bytes 9..     the `Page`, as CBOR
+//! bytes 0..8     the page's tag: the XXH3-64 of its id as text. A search for it finds the next block
+//! bytes 8..12    the length of the content
+//! bytes 12..20   the XXH3-64 of the content
+//! bytes 20..     the content: the format version, and a `Block` as CBOR
 //! ```
 
 use std::fmt;
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,7 +22,8 @@ use crate::cbor;
 
 /// The version of the pages that this build reads and writes.
 const PAGE_VERSION: u8 = 1;
-const HEADER_BYTES: usize = 9;
+/// A block ends with the item that reaches this size, in bytes.
+const BLOCK_BYTES: u64 = 4 << 10;
 
 /// Identifies a page within its hub. No two pages ever have the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -45,6 +50,10 @@ impl PageId {
         };
         (id.to_string() == text).then_some(id)
     }
+
+    fn tag(self) -> [u8; 8] {
+        xxh3_64(self.to_string().as_bytes()).to_le_bytes()
+    }
 }
 
 impl fmt::Display for PageId {
@@ -58,37 +67,127 @@ impl fmt::Display for PageId {
 }
 
 /// The items that one extent of a subscription still needed when it was copied.
-#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Page {
     /// The id under which the page is stored.
-    #[n(0)]
     pub id: PageId,
+    /// The offset of the record that created the subscription.
+    pub subscription: Offset,
     /// The items, in the order of their places.
-    #[n(1)]
     pub items: Vec<Item>,
+}
+
+/// The intact part of a stored page.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DecodedPage {
+    /// The page, without the items of damaged blocks.
+    pub page: Page,
+    /// For each run of damaged blocks, the number of intact items before it.
+    pub holes: Vec<usize>,
+}
+
+/// Consecutive items of a page.
+#[derive(Encode, Decode)]
+struct Block<Items> {
+    #[n(0)]
+    subscription: Offset,
+    /// The block's number within its page, from 0.
+    #[n(1)]
+    number: u32,
+    #[n(2)]
+    is_last: bool,
+    #[n(3)]
+    items: Items,
 }
 
 impl Page {
     /// Encodes the page as it is stored.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![PAGE_VERSION; HEADER_BYTES];
-        cbor::append(self, &mut out);
-        let checksum = xxh3_64(&out[HEADER_BYTES..]);
-        out[1..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        let tag = self.id.tag();
+        let mut out = Vec::new();
+        let mut rest = &self.items[..];
+        for number in 0.. {
+            let items;
+            (items, rest) = rest.split_at(block_length(rest));
+            let block = Block {
+                subscription: self.subscription,
+                number,
+                is_last: rest.is_empty(),
+                items,
+            };
+            let mut content = vec![PAGE_VERSION];
+            cbor::append(&block, &mut content);
+            out.put_slice(&tag);
+            out.put_u32_le(content.len() as u32);
+            out.put_u64_le(xxh3_64(&content));
+            out.put_slice(&content);
+            if block.is_last {
+                break;
+            }
+        }
         // A store may keep the page in memory.
         out.shrink_to_fit();
         out.into()
     }
 
-    /// Decodes the page `id`. Returns `None` if the bytes are damaged, or are those of another page.
-    pub fn decode(id: PageId, bytes: &[u8]) -> Option<Self> {
-        let (header, encoded) = bytes.split_at_checked(HEADER_BYTES)?;
-        if header[0] != PAGE_VERSION || header[1..] != xxh3_64(encoded).to_le_bytes() {
-            return None;
+    /// Decodes the intact blocks of the page `id`. Returns `None` if there is none, as in another page's bytes.
+    pub fn decode(id: PageId, mut bytes: &[u8]) -> Option<DecodedPage> {
+        let tag = id.tag();
+        let mut items = Vec::new();
+        let mut holes = Vec::new();
+        let mut last = None;
+        let mut next_number = 0;
+        while let Some(start) = memchr::memmem::find(bytes, &tag) {
+            bytes = &bytes[start + tag.len()..];
+            let Some((mut block, rest)) = decode_block(bytes) else {
+                continue;
+            };
+            bytes = rest;
+            if block.number < next_number {
+                continue;
+            }
+            if block.number > next_number {
+                holes.push(items.len());
+            }
+            next_number = block.number.saturating_add(1);
+            items.append(&mut block.items);
+            last = Some(block);
         }
-        let page: Self = cbor::decode_all(encoded).ok()?;
-        (page.id == id).then_some(page)
+        let last = last?;
+        if !last.is_last || !bytes.is_empty() {
+            holes.push(items.len());
+        }
+        let page = Self {
+            id,
+            subscription: last.subscription,
+            items,
+        };
+        Some(DecodedPage { page, holes })
     }
+}
+
+/// Returns the number of `items` that the next block takes.
+fn block_length(items: &[Item]) -> usize {
+    let mut bytes = 0;
+    for (index, item) in items.iter().enumerate() {
+        bytes += u64::from(item.backlog_bytes());
+        if bytes >= BLOCK_BYTES {
+            return index + 1;
+        }
+    }
+    items.len()
+}
+
+/// Decodes the block that follows a tag, and also returns the bytes after it. Returns `None` if it is damaged.
+fn decode_block(mut bytes: &[u8]) -> Option<(Block<Vec<Item>>, &[u8])> {
+    let length = bytes.try_get_u32_le().ok()?;
+    let checksum = bytes.try_get_u64_le().ok()?;
+    let (content, rest) = bytes.split_at_checked(length as usize)?;
+    if xxh3_64(content) != checksum {
+        return None;
+    }
+    let encoded = content.strip_prefix(&[PAGE_VERSION])?;
+    Some((cbor::decode_all(encoded).ok()?, rest))
 }
 
 /// Content that a subscription keeps in the store, and finds by the place at which it entered the log.
@@ -147,6 +246,28 @@ pub struct Extent {
 }
 
 impl Extent {
+    /// Returns an extent without items that begins at `first`.
+    pub(crate) fn empty_at(first: MessageRef, page: Option<PageId>) -> Self {
+        let last = first;
+        Self {
+            id: ExtentId { first, last, page },
+            ..Self::default()
+        }
+    }
+
+    /// Extends the range to `item`, and counts that as waiting or as open.
+    pub(crate) fn push(&mut self, item: &Item, is_waiting: bool) {
+        let bytes = u64::from(item.backlog_bytes());
+        self.id.last = item.place();
+        self.stored_bytes += bytes;
+        if is_waiting {
+            self.waiting += 1;
+            self.waiting_bytes += bytes;
+        } else {
+            self.open_bytes += bytes;
+        }
+    }
+
     /// Returns the size of the items that are still needed, in bytes.
     pub fn needed_bytes(&self) -> u64 {
         self.waiting_bytes.saturating_add(self.open_bytes)

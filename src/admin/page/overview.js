@@ -35,7 +35,7 @@ const ADVICE = {
   isolated: "This gateway can't reach NATS, so its view is out of date. Run oncewire cluster status.",
   "clock-skew": "This gateway's clock is too far from the NATS clock. Run NTP on both.",
   full: "Storage is full, so publishes and new sessions are refused. If this lasts, add space or close the slowest sessions.",
-  damaged: "A hub can't be served. Run oncewire log verify.",
+  damaged: "A hub can't be served. Run oncewire log repair.",
   degraded: "A subscription has lost messages, or is stalled by its dead or delayed ones. See the subscriptions.",
 };
 

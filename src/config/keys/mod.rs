@@ -176,7 +176,7 @@ config_tables! {
         /// directory. Only one process can use it at a time. The other stores ignore it.
         ///
         /// Danger: it contains the messages and the secret for reconnection tokens. After restoring a backup
-        /// that was not made by `oncewire log backup`, you must run `oncewire log new-epoch`.
+        /// that was not made by `oncewire log backup`, you must run `oncewire log repair --restored`.
         data_dir: PathBuf = "data".into();
 
         /// The point at which a message is acknowledged. The disk store defaults to `sync`. The memory store

@@ -43,6 +43,11 @@ pub(super) struct Compactor {
     /// How short of space the store is, as `storage` sets it.
     pressure: Arc<watch::Sender<StoragePressure>>,
     storage: Arc<StorageMonitor>,
+    hub: HubName,
+    /// See [`Log::damage`].
+    damage: watch::Receiver<Vec<StoreError>>,
+    /// The number of its errors that have been logged.
+    reported_damage: usize,
     fatal_errors: FatalErrors,
     write_failure_throttle: LogThrottle,
     counters: Arc<Counters>,
@@ -73,7 +78,7 @@ struct Trim {
 impl Compactor {
     pub(super) fn new(
         log: Arc<dyn Log>,
-        checkpointer: Checkpointer,
+        mut checkpointer: Checkpointer,
         hub: &HubName,
         engine: &EngineState,
     ) -> Self {
@@ -84,7 +89,17 @@ impl Compactor {
             fatal_errors: engine.fatal_errors.clone(),
             failure_throttle: throttle("the log could not be trimmed"),
         };
+        if !log.is_shared() {
+            checkpointer.prepare_for_repair();
+        }
+        let mut damage = log.damage();
+        if !damage.borrow().is_empty() {
+            damage.mark_changed();
+        }
         Self {
+            hub: hub.clone(),
+            damage,
+            reported_damage: 0,
             checkpointer: log.is_persistent().then_some(checkpointer),
             checkpointed_before: None,
             term: Offset(0),
@@ -114,6 +129,7 @@ impl Compactor {
     /// an in-memory log. Call it after each turn.
     pub(super) fn step(&mut self, clock: &HubClock, hub: &Hub) -> CheckpointStep {
         self.trim_if_possible(hub);
+        self.check_damage();
         let Some(checkpointer) = &mut self.checkpointer else {
             return CheckpointStep::Idle;
         };
@@ -123,6 +139,34 @@ impl Compactor {
         }
         checkpointer.set_pressure(*self.pressure.borrow());
         checkpointer.step(clock.now(), hub)
+    }
+
+    /// Returns true if `step` has work that a shutdown should wait for.
+    pub(super) fn has_urgent_work(&mut self, clock: &HubClock, hub: &Hub) -> bool {
+        self.check_damage();
+        let checkpointer = self.checkpointer.as_ref();
+        hub.is_live() && checkpointer.is_some_and(|found| found.has_urgent_work(clock.now(), hub))
+    }
+
+    /// Reports the damage that the store has found since the last call, and requests a checkpoint for it.
+    fn check_damage(&mut self) {
+        if !self.damage.has_changed().unwrap_or(false) {
+            return;
+        }
+        let found = self.damage.borrow_and_update();
+        for error in found.iter().skip(self.reported_damage) {
+            self.counters.metrics.storage_damage.inc();
+            tracing::warn!(
+                hub = %self.hub,
+                %error,
+                "stored data is damaged. The hub goes on and writes a checkpoint, and its subscriptions report any \
+                 jobs that they lack. Check the disk"
+            );
+        }
+        self.reported_damage = found.len();
+        if let Some(checkpointer) = &mut self.checkpointer {
+            checkpointer.on_damage();
+        }
     }
 
     /// Writes the checkpoint changes that `step` produced into the set of checkpoints of `term`. The outcome

@@ -54,7 +54,18 @@ async fn read_missing_messages(
     };
     let mut pages = log.records(first);
     while let Some(page) = pages.next().await {
-        for (offset, record) in page? {
+        let page = match page {
+            Ok(page) => page,
+            Err(error) => {
+                // A hole matters only if it had one of the messages.
+                match error.hole().zip(resolver.first_missing_offset()) {
+                    Some((hole, missing)) if hole.end <= missing => pages = log.records(missing),
+                    Some(_) | None => return Err(error),
+                }
+                continue;
+            }
+        };
+        for (offset, record) in page {
             resolver.read(offset, &record);
             if resolver
                 .first_missing_offset()

@@ -13,8 +13,7 @@ use crate::engine::{Engine, FatalError, HubHandle, HubUnavailable};
 use crate::store::StoreError;
 
 /// The advice that is logged for a hub that can't start because it is damaged.
-const DAMAGED_HUB_ADVICE: &str = "check it with `oncewire log verify`. Then restore it from a backup, or empty \
-                                  it with `oncewire log new-epoch --hub NAME`";
+const DAMAGED_HUB_ADVICE: &str = "`oncewire log repair --dry-run` shows what a repair would keep";
 /// The maximum number of hubs that one call of `reopen_hubs_to_trim` starts.
 const REOPENED_HUBS_MAX: usize = 8;
 /// The delay before retrying a stored hub whose start failed with a transient error.

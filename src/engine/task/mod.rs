@@ -181,7 +181,7 @@ pub(super) struct HubTask {
     backlog_io: BacklogIo,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, Result<(), StoreError>>>,
-    /// Starts a turn when the storage pressure or the event handler configuration changes. Both are rare, so
+    /// Starts a turn when the storage pressure, the known damage or the event handlers change. All are rare, so
     /// they are merged in a `SelectAll`, which does not poll them in every turn.
     wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
@@ -202,6 +202,8 @@ pub(super) struct HubTask {
     queries: Vec<Query>,
     /// The reply channels of `HubMessage::Drain`.
     drain_waiters: Vec<oneshot::Sender<()>>,
+    /// True from a `HubMessage::Drain` until the driver is told.
+    is_drain_requested: bool,
     /// True once the log has declared this boot gone.
     is_gone: bool,
     /// The channel of `HubMessage::Stop`, once that has arrived. Dropping it signals that the hub has
@@ -262,6 +264,7 @@ impl HubTask {
             checkpoint_write: None,
             wakeups: stream::select_all([
                 pressure_changes,
+                changes(log.damage()),
                 changes(engine.event_handlers().config_changes()),
             ]),
             fatal_errors: engine.0.fatal_errors.clone(),
@@ -277,6 +280,7 @@ impl HubTask {
             pending_pulls: HashMap::new(),
             queries: Vec::new(),
             drain_waiters: Vec::new(),
+            is_drain_requested: false,
             is_gone: false,
             stopped_tx: None,
         };
@@ -302,7 +306,7 @@ impl HubTask {
     /// can't be read. An error during the start is sent to the task that is starting the hub, which reports
     /// it.
     ///
-    /// Returns the error if the log of a running hub has lost history. That ends this hub only. Any other
+    /// Returns the error if the log of a running hub has lost history or records. That ends this hub only. Any other
     /// failure to read the log of a running hub is fatal to the process.
     async fn run(mut self) -> Option<StoreError> {
         let _guard = self.fatal_errors.panic_guard();
@@ -311,7 +315,7 @@ impl HubTask {
             let _ = start_events.send(Err(error));
             return None;
         }
-        if error.is_history_lost() {
+        if error.is_history_lost() || error.hole().is_some() {
             self.driver.abandon();
             return Some(error);
         }
@@ -370,6 +374,7 @@ impl HubTask {
                 self.driver.handle(now, input);
             }
             self.poll_checkpoint_write();
+            self.drain_if_requested(now);
             self.driver.run_due_work(now);
             self.execute_outputs()?;
             self.calls.replies.end_turn();
@@ -380,7 +385,7 @@ impl HubTask {
             self.metrics.on_turn_end(stats);
             self.metrics.observe(self.driver.hub());
             self.step_checkpoint();
-            if self.driver.is_drained() {
+            if self.driver.is_drained() && !self.is_drain_requested {
                 for drained_tx in self.drain_waiters.drain(..) {
                     let _ = drained_tx.send(());
                 }
@@ -469,6 +474,18 @@ impl HubTask {
         }
     }
 
+    /// Starts a drain that was requested, once no urgent checkpoint is left. The driver writes none while it drains.
+    fn drain_if_requested(&mut self, now: Time) {
+        if !self.is_drain_requested {
+            return;
+        }
+        let hub = self.driver.hub();
+        if self.driver.is_draining() || !self.compactor.has_urgent_work(&self.clock, hub) {
+            self.is_drain_requested = false;
+            self.driver.drain(now);
+        }
+    }
+
     /// Takes the next step of checkpointing the hub, if a checkpoint is in progress or due.
     fn step_checkpoint(&mut self) {
         let step = |hub: &Hub| self.compactor.step(&self.clock, hub);
@@ -529,7 +546,7 @@ impl HubTask {
             HubMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
             HubMessage::Drain(drained_tx) => {
                 self.drain_waiters.push(drained_tx);
-                self.driver.drain(now);
+                self.is_drain_requested = true;
             }
         }
     }

@@ -9,6 +9,9 @@
 //! first start begin a new epoch and end the sessions. The secret that signs reconnection tokens is not
 //! copied.
 //!
+//! Damaged records become placeholders, and damaged pages are copied as they are. Only folding the copy tells whether
+//! it needs any of them, which is left to the caller.
+//!
 //! Files are written in this order:
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
@@ -30,9 +33,9 @@ use oncewire_protocol::wire::HubName;
 use super::directory::{DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, start_backup};
 use super::disk::{Disk, list_entries, write_atomically};
 use super::errors::IoResultExt;
-use super::frames::{FrameBuffer, FrameWriter};
+use super::frames::FrameWriter;
 use super::log::EmbeddedLog;
-use super::log::files::StoredLog;
+use super::log::stored_log::StoredLog;
 use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
 use super::segments::{self, SegmentList};
@@ -167,8 +170,7 @@ impl Backup<'_> {
             return Ok(None);
         };
         let pages = self.source.pages(hub);
-        let records =
-            self.copy_hub(hub, log.meta.snapshot(""), &log.segments, log.end(), &pages)?;
+        let records = self.copy_hub(hub, log.meta.snapshot(""), &log.segments, log.end, &pages)?;
         Ok(Some(records))
     }
 
@@ -183,39 +185,26 @@ impl Backup<'_> {
     ) -> Result<u64> {
         let directory = self.create_hub(hub)?;
         let bases = Vec::from_iter(segments.bases().range(..=end).copied());
-        let state = &mut snapshot.state;
-        state.is_backup = true;
-        state.synced_end = (!bases.is_empty()).then_some(end.0);
-        state.empty_since = None;
-        state.unsynced = None;
-        snapshot.copy_to(self.disk, &directory)?;
+        snapshot
+            .state
+            .set_backup((!bases.is_empty()).then_some(end));
+        if let Err(error) = snapshot.copy_to(self.disk, &directory) {
+            if error.is_damaged() {
+                segments.findings.add(error.clone());
+            }
+            return Err(error);
+        }
         for (index, &base) in bases.iter().enumerate() {
             let until = bases.get(index + 1).copied().unwrap_or(end);
             let path = segments::path(&directory, base);
-            let fill = |writer: &mut FrameWriter| self.copy_batches(segments, until, writer);
+            let fill = |writer: &mut FrameWriter| {
+                segments.copy_to(writer, until, || self.check_not_cancelled())
+            };
             FrameWriter::create(self.disk, &path, [0; 2], base.0, fill)?;
         }
         // A page is written before the record that commits it, so all that the copy refers to exist by now.
         self.copy_pages(pages, &directory)?;
         Ok(bases.first().map_or(0, |first| end.0 - first.0))
-    }
-
-    /// Fills a segment of the backup up to the offset `until`.
-    fn copy_batches(
-        &self,
-        segments: &SegmentList,
-        until: Offset,
-        writer: &mut FrameWriter,
-    ) -> Result<()> {
-        while writer.end.number < until.0 {
-            self.check_not_cancelled()?;
-            for batch in segments.read_batches(Offset(writer.end.number), until)? {
-                let mut copy = FrameBuffer::new(batch.count, batch.payload().len());
-                copy.bytes.extend_from_slice(batch.payload());
-                writer.write(&mut copy)?;
-            }
-        }
-        Ok(())
     }
 
     /// Copies all pages durably to `directory`, the hub's directory in the backup.
@@ -225,8 +214,10 @@ impl Backup<'_> {
             self.check_not_cancelled()?;
             let mut pages = Vec::new();
             for &id in ids {
-                if let Some(bytes) = source.read(id)? {
-                    pages.push((id, bytes));
+                match source.read(id) {
+                    Ok(Some(bytes)) => pages.push((id, bytes)),
+                    Err(error) if !error.is_damaged() => return Err(error),
+                    Ok(None) | Err(_) => {}
                 }
             }
             target.write(&pages)?;

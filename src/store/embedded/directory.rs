@@ -19,8 +19,8 @@ use super::meta::META_FILE;
 use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments;
 use super::space::BALLAST_FILE;
-use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite, unknown_version};
+use crate::store::{StoreError, StoreErrorCause};
 
 const LOCK_FILE: &str = "lock";
 const FORMAT_FILE: &str = "format";
@@ -36,6 +36,8 @@ const HIGH_WATER_DIRECTORY: &str = "high-water";
 const HIGH_WATER_SUFFIX: &str = ".mark";
 /// The two files of the journal.
 pub const JOURNAL_FILES: [&str; 2] = ["journal-0", "journal-1"];
+/// The subdirectory to which a repair moves damaged files.
+pub const DAMAGED_DIRECTORY: &str = "damaged";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
@@ -50,17 +52,18 @@ const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
 /// and checkpoints have separate format versions, which are meaningful only within one directory version.
-pub const DIRECTORY_VERSION: u64 = 6;
+pub const DIRECTORY_VERSION: u64 = 7;
 
 const SECRET_BYTES: usize = 32;
+const REPAIR_ADVICE: &str = "Run `oncewire log repair`";
 
 /// A data directory, locked exclusively until this value is dropped.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// The lock file. The operating system releases the lock when the process exits, even after a crash.
-    lock: File,
+    /// The locked files. The operating system releases them when the process exits, even after a crash.
+    locks: Vec<File>,
 }
 
 impl DataDirectory {
@@ -85,11 +88,11 @@ impl DataDirectory {
             .create(true)
             .truncate(false)
             .mode(0o600);
-        let lock = lock(path, options.open(path.join(LOCK_FILE)).with_path(path)?)?;
+        let file = options.open(path.join(LOCK_FILE)).with_path(path)?;
         let directory = Self {
             path: path.to_owned(),
             disk,
-            lock,
+            locks: lock(path, Some(file))?,
         };
         directory.check_format(true)?;
         let hubs = path.join(HUBS_DIRECTORY);
@@ -126,28 +129,73 @@ impl DataDirectory {
 
     /// Opens and locks an existing directory for reading.
     pub fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
+        let directory = Self::open_unchecked(path, disk)?;
+        directory.check_format(false)?;
+        Ok(directory)
+    }
+
+    /// Like `open_read_only`, but accepts a `format` that is damaged or missing.
+    pub fn open_damaged(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
+        let directory = Self::open_unchecked(path, disk)?;
+        match directory.check_format(false) {
+            Err(error) if !error.is_damaged() => Err(error),
+            Ok(()) | Err(_) => Ok(directory),
+        }
+    }
+
+    fn open_unchecked(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         let lock_path = path.join(LOCK_FILE);
-        let file = File::open(&lock_path).map_err(|error| match error.kind() {
-            // A gateway creates the lock file first, so a path without one is not a data directory.
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+        let file = match File::open(&lock_path) {
+            Ok(file) => Some(file),
+            Err(error)
+                if ![io::ErrorKind::NotFound, io::ErrorKind::NotADirectory]
+                    .contains(&error.kind()) =>
+            {
+                return Err(io_error(&lock_path, &error));
+            }
+            Err(_) if path.join(FORMAT_FILE).exists() && path.join(HUBS_DIRECTORY).exists() => None,
+            Err(_) => {
                 let location = path.display().to_string();
-                definite(match fs::metadata(path) {
+                return Err(definite(match fs::metadata(path) {
                     Ok(metadata) if metadata.is_dir() => {
                         StoreErrorCause::NotDataDirectory(location)
                     }
                     Ok(_) => StoreErrorCause::DirectoryIsFile(location),
                     Err(_) => StoreErrorCause::NoDirectory(location),
-                })
+                }));
             }
-            _ => io_error(&lock_path, &error),
-        })?;
-        let directory = Self {
+        };
+        Ok(Self {
             path: path.to_owned(),
             disk,
-            lock: lock(path, file)?,
-        };
-        directory.check_format(false)?;
-        Ok(directory)
+            locks: lock(path, file)?,
+        })
+    }
+
+    /// Returns the files outside the hubs whose damage keeps a gateway from starting, each with its error.
+    pub fn damaged_files(&self) -> Vec<(PathBuf, StoreError)> {
+        let outcomes = [
+            (FORMAT_FILE, self.check_format(false)),
+            (SECRET_FILE, self.read_secret().map(drop)),
+        ];
+        let mut files = Vec::new();
+        for (name, outcome) in outcomes {
+            if let Err(error) = outcome
+                && error.is_damaged()
+            {
+                files.push((self.path.join(name), error));
+            }
+        }
+        files
+    }
+
+    /// Replaces one of `damaged_files`. A new secret ends all sessions.
+    pub fn replace_file(&self, path: &Path) -> Result<()> {
+        if path.ends_with(FORMAT_FILE) {
+            return write_format(&*self.disk, &self.path);
+        }
+        self.disk.remove(path).with_path(path)?;
+        self.secret().map(drop)
     }
 
     /// Checks the version in the `format` file. If the file is missing, it is created if `may_create` is true
@@ -160,15 +208,21 @@ impl DataDirectory {
                 self.path.display().to_string(),
             )));
         }
-        match fs::read_to_string(&path).map(|text| text.trim().parse()) {
-            Ok(Ok(DIRECTORY_VERSION)) => Ok(()),
-            Ok(Ok(version)) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
-            Ok(Err(_)) => Err(damaged(&path, "no format version")),
+        match fs::read(&path).map(|bytes| parse_format(&bytes)) {
+            Ok(Some(DIRECTORY_VERSION)) => Ok(()),
+            Ok(Some(version)) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
+            Ok(None) => Err(damaged(
+                &path,
+                format!("no format version. {REPAIR_ADVICE}"),
+            )),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
             Err(_) if may_create && !self.path.join(HUBS_DIRECTORY).exists() => {
                 write_format(&*self.disk, &self.path)
             }
-            Err(_) => Err(damaged(&path, "the file is missing")),
+            Err(_) => Err(damaged(
+                &path,
+                format!("the file is missing. {REPAIR_ADVICE}"),
+            )),
         }
     }
 
@@ -205,15 +259,23 @@ impl DataDirectory {
     }
 
     fn read_or_create_secret(&self) -> Result<[u8; SECRET_BYTES]> {
-        const BAD_LENGTH: &str = "the secret is not 32 bytes long: restore the file, or delete it, which ends all sessions";
+        if let Some(secret) = self.read_secret()? {
+            return Ok(secret);
+        }
+        let secret: [u8; SECRET_BYTES] = rand::random();
+        write_atomically(&*self.disk, &self.path.join(SECRET_FILE), &secret)?;
+        Ok(secret)
+    }
+
+    fn read_secret(&self) -> Result<Option<[u8; SECRET_BYTES]>> {
+        const BAD_LENGTH: &str = "the secret is not 32 bytes long. Restore the file, or run `oncewire log repair`, \
+                                  which replaces it and so ends all sessions";
         let path = self.path.join(SECRET_FILE);
         match fs::read(&path) {
-            Ok(bytes) => bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let secret: [u8; SECRET_BYTES] = rand::random();
-                write_atomically(&*self.disk, &path, &secret)?;
-                Ok(secret)
-            }
+            Ok(bytes) => Ok(Some(
+                bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH))?,
+            )),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error(&path, &error)),
         }
     }
@@ -276,6 +338,7 @@ impl DataDirectory {
                 SECRET_DIGEST_FILE,
                 HUBS_DIRECTORY,
                 HIGH_WATER_DIRECTORY,
+                DAMAGED_DIRECTORY,
                 BALLAST_FILE,
                 BACKUP_MARKER_FILE,
                 CONTROL_SOCKET,
@@ -464,7 +527,9 @@ impl Drop for DataDirectory {
     fn drop(&mut self) {
         // Unlock explicitly: a child process being spawned shares the descriptor and would briefly keep the
         // lock.
-        let _ = self.lock.unlock();
+        for file in &self.locks {
+            let _ = file.unlock();
+        }
     }
 }
 
@@ -485,12 +550,20 @@ pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     disk.sync_directory(path).with_path(path)
 }
 
+/// Writes the version twice, so that a flipped bit does not look like another version.
 fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
-    write_atomically(
-        disk,
-        &directory.join(FORMAT_FILE),
-        format!("{DIRECTORY_VERSION}\n").as_bytes(),
-    )
+    let text = format!("{DIRECTORY_VERSION}\n").repeat(2);
+    write_atomically(disk, &directory.join(FORMAT_FILE), text.as_bytes())
+}
+
+/// Returns the version on which all lines of `format` agree.
+fn parse_format(bytes: &[u8]) -> Option<u64> {
+    let mut lines = str::from_utf8(bytes).ok()?.split_whitespace();
+    let first = lines.next()?;
+    if lines.any(|line| line != first) {
+        return None;
+    }
+    first.parse().ok()
 }
 
 /// Removes the contents of an unfinished backup, but not the directory `path` itself. The `copying` marker is
@@ -547,13 +620,24 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
     Ok(bases)
 }
 
-/// Takes the exclusive lock on `file`, the lock file of `directory`, without waiting.
-fn lock(directory: &Path, file: File) -> Result<File> {
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(definite(StoreErrorCause::Locked(
-            directory.display().to_string(),
-        ))),
-        Err(TryLockError::Error(error)) => Err(io_error(directory, &error)),
+/// Takes the exclusive lock on `directory` and on `file`, its lock file, without waiting. Returns the locked files.
+///
+/// The directory's lock holds even if somebody deletes the file, but not every file system can lock a directory.
+fn lock(directory: &Path, file: Option<File>) -> Result<Vec<File>> {
+    let in_use = || definite(StoreErrorCause::Locked(directory.display().to_string()));
+    let mut locks = Vec::new();
+    if let Some(file) = file {
+        match file.try_lock() {
+            Ok(()) => locks.push(file),
+            Err(TryLockError::WouldBlock) => return Err(in_use()),
+            Err(TryLockError::Error(error)) => return Err(io_error(directory, &error)),
+        }
     }
+    let opened = File::open(directory).with_path(directory)?;
+    match opened.try_lock() {
+        Ok(()) => locks.push(opened),
+        Err(TryLockError::WouldBlock) => return Err(in_use()),
+        Err(TryLockError::Error(_)) => {}
+    }
+    Ok(locks)
 }

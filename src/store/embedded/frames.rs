@@ -4,7 +4,7 @@
 //! ```text
 //! file header                                 frame
 //! byte 0..4    `OWFR`                         byte 0..8    the file's id
-//! byte 4..8    format version, now 1          byte 8..16   the number of its first item
+//! byte 4..8    format version, now 2          byte 8..16   the number of its first item
 //! byte 8..16   the file's id, random          byte 16..20  its count of items
 //! byte 16..32  a label, set by the caller     byte 20..24  the length of its payload
 //! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
@@ -14,7 +14,8 @@
 //!
 //! A frame is written only after all earlier ones are durable, so a power failure can tear only the last. An
 //! invalid frame is therefore a torn tail if no valid frame follows it, and damage otherwise. A search for the
-//! file's id finds such frames. Clients don't know the id, so a message can't imitate a frame.
+//! file's id finds such frames. Clients don't know the id, so a message can't imitate a frame. If the file's header
+//! is damaged, its frames tell the id.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -30,11 +31,13 @@ use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
 const MAGIC: &[u8; 4] = b"OWFR";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.
-pub const CHECKSUM_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 8;
+/// The size of the mark that [`FrameWriter::mark_end`] writes.
+pub const END_MARK_BYTES: u64 = 8;
 
 /// The number of bytes that a reader fetches at a time, unless a frame is larger.
 const READ_AHEAD_BYTES: u64 = 128 * 1024;
@@ -114,25 +117,37 @@ impl FrameBuffer {
     }
 }
 
-/// An open file with a valid header.
+/// An open file whose id is known.
 #[derive(Debug)]
 pub struct FrameFile {
     pub path: PathBuf,
     pub label: [u64; 2],
     pub file: Arc<dyn DiskFile>,
-    id: u64,
-    header_checksum: u64,
+    pub id: u64,
+}
+
+/// Returns a file that has just been `opened`. A missing file counts as damaged.
+pub fn require_file(
+    path: &Path,
+    opened: io::Result<Arc<dyn DiskFile>>,
+) -> Result<Arc<dyn DiskFile>> {
+    match opened {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(damaged(path, "the file is missing"))
+        }
+        opened => opened.with_path(path),
+    }
+}
+
+/// Returns the id of the file to which an encoded frame belongs.
+pub fn file_id_of(mut frame: &[u8]) -> Option<u64> {
+    frame.try_get_u64_le().ok()
 }
 
 impl FrameFile {
     /// Checks the header of a file that has just been `opened`. A missing file counts as damaged.
     pub fn new(path: &Path, opened: io::Result<Arc<dyn DiskFile>>) -> Result<Arc<Self>> {
-        let file = match opened {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Err(damaged(path, "the file is missing"));
-            }
-            opened => opened.with_path(path)?,
-        };
+        let file = require_file(path, opened)?;
         let mut header = [0; FILE_HEADER_BYTES];
         match file.read(0, &mut header) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
@@ -153,8 +168,56 @@ impl FrameFile {
             file,
             id: fields.get_u64_le(),
             label: [fields.get_u64_le(), fields.get_u64_le()],
-            header_checksum: checksum_of(&header),
         }))
+    }
+
+    /// Like `new`, but if the header is damaged, takes the id from the frames and also returns the damage. Fails if
+    /// there is no valid frame either.
+    pub fn recover(
+        path: &Path,
+        file: Arc<dyn DiskFile>,
+    ) -> Result<(Arc<Self>, Option<StoreError>)> {
+        let damage = match Self::new(path, Ok(Arc::clone(&file))) {
+            Err(error) if error.is_damaged() => error,
+            outcome => return Ok((outcome?, None)),
+        };
+        // A message in a damaged frame may imitate frames of another id, but not the file's last one.
+        match Self::find_ids(path, &file)?.pop() {
+            Some(id) => Ok((Self::with_id(path, file, id), Some(damage))),
+            None => Err(damage),
+        }
+    }
+
+    /// Returns a file whose header is damaged. It can only be read.
+    pub fn with_id(path: &Path, file: Arc<dyn DiskFile>, id: u64) -> Arc<Self> {
+        Arc::new(Self {
+            path: path.to_owned(),
+            label: [0; 2],
+            file,
+            id,
+        })
+    }
+
+    /// Returns the id of each run of valid frames in a file, whatever its header says.
+    pub fn find_ids(path: &Path, file: &Arc<dyn DiskFile>) -> Result<Vec<u64>> {
+        let mut reader =
+            FrameReader::new(Self::with_id(path, Arc::clone(file), 0), Cursor::first(0))?;
+        let mut ids = Vec::new();
+        let mut position = reader.cursor.position;
+        let len = reader.len;
+        let find_header = |chunk: &[u8]| {
+            let mut headers = chunk.windows(FRAME_HEADER_BYTES);
+            headers.position(|header| may_be_header(header, len))
+        };
+        while let Some(start) = reader.search(position, find_header)? {
+            position = start + 1;
+            if let Some(frame) = reader.frame_at(start)? {
+                position = frame.end().position;
+                ids.extend(file_id_of(&frame.bytes));
+                ids.dedup();
+            }
+        }
+        Ok(ids)
     }
 }
 
@@ -180,52 +243,83 @@ impl FrameReader {
         })
     }
 
-    /// Returns the next frame, or `None` if no valid frame continues the numbering.
+    /// Returns the next valid frame, or `None` if at most a torn tail is left. The frame starts after the cursor if
+    /// the bytes there are damaged.
     pub fn next_frame(&mut self) -> Result<Option<Frame>> {
-        match self.frame_at(self.cursor.position)? {
-            Some(frame) if frame.start == self.cursor => {
-                self.cursor = frame.end();
-                Ok(Some(frame))
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Fails if the rest of the file has a valid frame, so that it is more than a torn tail. Call it after
-    /// `next_frame` has returned `None`.
-    pub fn check_tail(&mut self) -> Result<()> {
         let id = self.file.id.to_le_bytes();
         let mut position = self.cursor.position;
-        while position + FRAME_HEADER_BYTES as u64 <= self.len {
-            let length = READ_AHEAD_BYTES.min(self.len - position);
+        while let Some(start) = self.search(position, |chunk| memchr::memmem::find(chunk, &id))? {
+            position = start + 1;
+            if let Some(frame) = self.frame_at(start)?
+                && frame.start.number >= self.cursor.number
+            {
+                self.cursor = frame.end();
+                return Ok(Some(frame));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the size of the torn tail after the cursor, in bytes. The zeros of reserved space don't count.
+    pub fn tail_bytes(&mut self) -> Result<u64> {
+        let mut end = self.len;
+        while end > self.cursor.position {
+            let start = end
+                .saturating_sub(READ_AHEAD_BYTES)
+                .max(self.cursor.position);
+            let chunk = self.bytes_at(start, end - start)?.unwrap_or_default();
+            if let Some(index) = chunk.iter().rposition(|byte| *byte != 0) {
+                return Ok(start + index as u64 + 1 - self.cursor.position);
+            }
+            end = start;
+        }
+        Ok(0)
+    }
+
+    /// Like `tail_bytes`, for a file whose writer calls [`FrameWriter::mark_end`]. If the mark is torn too, the whole
+    /// rest of the file counts.
+    pub fn bytes_before_end_mark(&mut self) -> Result<u64> {
+        let mark = end_mark(self.file.id);
+        let found = self.search(self.cursor.position, |chunk| {
+            memchr::memmem::find(chunk, &mark)
+        })?;
+        Ok(found
+            .unwrap_or(self.len)
+            .saturating_sub(self.cursor.position))
+    }
+
+    /// Returns the first position from `position` on that `find` finds. It gets chunks of the file, which overlap by
+    /// the size of a frame's header.
+    fn search(
+        &mut self,
+        mut position: u64,
+        find: impl Fn(&[u8]) -> Option<usize>,
+    ) -> Result<Option<u64>> {
+        // The next frame is usually right here, and already in the buffer.
+        let mut length_max = FRAME_HEADER_BYTES as u64;
+        while position < self.len {
+            let length = length_max.min(self.len - position);
             let Some(chunk) = self.bytes_at(position, length)? else {
                 break;
             };
-            for index in memchr::memmem::find_iter(&chunk, &id) {
-                if self.frame_at(position + index as u64)?.is_some() {
-                    return Err(self.damage());
-                }
+            if let Some(index) = find(&chunk) {
+                return Ok(Some(position + index as u64));
             }
-            // The chunks overlap, because an id may straddle two.
-            position += length - (id.len() as u64 - 1);
+            if position + length == self.len {
+                break;
+            }
+            position += length - (FRAME_HEADER_BYTES as u64 - 1);
+            length_max = READ_AHEAD_BYTES;
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Returns the error for a frame that should be at the cursor.
-    pub fn damage(&self) -> StoreError {
-        let Cursor { position, number } = self.cursor;
-        let detail = format!("entry {number}, at byte {position}, is damaged or missing");
-        damaged(&self.file.path, detail)
-    }
-
+    /// Returns the frame at `position` if its checksum is valid, whatever its id.
     fn frame_at(&mut self, position: u64) -> Result<Option<Frame>> {
         let Some(mut header) = self.bytes_at(position, FRAME_HEADER_BYTES as u64)? else {
             return Ok(None);
         };
-        if header.get_u64_le() != self.file.id {
-            return Ok(None);
-        }
+        let _id = header.get_u64_le();
         let number = header.get_u64_le();
         let count = header.get_u32_le();
         let length = u64::from(header.get_u32_le()) + (FRAME_HEADER_BYTES + CHECKSUM_BYTES) as u64;
@@ -274,8 +368,6 @@ pub struct FrameWriter {
     pub file: Arc<FrameFile>,
     /// The end of the last frame.
     pub end: Cursor,
-    /// The checksum before `end`: that of the last frame, or of the header.
-    pub last_checksum: u64,
     pub syncer: Arc<Syncer>,
     /// The file's length with its reserved space.
     reserved_len: u64,
@@ -295,21 +387,16 @@ impl FrameWriter {
         header.put_u64_le(id);
         header.put_u64_le(label[0]);
         header.put_u64_le(label[1]);
-        let header_checksum = xxh3_64(&header);
-        header.put_u64_le(header_checksum);
+        let checksum = xxh3_64(&header);
+        header.put_u64_le(checksum);
         file.write(0, &header).with_path(path)?;
         let file = Arc::new(FrameFile {
             path: path.to_owned(),
             label,
             file,
             id,
-            header_checksum,
         });
-        Ok(Self::new(
-            file,
-            Cursor::first(first_number),
-            header_checksum,
-        ))
+        Ok(Self::new(file, Cursor::first(first_number)))
     }
 
     /// Creates or replaces a file atomically and durably. `fill` may write frames.
@@ -339,7 +426,6 @@ impl FrameWriter {
     /// the frame but never store it. So it is written again, and synced.
     pub fn resume(file: Arc<FrameFile>, first_number: u64, last: Option<&Frame>) -> Result<Self> {
         let end = last.map_or(Cursor::first(first_number), Frame::end);
-        let last_checksum = last.map_or(file.header_checksum, Frame::checksum);
         if let Some(frame) = last {
             match file.file.write(frame.start.position, &frame.bytes) {
                 // Some file systems need space even to overwrite. A full disk must not prevent reads.
@@ -347,13 +433,13 @@ impl FrameWriter {
                 outcome => outcome.with_path(&file.path)?,
             }
         }
-        let mut writer = Self::new(file, end, last_checksum);
+        let mut writer = Self::new(file, end);
         writer.truncate()?;
         writer.syncer.sync()?;
         Ok(writer)
     }
 
-    fn new(file: Arc<FrameFile>, end: Cursor, last_checksum: u64) -> Self {
+    fn new(file: Arc<FrameFile>, end: Cursor) -> Self {
         let syncer = Arc::new(Syncer {
             file: Arc::downgrade(&file),
             lock: Mutex::default(),
@@ -362,7 +448,6 @@ impl FrameWriter {
         Self {
             file,
             end,
-            last_checksum,
             syncer,
             reserved_len: end.position,
         }
@@ -416,8 +501,13 @@ impl FrameWriter {
             bytes: std::mem::take(bytes).into(),
         };
         self.end = frame.end();
-        self.last_checksum = checksum;
         Ok(frame)
+    }
+
+    /// Marks `position` as the end of the frames, in a file that has other bytes than zeros after them. Does not sync.
+    pub fn mark_end(&self, position: u64) -> Result<()> {
+        let FrameFile { file, path, id, .. } = &*self.file;
+        file.write(position, &end_mark(*id)).with_path(path)
     }
 
     /// Cuts the file off after its last frame. Does not sync.
@@ -455,6 +545,32 @@ impl Syncer {
     fn check(&self) -> Result<()> {
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
+}
+
+/// Logs that a file's last `bytes` are no valid frame, if there are any.
+pub fn warn_of_tail(path: &Path, bytes: u64) {
+    if bytes > 0 {
+        tracing::warn!(
+            path = %path.display(),
+            bytes,
+            "the end of a file is cut off. After a crash, that is a write which was never acknowledged. Otherwise it \
+             is damage"
+        );
+    }
+}
+
+fn end_mark(id: u64) -> [u8; END_MARK_BYTES as usize] {
+    (!id).to_le_bytes()
+}
+
+/// Returns false for most bytes that are not the header of a frame in a file of `len` bytes.
+fn may_be_header(header: &[u8], len: u64) -> bool {
+    // The upper bytes of the number.
+    if header[14] != 0 || header[15] != 0 {
+        return false;
+    }
+    let mut fields = &header[16..];
+    fields.get_u32_le() > 0 && u64::from(fields.get_u32_le()) < len
 }
 
 /// Returns the checksum at the end of a frame or a file header.

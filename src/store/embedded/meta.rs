@@ -1,31 +1,39 @@
 //! A hub's `meta` file, which holds its checkpoint entries and the [`State`] of its log. It is always synced,
 //! whatever the hub's durability.
 //!
-//! Each frame is one atomic write. Its payload is the length of the new state, u32 LE, that state in JSON, and
-//! checkpoint changes in the encoding of `store/checkpoint_format.rs`. Only each entry's position is in memory.
+//! Each frame is one atomic write. Its payload is the digest of the entries before the write, u64 LE; the length of
+//! the new state, u32 LE; that state in JSON; and checkpoint changes in the encoding of `store/checkpoint_format.rs`.
+//! Only each entry's position is in memory. After a damaged frame, a matching digest proves that later frames have
+//! replaced all that it had.
 //!
 //! When replaced and deleted entries take too much space, the file is compacted: a copy of the live entries
-//! replaces it. Only the last frame of such a copy has a state, so a truncated copy is recognized.
+//! replaces it. Each gets a frame of its own, so that damage to one spares the others. Only the last frame of such a
+//! copy has a state, so a truncated copy is recognized.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use oncewire_protocol::log::LogEpoch;
+use bytes::{Buf as _, BufMut as _};
+use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::Disk;
 use super::errors::{IoResultExt, damaged, fatal};
-use super::frames::{Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter};
+use super::findings::Findings;
+use super::frames::{
+    Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter, require_file,
+};
 use super::space::{CompactionRoom, Priority, SpaceTracker};
 use crate::store::checkpoint_format::{
     Change, encode_change, get_length_prefixed, put_length_prefixed,
 };
 use crate::store::error::{Result, definite};
-use crate::store::{Checkpoint, CheckpointChange, StoreErrorCause};
+use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
 
 /// The file's name in its hub's directory.
 pub const META_FILE: &str = "meta";
@@ -36,8 +44,6 @@ pub const COMPACTION_SLACK_BYTES: u64 = 1024 * 1024;
 /// reserve divided by this. But they must have at least `LOW_SPACE_DEAD_BYTES_MIN`.
 const LOW_SPACE_RESERVE_DIVISOR: u64 = 16;
 const LOW_SPACE_DEAD_BYTES_MIN: u64 = 32 * 1024;
-/// A frame of a copy ends with the entry that reaches this size, in bytes.
-const COPY_FRAME_BYTES: u64 = 256 * 1024;
 
 /// What is stored about a log besides its records and checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +61,38 @@ pub struct State {
     pub unsynced: Option<WriteCache>,
 }
 
+impl State {
+    /// Returns the state of a log that has a random epoch, and no segment yet.
+    pub fn new() -> Self {
+        Self {
+            epoch: rand::random(),
+            writes: 0,
+            is_backup: false,
+            synced_end: None,
+            empty_since: None,
+            unsynced: None,
+        }
+    }
+
+    /// Makes this the state of a copy of a log, whose first start begins a new epoch. `end` is the offset after
+    /// the copy's last record, or `None` if it has no segment.
+    pub fn set_backup(&mut self, end: Option<Offset>) {
+        self.is_backup = true;
+        self.synced_end = end.map(|end| end.0);
+        self.empty_since = None;
+        self.unsynced = None;
+    }
+}
+
+/// Identifies the content of a `meta` file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MetaVersion {
+    /// See [`State::writes`].
+    pub writes: u64,
+    /// The exclusive or of the checksums of the live entries.
+    pub digest: u64,
+}
+
 /// What keeps the writes to a segment until it is synced.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteCache {
@@ -67,9 +105,12 @@ pub struct WriteCache {
 impl WriteCache {
     /// Returns true if `current` still has all writes that were given to this cache.
     pub fn survives_in(&self, current: &Self) -> bool {
-        let is_same_boot = self.boot_id.is_some() && self.boot_id == current.boot_id;
         let is_same_journal = self.journal_id.is_some() && self.journal_id == current.journal_id;
-        is_same_boot || is_same_journal
+        self.is_same_boot(current) || is_same_journal
+    }
+
+    pub fn is_same_boot(&self, current: &Self) -> bool {
+        self.boot_id.is_some() && self.boot_id == current.boot_id
     }
 }
 
@@ -87,12 +128,14 @@ struct Location {
 struct Index {
     locations: BTreeMap<Box<str>, Location>,
     live_bytes: u64,
+    /// See [`MetaVersion::digest`].
+    digest: u64,
 }
 
 impl Index {
     /// Applies the changes of a frame, and returns its encoded state. Returns `None` if it is malformed.
     fn apply<'a>(&mut self, frame: &'a Frame) -> Option<&'a [u8]> {
-        let mut rest = frame.payload();
+        let mut rest = frame.payload().get(size_of::<u64>()..)?;
         let state = get_length_prefixed(&mut rest)?;
         while !rest.is_empty() {
             let start = rest;
@@ -105,11 +148,15 @@ impl Index {
                     checksum: xxh3_64(&start[..length]),
                 };
                 self.live_bytes += length as u64;
+                self.digest ^= location.checksum;
                 self.locations.insert(change.key.into(), location)
             } else {
                 self.locations.remove(change.key)
             };
-            self.live_bytes -= replaced.map_or(0, |location| location.length as u64);
+            if let Some(replaced) = replaced {
+                self.live_bytes -= replaced.length as u64;
+                self.digest ^= replaced.checksum;
+            }
         }
         Some(state)
     }
@@ -126,35 +173,95 @@ impl Index {
     }
 }
 
-/// A `meta` file that has been read and verified, but not changed.
+/// A `meta` file that has been read, but not changed.
 pub struct StoredMeta {
+    /// The last intact state, or a new one if `has_state` is false.
     pub state: State,
+    pub has_state: bool,
+    /// The first damage, if there is any. It may have hit only entries that were replaced since.
+    pub damage: Option<StoreError>,
+    /// False if the damage may have changed the entries, apart from those of a torn tail.
+    pub is_whole: bool,
+    /// The size of the torn tail, in bytes.
+    pub tail_bytes: u64,
     index: Index,
     file: Arc<FrameFile>,
     last_frame: Option<Frame>,
 }
 
 impl StoredMeta {
-    /// Reads the file in a hub's directory. Ignores a torn tail.
+    /// Reads the file in a hub's directory. Ignores a torn tail. Fails if damage has cost the state or an entry.
     pub fn read(disk: &dyn Disk, directory: &Path) -> Result<Self> {
+        let meta = Self::read_intact(disk, directory)?;
+        match &meta.damage {
+            Some(damage) if !meta.is_whole || !meta.has_state => Err(damage.clone()),
+            Some(_) | None => Ok(meta),
+        }
+    }
+
+    /// Reads the intact frames of the file in a hub's directory. Fails if it is missing, or nothing is intact.
+    pub fn read_intact(disk: &dyn Disk, directory: &Path) -> Result<Self> {
         let path = directory.join(META_FILE);
-        let file = FrameFile::new(&path, disk.open_read_only(&path))?;
+        let stored = require_file(&path, disk.open_read_only(&path))?;
+        let (file, mut damage) = FrameFile::recover(&path, stored)?;
+        let damage_at = |cursor: Cursor| {
+            damaged(
+                &path,
+                format!(
+                    "the frame at byte {} is damaged or missing",
+                    cursor.position
+                ),
+            )
+        };
         let mut reader = FrameReader::new(Arc::clone(&file), Cursor::first(0))?;
         let mut index = Index::default();
-        let mut state = Vec::new();
+        let mut is_whole = true;
+        let mut encoded_state = Vec::new();
         let mut last_frame = None;
+        let mut expected = reader.cursor;
         while let Some(frame) = reader.next_frame()? {
+            if frame.start != expected {
+                damage.get_or_insert_with(|| damage_at(expected));
+            }
+            expected = frame.end();
+            is_whole = frame.payload().try_get_u64_le() == Ok(index.digest);
             let malformed = || damaged(&path, "a checkpoint is malformed");
-            state = index.apply(&frame).ok_or_else(malformed)?.to_vec();
+            encoded_state = index.apply(&frame).ok_or_else(malformed)?.to_vec();
             last_frame = Some(frame);
         }
-        reader.check_tail()?;
+        let state: Option<State> = serde_json::from_slice(&encoded_state).ok();
+        if state.is_none() || !is_whole {
+            damage.get_or_insert_with(|| damage_at(expected));
+        }
         Ok(Self {
-            state: serde_json::from_slice(&state).map_err(|_| reader.damage())?,
+            has_state: state.is_some(),
+            state: state.unwrap_or_else(State::new),
+            damage,
+            is_whole,
+            tail_bytes: reader.tail_bytes()?,
             index,
             file,
             last_frame,
         })
+    }
+
+    pub fn version(&self) -> MetaVersion {
+        MetaVersion {
+            writes: self.state.writes,
+            digest: self.index.digest,
+        }
+    }
+
+    /// Returns the offset after the last record that the entry with this key covers, or 0 if there is no such entry.
+    pub fn covered_end(&self, key: CheckpointKey) -> Result<Offset> {
+        let key = key.to_string();
+        for entry in self.snapshot(&key).into_entries() {
+            let (found, checkpoint) = entry?;
+            if found == key {
+                return Ok(Offset(checkpoint.covered_offset.0.saturating_add(1)));
+            }
+        }
+        Ok(Offset(0))
     }
 
     /// Returns the entries whose keys start with `prefix`.
@@ -185,15 +292,23 @@ impl Snapshot {
 
     /// Writes the snapshot durably as the `meta` of another directory.
     pub fn copy_to(&self, disk: &dyn Disk, directory: &Path) -> Result<()> {
+        self.write_file(disk, directory).map(drop)
+    }
+
+    fn write_file(&self, disk: &dyn Disk, directory: &Path) -> Result<(FrameWriter, Index)> {
         let entries = self.locations.iter().map(|location| self.read(location));
-        write_file(disk, directory, &self.state, entries).map(drop)
+        write_file(disk, directory, &self.state, entries)
     }
 
     fn read(&self, location: &Location) -> Result<Vec<u8>> {
         let FrameFile { file, path, .. } = &*self.file;
         let mut encoded = vec![0; location.length];
-        let outcome = file.read(location.position, &mut encoded);
-        outcome.with_path(path)?;
+        match file.read(location.position, &mut encoded) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                return Err(damaged(path, "the file is truncated"));
+            }
+            outcome => outcome.with_path(path)?,
+        }
         if xxh3_64(&encoded) != location.checksum {
             let detail = format!("the checkpoint at byte {} is damaged", location.position);
             return Err(damaged(path, detail));
@@ -206,8 +321,9 @@ impl Snapshot {
 pub struct Meta {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// Never locked during I/O.
-    state: Mutex<State>,
+    /// With the digest of the entries. Never locked during I/O.
+    state: Mutex<(State, u64)>,
+    findings: Findings,
     /// `None` after `close`.
     open_file: Mutex<Option<OpenFile>>,
 }
@@ -219,47 +335,67 @@ struct OpenFile {
 }
 
 impl Meta {
-    /// Creates the file with a new epoch, replacing any existing one.
-    pub fn create(disk: &dyn Disk, directory: &Path) -> Result<()> {
-        let state = State {
-            epoch: rand::random(),
-            writes: 0,
-            is_backup: false,
-            synced_end: None,
-            empty_since: None,
-            unsynced: None,
-        };
-        write_file(disk, directory, &state, std::iter::empty()).map(drop)
+    /// Creates the file with a state and the entries that `changes` save, replacing any existing one.
+    pub fn create(
+        disk: &dyn Disk,
+        directory: &Path,
+        state: &State,
+        changes: &[CheckpointChange],
+    ) -> Result<()> {
+        let entries = changes.iter().map(|change| {
+            let mut encoded = Vec::new();
+            encode_change(change, &mut encoded);
+            Ok(encoded)
+        });
+        write_file(disk, directory, state, entries).map(drop)
     }
 
-    /// Continues `stored`, the file in `directory`.
+    /// Continues `stored`, the file in `directory`. If that has damage, a copy replaces it. Later damage is added to
+    /// `findings`.
     pub fn resume(
         disk: Arc<dyn Disk>,
         directory: &Path,
         stored: StoredMeta,
         space: &Arc<SpaceTracker>,
+        findings: Findings,
     ) -> Result<Self> {
-        let path = &stored.file.path;
-        let file = FrameFile::new(path, disk.open(path))?;
-        let open_file = OpenFile {
-            writer: FrameWriter::resume(file, 0, stored.last_frame.as_ref())?,
-            room: CompactionRoom::new(space, stored.index.live_bytes),
-            index: stored.index,
+        let (writer, index) = if stored.damage.is_some() {
+            stored.snapshot("").write_file(&*disk, directory)?
+        } else {
+            let path = &stored.file.path;
+            let file = FrameFile::new(path, disk.open(path))?;
+            (
+                FrameWriter::resume(file, 0, stored.last_frame.as_ref())?,
+                stored.index,
+            )
         };
         Ok(Self {
             disk,
             directory: directory.to_owned(),
-            state: Mutex::new(stored.state),
-            open_file: Mutex::new(Some(open_file)),
+            state: Mutex::new((stored.state, index.digest)),
+            findings,
+            open_file: Mutex::new(Some(OpenFile {
+                writer,
+                room: CompactionRoom::new(space, index.live_bytes),
+                index,
+            })),
         })
     }
 
     pub fn state(&self) -> State {
-        self.state.lock().clone()
+        self.state.lock().0.clone()
     }
 
     pub fn epoch(&self) -> LogEpoch {
-        LogEpoch(self.state.lock().epoch)
+        LogEpoch(self.state().epoch)
+    }
+
+    pub fn version(&self) -> MetaVersion {
+        let (state, digest) = &*self.state.lock();
+        MetaVersion {
+            writes: state.writes,
+            digest: *digest,
+        }
     }
 
     /// Returns the entries whose keys start with `prefix`. Works even after `close`.
@@ -289,7 +425,7 @@ impl Meta {
             return Ok(());
         }
         state.writes += 1;
-        let mut buffer = start_frame(Some(&state))?;
+        let mut buffer = start_frame(&open_file.index, Some(&state))?;
         for change in changes {
             encode_change(change, &mut buffer.bytes);
         }
@@ -297,7 +433,7 @@ impl Meta {
         open_file.writer.syncer.sync()?;
         open_file.index.apply(&frame);
         open_file.room.resize(open_file.index.live_bytes);
-        *self.state.lock() = state;
+        *self.state.lock() = (state, open_file.index.digest);
         Ok(())
     }
 
@@ -322,10 +458,10 @@ impl Meta {
             return Ok(());
         };
         let snapshot = index.snapshot(&writer.file, self.state(), "");
-        let entries = snapshot.locations.iter().map(|entry| snapshot.read(entry));
-        match write_file(&*self.disk, &self.directory, &snapshot.state, entries) {
+        match snapshot.write_file(&*self.disk, &self.directory) {
             Ok(copy) => (*writer, *index) = copy,
             Err(error) if error.is_fatal() => return Err(error),
+            Err(error) if error.is_damaged() => self.findings.add(error),
             Err(error) => tracing::warn!(%error, "the checkpoint file could not be compacted"),
         }
         Ok(())
@@ -349,26 +485,24 @@ fn write_file(
 ) -> Result<(FrameWriter, Index)> {
     let mut index = Index::default();
     let fill = |writer: &mut FrameWriter| {
-        let mut entries = entries.peekable();
-        while entries.peek().is_some() {
-            let mut buffer = start_frame(None)?;
-            while buffer.stored_bytes() < COPY_FRAME_BYTES
-                && let Some(entry) = entries.next()
-            {
-                buffer.bytes.extend_from_slice(&entry?);
-            }
+        for entry in entries {
+            let mut buffer = start_frame(&index, None)?;
+            buffer.bytes.extend_from_slice(&entry?);
             index.apply(&writer.write(&mut buffer)?);
         }
-        writer.write(&mut start_frame(Some(state))?).map(drop)
+        writer
+            .write(&mut start_frame(&index, Some(state))?)
+            .map(drop)
     };
     let writer = FrameWriter::create(disk, &directory.join(META_FILE), [0; 2], 0, fill)?;
     Ok((writer, index))
 }
 
-/// Returns a frame that has a state, if one is given, and no changes yet.
-fn start_frame(state: Option<&State>) -> Result<FrameBuffer> {
+/// Returns a frame that follows the entries in `index`. It has a state, if one is given, and no changes yet.
+fn start_frame(index: &Index, state: Option<&State>) -> Result<FrameBuffer> {
     let encoded = state.map(serde_json::to_vec).transpose().map_err(fatal)?;
     let mut buffer = FrameBuffer::new(1, 0);
+    buffer.bytes.put_u64_le(index.digest);
     put_length_prefixed(&mut buffer.bytes, &encoded.unwrap_or_default());
     Ok(buffer)
 }

@@ -10,7 +10,7 @@
 //! ```text
 //! DATA-DIR/
 //!   lock                          empty; locked by the process that uses the directory
-//!   format                        text: the version of this layout, now `6`, and a line feed
+//!   format                        text: the version of this layout, now `7`, on each of two lines
 //!   copying                       marks a backup in progress, which is unusable until `format` exists
 //!   control                       the control socket of a running gateway
 //!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
@@ -18,6 +18,7 @@
 //!   reconnection-secret.sha256    the secret's digest, 32 bytes
 //!   ballast                       zeros; deleted when the volume is full, see `space.rs`
 //!   journal-0, journal-1          copies of recent batches whose segments may be unsynced; see `journal/mod.rs`
+//!   damaged/TIME/                 the files that a repair has replaced; see `repair.rs`
 //!   high-water/HUB.mark           the end of the hub's log; the layout is in `log/high_water.rs`
 //!   hubs/HUB/                     one directory per hub, named in lower case
 //!     meta                        epoch and checkpoints, see `meta.rs`; `removed` while the hub is being removed
@@ -36,14 +37,14 @@
 //! |---|---|
 //! | the process is killed | an unfinished frame is cut off; nothing that was acknowledged is lost |
 //! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
-//! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
+//! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is repaired or removed, unless the fold needs nothing that is missing |
 //! | the journal is damaged or missing | if the machine has also restarted, `HistoryLost` for each hub that was open |
 //! | the journal can't be replayed into a segment | that hub stays closed; the others sync their own segments |
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a write fails for another reason | the frame is cut off again, so that the outcome is certain |
 //! | the journal can't be written or synced | the segments are synced instead |
 //! | a page can't be written or synced | that write fails, and nothing else |
-//! | an older segment is missing or damaged | reads of its records fail with `Trimmed` or `Damaged`; the other segments can be read, and all can be trimmed |
+//! | records are damaged or missing | reads of them fail with `Trimmed` or `Hole`, and all others can be read. The log continues in a new segment. It can't be opened if its last segment has a hole after the checkpoint |
 //! | another sync fails | the state on disk is unknown, so the log accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backup;
@@ -51,6 +52,7 @@ mod boot_id;
 mod directory;
 mod disk;
 mod errors;
+mod findings;
 mod frames;
 mod journal;
 mod log;
@@ -60,14 +62,16 @@ mod offline_log;
 mod pages;
 mod pool;
 mod record_batch;
+mod repair;
 mod segments;
 mod space;
 
 pub use backup::HubBackupOutcome;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
 pub use disk::sync_duration_histogram;
-pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, new_epoch, remove_hub};
+pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, remove_hub};
 pub use offline_log::OfflineLog;
+pub use repair::RepairedHub;
 pub use space::disk_usage;
 
 use std::collections::HashMap;

@@ -1,83 +1,46 @@
-//! Offline operations on a data directory that no gateway is using: inspection, backup, hub removal and
-//! starting a new epoch.
+//! Offline operations on a data directory that no gateway is using: inspection, backup and hub removal.
+//! `repair.rs` adds the writes of a repair.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use oncewire_protocol::log::{LogEpoch, Offset, Record};
+use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::{Backup, HubBackupOutcome};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::SystemDisk;
-use super::errors::damaged;
 use super::journal::{OverlayDisk, StoredJournal};
-use super::log::OPEN_WRITE_BYTES_MAX;
-use super::log::files::{StoredLog, check_has_meta, discard_hub, flag_as_backup};
-use super::meta::{META_FILE, StoredMeta, WriteCache};
+use super::log::stored_log::{
+    LastSegment, StoredLog, check_has_meta, has_lost_cache, reached_offset, read_mark,
+};
+use super::meta::{META_FILE, State, StoredMeta, WriteCache};
 use super::offline_log::OfflineLog;
 use super::segments::{self, SegmentList};
-use super::space::{Priority, SpaceTracker};
 use super::{kernel_boot_id, record_batch};
 use crate::store::error::Result;
-use crate::store::{Checkpoint, StoreErrorCause};
-
-/// Gives the hub that `hub_filter` names, or all hubs if it is `None`, a new epoch, so that earlier sessions
-/// cannot be resumed (R12). Returns the affected hubs. Use this after restoring a backup that this store did
-/// not create, such as a disk snapshot.
-///
-/// If `keep_data` is false, the logs, checkpoints and pages are discarded. If it is true, they are kept, and
-/// the next start begins the new epoch and ends the sessions.
-///
-/// # Errors
-/// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
-/// Some hubs may already have been processed. It is safe to retry.
-pub fn new_epoch(
-    path: &Path,
-    hub_filter: Option<&HubName>,
-    keep_data: bool,
-) -> Result<Vec<HubName>> {
-    let directory = open_for_writing(path)?;
-    let hubs = directory.select_hubs(hub_filter)?;
-    let renew_hub = if keep_data {
-        flag_as_backup
-    } else {
-        discard_hub
-    };
-    let space = Arc::new(SpaceTracker::new(Arc::new(SystemDisk), path));
-    for hub in &hubs {
-        let _claim = space.claim(Priority::Essential, OPEN_WRITE_BYTES_MAX)?;
-        renew_hub(&directory, hub, &space)?;
-    }
-    Ok(hubs)
-}
+use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 
 /// Removes a hub with all its sessions, messages and other state, even if it is damaged.
 ///
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
-    let directory = open_for_writing(path)?;
+    // `open` alone would create the directory, so that a mistyped path would appear to succeed.
+    drop(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?);
+    let directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
+    directory.warn_about_unknown_files()?;
     directory.select_hubs(Some(hub))?;
     directory.remove_hub(hub)
 }
 
-/// Opens an existing data directory for writing. It must not create one, or a mistyped path would appear to
-/// succeed.
-fn open_for_writing(path: &Path) -> Result<DataDirectory> {
-    drop(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?);
-    let directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
-    directory.warn_about_unknown_files()?;
-    Ok(directory)
-}
-
-/// A read-only view of a data directory. It holds the directory's lock, which keeps writers out.
+/// A data directory that no gateway is using. It holds the directory's lock, which keeps writers out.
 #[derive(Debug)]
 pub struct OfflineStore {
     /// Its disk shows the segments as they will be after the journal is replayed.
-    directory: DataDirectory,
+    pub(super) directory: DataDirectory,
     cache: WriteCache,
 }
 
@@ -86,6 +49,8 @@ pub struct OfflineStore {
 pub struct HubReport {
     /// The log's epoch, or `None` if it cannot be read.
     pub epoch: Option<LogEpoch>,
+    /// The epoch in the high-water mark, if a gateway can't open the hub and the mark is intact.
+    pub marked_epoch: Option<LogEpoch>,
     /// True if the log may have writes that a power failure would lose.
     pub is_unsynced: bool,
     /// True if the hub is a backup, whose first start begins a new epoch.
@@ -104,6 +69,46 @@ pub struct HubReport {
     pub page_bytes: u64,
     /// All problems found, each with its file and location.
     pub problems: Vec<StoreErrorCause>,
+    /// True if something could not be read for another reason than damage, such as an I/O error or an unknown format.
+    pub has_unread_data: bool,
+    /// True if the problems don't keep a gateway from opening the files.
+    pub can_open: bool,
+    /// True if no checkpoint entry is lost.
+    pub is_checkpoint_whole: bool,
+    /// The offset after the last record, counting those that are known to be lost. If an unknown number may be lost at
+    /// the end, it counts one.
+    pub end: Offset,
+}
+
+impl HubReport {
+    /// Returns the offset of the first segment, or `end` if there is none.
+    pub fn first(&self) -> Offset {
+        self.segments
+            .first()
+            .map_or(self.end, |segment| segment.first)
+    }
+
+    /// Returns the offset at which the last segment ends, or 0 if there is none.
+    pub fn stored_end(&self) -> Offset {
+        self.segments.last().map_or(Offset(0), |last| last.end)
+    }
+
+    /// Returns the number of intact records.
+    pub fn records(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.records).sum()
+    }
+
+    /// Returns the number of records from `first` to `end` that are lost, by new damage or before an earlier repair.
+    pub fn lost_records(&self) -> u64 {
+        (self.end.0 - self.first().0).saturating_sub(self.records())
+    }
+
+    fn add_problem(&mut self, error: StoreError) {
+        self.has_unread_data |= !error.is_damaged() && !error.is_history_lost();
+        if !self.problems.contains(&error.cause) {
+            self.problems.push(error.cause);
+        }
+    }
 }
 
 /// Statistics of one segment.
@@ -113,8 +118,12 @@ pub struct SegmentReport {
     pub file: PathBuf,
     /// The offset of its first record.
     pub first: Offset,
-    /// The offset after its last record.
+    /// The offset after its last intact record or placeholder.
     pub end: Offset,
+    /// The number of intact records.
+    pub records: u64,
+    /// True if bytes before `end` are damaged.
+    pub is_damaged: bool,
     /// The number of record batches.
     pub batches: u64,
     /// The total size of the encoded records, in bytes.
@@ -140,7 +149,18 @@ impl OfflineStore {
     /// # Errors
     /// Fails if the path is not a data directory, is in use, or has an unknown version.
     pub fn open(path: &Path) -> Result<Self> {
-        let mut directory = DataDirectory::open_read_only(path, Arc::new(SystemDisk))?;
+        Self::new(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?)
+    }
+
+    /// Like `open`, but accepts a directory whose `format` is damaged or missing.
+    ///
+    /// # Errors
+    /// Fails as `open` does otherwise.
+    pub fn open_damaged(path: &Path) -> Result<Self> {
+        Self::new(DataDirectory::open_damaged(path, Arc::new(SystemDisk))?)
+    }
+
+    fn new(mut directory: DataDirectory) -> Result<Self> {
         directory.warn_about_unknown_files()?;
         let journal = StoredJournal::read(&directory)?;
         let cache = WriteCache {
@@ -199,7 +219,8 @@ impl OfflineStore {
     pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
         let mut report = HubReport::default();
         if let Err(error) = self.scan_into(hub, &mut report, &mut visit) {
-            report.problems.push(error.cause);
+            report.add_problem(error);
+            report.has_unread_data = true;
         }
         report
     }
@@ -209,7 +230,11 @@ impl OfflineStore {
     pub fn log(&self, hub: &HubName, report: &HubReport) -> OfflineLog {
         let disk = Arc::clone(self.directory.disk());
         let bases = report.segments.iter().map(|segment| segment.first);
-        let end = report.segments.last().map_or(Offset(0), |last| last.end);
+        let end = if report.can_open {
+            report.end
+        } else {
+            report.stored_end()
+        };
         OfflineLog::new(disk, self.directory.hub_path(hub), bases, end)
     }
 
@@ -223,9 +248,11 @@ impl OfflineStore {
         let disk = self.directory.disk();
         let path = self.directory.hub_path(hub);
         report.meta_file_bytes = file_bytes(&path.join(META_FILE));
-        let outcome = check_has_meta(&self.directory, hub);
-        if let Err(error) = outcome.and_then(|()| self.read_meta(&path, report, visit)) {
-            report.problems.push(error.cause);
+        let outcome = check_has_meta(&self.directory, hub)
+            .and_then(|()| StoredMeta::read_intact(&**disk, &path));
+        let meta = outcome.map_err(|error| report.add_problem(error)).ok();
+        if let Some(meta) = &meta {
+            read_meta(meta, report, visit)?;
         }
         visit(ScanItem::Progress(report.meta_file_bytes));
         let pages = self.directory.pages(hub);
@@ -236,89 +263,142 @@ impl OfflineStore {
         let bases = segment_bases(&path)?;
         let list = SegmentList::new(Arc::clone(disk), &path, bases.iter().copied());
         for &base in &bases {
-            let problem_count = report.problems.len();
-            let segment = read_segment(&list, &path, base, &mut report.problems, visit);
-            if let Some(&next) = bases.range(base..).nth(1)
-                && segment.end != next
-                && report.problems.len() == problem_count
-            {
-                let next = segments::path(&path, next);
-                let end = segment.end.0;
-                let detail = format!("it ends at offset {end}, but {} follows", next.display());
-                report.problems.push(damaged(&segment.file, detail).cause);
+            let next_base = bases.range(base..).nth(1).copied();
+            read_segment(&list, &path, base, next_base, report, visit);
+        }
+        // Check as a gateway would that the files fit together and have lost nothing that it needs.
+        match StoredLog::read(&self.directory, Arc::clone(disk), hub, &self.cache) {
+            Ok(Some(log)) => {
+                report.can_open = true;
+                report.end = log.end;
+                for damage in log.segments.findings.subscribe().borrow().iter() {
+                    report.add_problem(damage.clone());
+                }
+                return Ok(());
             }
-            report.segments.push(segment);
+            Ok(None) => {}
+            Err(error) => report.add_problem(error),
         }
-        if report.problems.is_empty() {
-            // The files are intact. Check as a gateway would that they fit together and have lost nothing.
-            StoredLog::read(&self.directory, Arc::clone(disk), hub, &self.cache)?;
-        }
-        Ok(())
+        self.find_losses(hub, meta.as_ref(), &list, report)
     }
 
-    /// Verifies `meta`, adds its contents to `report`, and passes its checkpoint entries to `visit`.
-    fn read_meta(
+    /// Finds out how far the log of a hub that a gateway would not open had reached, and whether `meta` lacks writes.
+    fn find_losses(
         &self,
-        directory: &Path,
+        hub: &HubName,
+        meta: Option<&StoredMeta>,
+        segments: &SegmentList,
         report: &mut HubReport,
-        visit: &mut impl FnMut(ScanItem<'_>),
     ) -> Result<()> {
-        let snapshot = StoredMeta::read(&**self.directory.disk(), directory)?.snapshot("");
-        let state = &snapshot.state;
-        report.epoch = Some(LogEpoch(state.epoch));
-        report.is_unsynced = matches!(&state.unsynced, Some(cache) if cache.journal_id.is_none());
-        report.is_backup = state.is_backup;
-        for entry in snapshot.into_entries() {
-            let (key, checkpoint) = entry?;
-            report.checkpoints += 1;
-            report.checkpoint_bytes += (key.len() + checkpoint.bytes.len()) as u64;
-            visit(ScanItem::Checkpoint(&key, checkpoint));
+        let state = meta.map_or_else(State::new, |meta| meta.state.clone());
+        let mark = read_mark(&self.directory, hub, &state)?;
+        let last = LastSegment::read(segments, mark)?;
+        let may_lack_more = last.scan.is_unreadable
+            || last.lacks_marked_batch
+            || has_lost_cache(&state, &self.cache);
+        report.end =
+            reached_offset(&state, mark).max(Offset(last.scan.end.0 + u64::from(may_lack_more)));
+        if let Some(meta) = meta {
+            for key in [CheckpointKey::Hub, CheckpointKey::Definitions] {
+                report.end = report.end.max(meta.covered_end(key)?);
+            }
+            let version = meta.version();
+            report.is_checkpoint_whole &= mark.is_none_or(|mark| {
+                mark.meta.writes <= version.writes || mark.meta.digest == version.digest
+            });
         }
+        // The keys of messages contain the epoch, so a repair must know the true one.
+        report.marked_epoch = mark.and_then(|mark| mark.epoch);
         Ok(())
     }
 }
 
-/// Verifies the segment whose first offset is `base` and passes its records to `visit`, up to any damage.
-/// That is added to `problems`.
+/// Adds the contents of `meta` to `report`, and passes its checkpoint entries to `visit`.
+fn read_meta(
+    meta: &StoredMeta,
+    report: &mut HubReport,
+    visit: &mut impl FnMut(ScanItem<'_>),
+) -> Result<()> {
+    if let Some(damage) = &meta.damage {
+        report.add_problem(damage.clone());
+    }
+    let state = &meta.state;
+    report.epoch = meta.has_state.then_some(LogEpoch(state.epoch));
+    report.is_checkpoint_whole = meta.is_whole && meta.has_state;
+    report.is_unsynced = matches!(&state.unsynced, Some(cache) if cache.journal_id.is_none());
+    report.is_backup = state.is_backup;
+    for entry in meta.snapshot("").into_entries() {
+        let (key, checkpoint) = entry?;
+        report.checkpoints += 1;
+        report.checkpoint_bytes += (key.len() + checkpoint.bytes.len()) as u64;
+        visit(ScanItem::Checkpoint(&key, checkpoint));
+    }
+    Ok(())
+}
+
+/// Verifies the segment whose first offset is `base`, adds it to `report`, and passes its intact records to `visit`.
 fn read_segment(
     list: &SegmentList,
     directory: &Path,
     base: Offset,
-    problems: &mut Vec<StoreErrorCause>,
+    next_base: Option<Offset>,
+    report: &mut HubReport,
     visit: &mut impl FnMut(ScanItem<'_>),
-) -> SegmentReport {
+) {
     let file = segments::path(directory, base);
-    let mut report = SegmentReport {
+    let mut segment = SegmentReport {
         file_bytes: file_bytes(&file),
         file,
         first: base,
         end: base,
+        records: 0,
+        is_damaged: false,
         batches: 0,
         record_bytes: 0,
     };
-    let mut unread_bytes = report.file_bytes;
+    let mut unread_bytes = segment.file_bytes;
     let outcome = list.scan(base, |batch| {
-        match record_batch::decode(&report.file, &batch, base) {
+        if record_batch::is_placeholder(&batch) {
+            return;
+        }
+        match record_batch::decode(&segment.file, &batch, base) {
             Ok(records) => {
                 for (offset, record) in records {
                     let record = Box::new(Arc::unwrap_or_clone(record));
                     visit(ScanItem::Record(offset, record));
                 }
             }
-            Err(error) => problems.push(error.cause),
+            Err(error) => {
+                // The checksum is valid, so another build may be able to read it.
+                report.has_unread_data = true;
+                report.add_problem(error);
+            }
         }
         let length_bytes = batch.count as usize * record_batch::LENGTH_BYTES;
-        report.record_bytes += batch.payload().len().saturating_sub(length_bytes) as u64;
-        report.batches += 1;
-        report.end = Offset(batch.end().number);
+        segment.record_bytes += batch.payload().len().saturating_sub(length_bytes) as u64;
+        segment.records += u64::from(batch.count);
+        segment.batches += 1;
         unread_bytes = unread_bytes.saturating_sub(batch.bytes.len() as u64);
         visit(ScanItem::Progress(batch.bytes.len() as u64));
     });
-    if let Err(error) = outcome {
-        problems.push(error.cause);
+    match outcome {
+        Ok(scan) => {
+            segment.end = scan.end;
+            segment.is_damaged = !scan.damage.is_empty();
+            for damage in scan.damage {
+                report.add_problem(damage);
+            }
+            if let Some(next_base) = next_base
+                && scan.end < next_base
+                && !scan.is_unreadable
+            {
+                report.add_problem(list.damage_at(base, scan.end..next_base));
+            }
+        }
+        Err(error) => report.add_problem(error),
     }
     visit(ScanItem::Progress(unread_bytes));
-    report
+    report.segments.push(segment);
 }
 
 /// Returns the size of a file, or 0 if that can't be read.

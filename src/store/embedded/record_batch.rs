@@ -1,6 +1,8 @@
 //! A record batch: the records of one commit, stored as one frame of a segment. The frame's items are the
 //! records, and their numbers are the offsets. Its payload has for each record its length, u32 LE, and then the
 //! record in the encoding of `oncewire_protocol::log`.
+//!
+//! In a copy of a damaged segment, a frame without a payload is a placeholder for the records that are lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,6 +34,11 @@ pub fn push(batch: &mut FrameBuffer, record: &Record, bytes_max: usize) -> bool 
     bytes[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
     batch.count += 1;
     true
+}
+
+/// Returns true if a frame stands for lost records.
+pub fn is_placeholder(frame: &Frame) -> bool {
+    frame.payload().is_empty()
 }
 
 /// Decodes the records of a batch from the offset `from` on. `path` is used only in errors. Each record has its

@@ -6,8 +6,12 @@
 //! ```
 //!
 //! A segment's sparse index is kept only in memory. The writer and the readers extend it as they pass batches.
+//!
+//! A hole is a range of records that are damaged or missing. A read stops before it, a read of the hole itself fails
+//! with its range, and the records after it can be read as usual.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,10 +20,13 @@ use parking_lot::Mutex;
 
 use super::disk::{Disk, remove_if_present, sync_file};
 use super::errors::{damaged, io_error};
-use super::frames::{Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter};
+use super::findings::Findings;
+use super::frames::{
+    Cursor, Frame, FrameBuffer, FrameFile, FrameReader, FrameWriter, require_file,
+};
 use super::record_batch;
 use crate::store::error::{Result, definite};
-use crate::store::{RecordPage, StoreErrorCause};
+use crate::store::{RecordPage, StoreError, StoreErrorCause};
 
 /// A read stops after the batch that reaches one of these limits.
 const READ_RECORDS_MAX: u64 = 1024;
@@ -63,6 +70,7 @@ pub struct SegmentList {
     segments: Mutex<BTreeMap<Offset, Segment>>,
     /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
+    pub findings: Findings,
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +79,24 @@ struct Segment {
     index: Vec<Cursor>,
     /// The file, while it is active. A sealed segment is opened for each read.
     file: Option<Arc<FrameFile>>,
+    /// The file's id, if its header is damaged. Finding it takes a read of the whole file.
+    recovered_id: Option<u64>,
+    is_damaged: bool,
+}
+
+/// The result of reading a whole segment.
+#[derive(Debug, Default)]
+pub struct Scan {
+    /// The offset after the last intact batch.
+    pub end: Offset,
+    /// The offset after the last hole that an intact batch follows, or 0. Placeholders don't count.
+    pub holes_end: Offset,
+    /// An error for each such hole, and for a damaged header.
+    pub damage: Vec<StoreError>,
+    /// True if the file is missing, or has neither a valid header nor a valid frame.
+    pub is_unreadable: bool,
+    /// The size of the torn tail, in bytes.
+    pub tail_bytes: u64,
 }
 
 /// A guard that prevents the removal of segments until it is dropped.
@@ -95,6 +121,7 @@ impl SegmentList {
             directory: directory.to_owned(),
             segments: Mutex::new(segments.collect()),
             pin_count: Mutex::default(),
+            findings: Findings::default(),
         }
     }
 
@@ -109,14 +136,81 @@ impl SegmentList {
         self.segments.lock().keys().copied().collect()
     }
 
-    /// Passes all batches of the segment at `base` to `visit`. Ignores a torn tail.
-    pub fn scan(&self, base: Offset, mut visit: impl FnMut(Frame)) -> Result<()> {
-        let mut reader = self.reader(base, base)?;
-        while let Some(batch) = reader.next_frame()? {
+    /// Returns true if a read has found damage in the segment at `base`.
+    pub fn is_damaged(&self, base: Offset) -> bool {
+        self.segments
+            .lock()
+            .get(&base)
+            .is_some_and(|segment| segment.is_damaged)
+    }
+
+    /// Passes the intact batches and the placeholders of the segment at `base` to `visit`. Damage is no error.
+    pub fn scan(&self, base: Offset, mut visit: impl FnMut(Frame)) -> Result<Scan> {
+        let mut scan = Scan {
+            end: base,
+            ..Scan::default()
+        };
+        let (_, next_base) = self.locate(base)?;
+        let mut reader = match self.reader(base, base) {
+            Ok((reader, damage)) => {
+                scan.damage.extend(damage);
+                reader
+            }
+            Err(error) if error.is_damaged() => {
+                scan.damage.push(error);
+                scan.is_unreadable = true;
+                return Ok(scan);
+            }
+            Err(error) => return Err(error),
+        };
+        while let Some(batch) = next_batch(&mut reader, next_base)? {
+            let start = Offset(batch.start.number);
+            if start > scan.end {
+                scan.damage.push(self.damage_at(base, scan.end..start));
+                scan.holes_end = start;
+            }
+            scan.end = Offset(batch.end().number);
             self.add_to_index(base, batch.start);
             visit(batch);
         }
-        reader.check_tail()
+        scan.tail_bytes = reader.tail_bytes()?;
+        Ok(scan)
+    }
+
+    /// Returns the error that describes a hole in the segment at `base`.
+    pub fn damage_at(&self, base: Offset, hole: Range<Offset>) -> StoreError {
+        let (first, end) = (hole.start.0, hole.end.0);
+        let detail = format!("the records from offset {first} up to {end} are damaged or missing");
+        damaged(&path(&self.directory, base), detail)
+    }
+
+    /// Fills a new segment up to the offset `until` with copies of this log's batches, and with placeholders for its
+    /// holes. Calls `may_continue` between reads, and fails if that does.
+    pub fn copy_to(
+        &self,
+        writer: &mut FrameWriter,
+        until: Offset,
+        may_continue: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        while writer.end.number < until.0 {
+            may_continue()?;
+            let from = Offset(writer.end.number);
+            let batches = match self.read_batches(from, until) {
+                Ok(batches) => batches,
+                Err(error) => {
+                    let hole = error.hole().ok_or(error)?;
+                    let count = u32::try_from(hole.end.0 - from.0).unwrap_or(u32::MAX);
+                    writer.write(&mut FrameBuffer::new(count, 0))?;
+                    continue;
+                }
+            };
+            for batch in batches {
+                let mut copy = FrameBuffer::new(batch.count, batch.payload().len());
+                copy.bytes.extend_from_slice(batch.payload());
+                writer.write(&mut copy)?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads a non-empty page of the records in `from..end`, starting at `from`.
@@ -132,7 +226,7 @@ impl SegmentList {
     }
 
     /// Reads one or more batches of one segment that start before `end`. The first has the record at `from`.
-    pub fn read_batches(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
+    fn read_batches(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
         let outcome = self.read_located(from, end);
         if outcome.is_err() {
             // If the segment was trimmed during the read, report the trim instead.
@@ -143,27 +237,79 @@ impl SegmentList {
 
     fn read_located(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
         let (base, next_base) = self.locate(from)?;
-        let end = end.min(next_base).0.min(from.0 + READ_RECORDS_MAX);
-        let mut reader = self.reader(base, from)?;
+        let end = end.min(next_base);
+        let hole_until = |hole_end: Offset| {
+            definite(StoreErrorCause::Hole {
+                location: path(&self.directory, base).display().to_string(),
+                offsets: from..hole_end.min(end),
+            })
+        };
+        let mut reader = match self.reader(base, from) {
+            Ok((reader, None)) => reader,
+            Ok((reader, Some(damage))) => {
+                self.report(base, damage);
+                reader
+            }
+            Err(error) if error.is_damaged() => {
+                self.report(base, error);
+                return Err(hole_until(end));
+            }
+            Err(error) => return Err(error),
+        };
         let mut batches = Vec::new();
         let mut bytes = 0;
-        while reader.cursor.number < end
-            && bytes < READ_BYTES_MAX
-            && let Some(batch) = reader.next_frame()?
-        {
-            if batch.end().number > next_base.0 {
-                return Err(damaged(&reader.file.path, "it overlaps the next segment"));
+        let mut next = from;
+        while next.0 < end.0.min(from.0 + READ_RECORDS_MAX) && bytes < READ_BYTES_MAX {
+            let batch = self.next_reported_batch(&mut reader, base, end, next_base)?;
+            let hole_end = match &batch {
+                Some(batch) if record_batch::is_placeholder(batch) => Offset(batch.end().number),
+                Some(batch) => Offset(batch.start.number),
+                None => end,
+            };
+            if hole_end > next && batches.is_empty() {
+                return Err(hole_until(hole_end));
             }
-            self.add_to_index(base, batch.start);
-            if batch.end().number > from.0 {
+            let Some(batch) = batch.filter(|_| hole_end <= next) else {
+                break;
+            };
+            if batch.end().number > next.0 {
+                next = Offset(batch.end().number);
                 bytes += batch.bytes.len();
                 batches.push(batch);
             }
         }
-        if batches.is_empty() {
-            return Err(reader.damage());
-        }
         Ok(batches)
+    }
+
+    /// Returns the next batch of the segment at `base`, and reports any hole before it. If there is no batch, the hole
+    /// reaches to `end`.
+    fn next_reported_batch(
+        &self,
+        reader: &mut FrameReader,
+        base: Offset,
+        end: Offset,
+        next_base: Offset,
+    ) -> Result<Option<Frame>> {
+        let expected = Offset(reader.cursor.number);
+        let batch = next_batch(reader, next_base)?;
+        let start = batch
+            .as_ref()
+            .map_or(end, |batch| Offset(batch.start.number));
+        if start > expected {
+            self.report(base, self.damage_at(base, expected..start));
+        }
+        if let Some(batch) = &batch {
+            self.add_to_index(base, batch.start);
+        }
+        Ok(batch)
+    }
+
+    /// Adds damage in the segment at `base` to the findings, unless the segment has been trimmed meanwhile.
+    fn report(&self, base: Offset, damage: StoreError) {
+        if let Some(segment) = self.segments.lock().get_mut(&base) {
+            segment.is_damaged = true;
+            self.findings.add(damage);
+        }
     }
 
     /// Returns the base of the segment that contains `offset`, and that of the next, or else the largest
@@ -178,23 +324,37 @@ impl SegmentList {
         Ok((base, next.map_or(Offset(u64::MAX), |(next, _)| *next)))
     }
 
-    /// Returns a reader of the segment at `base`, at the last indexed batch that does not start after `from`.
-    fn reader(&self, base: Offset, from: Offset) -> Result<FrameReader> {
+    /// Returns a reader of the segment at `base`, at the last indexed batch that does not start after `from`. Also
+    /// returns the damage of its header, the first time that is found.
+    fn reader(&self, base: Offset, from: Offset) -> Result<(FrameReader, Option<StoreError>)> {
         let mut cursor = Cursor::first(base.0);
         let mut open_file = None;
-        if let Some(Segment { index, file }) = self.segments.lock().get(&base) {
+        let mut recovered_id = None;
+        if let Some(segment) = self.segments.lock().get(&base) {
+            let index = &segment.index;
             let earlier = &index[..index.partition_point(|entry| entry.number <= from.0)];
             cursor = earlier.last().copied().unwrap_or(cursor);
-            open_file.clone_from(file);
+            open_file.clone_from(&segment.file);
+            recovered_id = segment.recovered_id;
         }
-        let file = match open_file {
-            Some(file) => file,
-            None => {
-                let path = path(&self.directory, base);
-                FrameFile::new(&path, self.disk.open_read_only(&path))?
-            }
-        };
-        FrameReader::new(file, cursor)
+        if let Some(file) = open_file {
+            return Ok((FrameReader::new(file, cursor)?, None));
+        }
+        let path = path(&self.directory, base);
+        let stored = require_file(&path, self.disk.open_read_only(&path))?;
+        if let Some(id) = recovered_id
+            && FrameFile::new(&path, Ok(Arc::clone(&stored))).is_err()
+        {
+            return Ok((
+                FrameReader::new(FrameFile::with_id(&path, stored, id), cursor)?,
+                None,
+            ));
+        }
+        let (file, damage) = FrameFile::recover(&path, stored)?;
+        if let Some(segment) = self.segments.lock().get_mut(&base) {
+            segment.recovered_id = damage.as_ref().map(|_| file.id);
+        }
+        Ok((FrameReader::new(file, cursor)?, damage))
     }
 
     fn add_to_index(&self, base: Offset, start: Cursor) {
@@ -255,6 +415,15 @@ impl SegmentList {
     fn set_file(&self, base: Offset, file: Option<Arc<FrameFile>>) {
         self.segments.lock().entry(base).or_default().file = file;
     }
+}
+
+/// Returns a segment's next valid batch. What reaches past `next_base`, the start of the next segment, is not its own.
+fn next_batch(reader: &mut FrameReader, next_base: Offset) -> Result<Option<Frame>> {
+    if reader.cursor.number >= next_base.0 {
+        return Ok(None);
+    }
+    let batch = reader.next_frame()?;
+    Ok(batch.filter(|batch| batch.end().number <= next_base.0))
 }
 
 /// The segment that receives appends.

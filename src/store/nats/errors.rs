@@ -4,8 +4,8 @@ use crate::store::error::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The advice for the operator that ends the text of each `history_lost` error.
-const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
-                           discards the hub's sessions and messages. The gateways may keep running";
+const LOSS_ADVICE: &str = ". Run `oncewire log repair --discard --config FILE`. It empties each lost hub, \
+                           with its sessions, messages and subscriptions. The gateways may keep running";
 
 /// Returns a transient error, for which a retry may succeed. Like all errors here it is definite: it states
 /// that the operation has stored nothing. If the operation may have stored something, pass the error to

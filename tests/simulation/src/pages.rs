@@ -106,14 +106,14 @@ impl World {
 
     /// Checks that a read has missed only extents that have been moved or dropped.
     fn check_lost_extents(&mut self, at: HubLocation, read: &BacklogRead) {
-        for (subscription, extent) in read.lost_extents() {
+        for ((subscription, extent), loss) in read.lost_extents().into_iter().zip(read.losses()) {
             // A gateway of a cluster may lag behind the one that trims the log and deletes pages.
             let newest = match &self.hubs[at.hub].observer {
                 Some(observer) => &observer.fold,
                 None => self.nodes[at].task().hub(),
             };
             if let Some(name) = newest.subscription_name(subscription)
-                && newest.backlogs().message_count_in(&name, extent).is_some()
+                && newest.backlogs().lost_count(&name, &loss).is_some()
             {
                 return self.fail(Failure::Pages(format!(
                     "{at} can't read {extent:?} of {name}"

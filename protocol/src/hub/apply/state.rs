@@ -22,9 +22,9 @@ pub struct LogState {
 
 impl LogState {
     /// Restores the state from the hub part of a checkpoint taken at offset `applied`.
-    pub fn restore(applied: Offset, stored: &HubCheckpoint) -> Self {
+    pub fn restore(applied: Option<Offset>, stored: &HubCheckpoint) -> Self {
         Self {
-            applied: Some(applied),
+            applied,
             applied_bytes: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes),

@@ -68,12 +68,19 @@
 //! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
 //! retried without a new pause.
 //!
+//! # Damage
+//!
+//! A running hub has in memory all that its next start needs. So when the store finds damage, a rescue round starts
+//! at once. It writes every part again, and copies all messages that sessions need. Once it is complete, a start
+//! reads nothing that was stored before.
+//!
 //! # Sessions that are ending
 //!
 //! A gateway may have decided to end a session whose `Ended` record is not in the log yet. A single gateway
 //! saves such a session as ending, and after a restore the next boot appends the record. In a shared log, the
 //! session is saved as live, because other gateways restore the checkpoint too.
 
+use super::definitions::DefinitionsWriter;
 use super::inventory::Inventory;
 use super::round::{Round, RoundStep, Write};
 use super::schedule::Schedule;
@@ -102,6 +109,12 @@ pub struct Checkpointer {
     last_offset: Option<Offset>,
     round: Option<Round>,
     write_in_flight: Option<Write>,
+    /// `None` unless the log can be repaired.
+    definitions: Option<DefinitionsWriter>,
+    /// True from a report of damage until a rescue round starts.
+    needs_rescue: bool,
+    /// The offset of the last rescue round, until that or a later round has completed.
+    rescue_offset: Option<Offset>,
 }
 
 impl Checkpointer {
@@ -119,7 +132,28 @@ impl Checkpointer {
             last_offset: applied,
             round: None,
             write_in_flight: None,
+            definitions: None,
+            needs_rescue: false,
+            rescue_offset: None,
         }
+    }
+
+    /// Makes the checkpointer also save what a repair needs. Only a log that is not shared can be repaired.
+    pub fn prepare_for_repair(&mut self) {
+        self.definitions = Some(DefinitionsWriter::new(self.stored.definitions));
+    }
+
+    /// Notes that the store has found damage in the log or in the checkpoint.
+    pub fn on_damage(&mut self) {
+        self.needs_rescue = true;
+    }
+
+    /// Returns true if work remains that a shutdown should wait for: a rescue round, or saving the definitions. Work
+    /// that has failed is not urgent until its next attempt.
+    pub fn has_urgent_work(&self, now: Time, hub: &Hub) -> bool {
+        let is_rescuing = self.needs_rescue || (self.rescue_offset.is_some() && self.is_in_round());
+        let definitions = self.definitions.as_ref();
+        is_rescuing || definitions.is_some_and(|writer| writer.is_due(now, &hub.state))
     }
 
     /// Performs one checkpoint step, between two of the hub's turns. The work stays within the configured
@@ -140,9 +174,16 @@ impl Checkpointer {
         let Some(applied) = hub.applied_offset() else {
             return CheckpointStep::Idle;
         };
-        if self.round.is_none() && self.schedule.is_due(now, hub.applied_bytes()) {
-            self.schedule.on_round_started(hub.applied_bytes());
-            self.round = Some(Round::new(hub, applied, self.last_offset));
+        if let Some(writer) = &mut self.definitions
+            && writer.is_due(now, &hub.state)
+        {
+            self.write_in_flight = Some(Write::Definitions);
+            return CheckpointStep::Write(vec![writer.start_write(&hub.state, applied)]);
+        }
+        if self.round.is_none() && self.needs_rescue {
+            self.start_rescue(hub, applied);
+        } else if self.round.is_none() && self.schedule.is_due(now, hub.applied_bytes()) {
+            self.start_round(hub, applied);
         }
         let Some(round) = &mut self.round else {
             return CheckpointStep::Idle;
@@ -156,10 +197,32 @@ impl Checkpointer {
         }
     }
 
+    fn start_rescue(&mut self, hub: &Hub, applied: Offset) {
+        self.needs_rescue = false;
+        self.rescue_offset = Some(applied);
+        self.stored.distrust();
+        if let Some(writer) = &mut self.definitions {
+            *writer = DefinitionsWriter::default();
+        }
+        self.start_round(hub, applied);
+    }
+
+    fn start_round(&mut self, hub: &Hub, applied: Offset) {
+        self.schedule.on_round_started(hub.applied_bytes());
+        let copy_up_to = self.last_offset.max(self.rescue_offset);
+        self.round = Some(Round::new(hub, applied, copy_up_to));
+    }
+
     /// Reports the result of a write. A failed write aborts the round. If the write completes a round that
     /// allows trimming, returns the offset before which records are no longer needed.
     pub fn on_write_done(&mut self, now: Time, is_success: bool) -> Option<Offset> {
         let write = self.write_in_flight.take()?;
+        if let Write::Definitions = write {
+            if !is_success && let Some(writer) = &mut self.definitions {
+                writer.on_write_failed(now.plus_ms(self.config.retry_ms));
+            }
+            return None;
+        }
         let is_last = matches!(write, Write::HubPart);
         write.record_result(&mut self.stored, is_success);
         if !is_success {
@@ -171,6 +234,7 @@ impl Checkpointer {
             return None;
         }
         let offset = self.round.take()?.complete(&mut self.stored);
+        self.rescue_offset = None;
         self.schedule
             .on_round_completed(now, self.stored.chunk_bytes());
         // Trimming lags one round behind, so the first round of a single gateway's log allows none.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, RequestPage};
+use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, Offset, RequestPage};
 
 /// An inventory of the stored checkpoint parts.
 #[derive(Debug)]
@@ -27,6 +27,8 @@ pub struct Inventory {
     pub history_pages: BTreeMap<u64, bool>,
     /// The history pages that the stored hub part may list. They must not be deleted.
     pub listed_history_pages: BTreeSet<u64>,
+    /// The offset that the definitions covered when the hub was restored.
+    pub definitions: Option<Offset>,
 }
 
 /// The hash and size of a stored chunk.
@@ -51,11 +53,31 @@ impl Default for Inventory {
             first_needed_pages: [0; 3],
             history_pages: BTreeMap::new(),
             listed_history_pages: BTreeSet::new(),
+            definitions: None,
         }
     }
 }
 
 impl Inventory {
+    /// Takes the content of every stored part as unknown, so that the next round writes or deletes it again.
+    pub fn distrust(&mut self) {
+        for chunk in &mut self.chunks {
+            if chunk.bytes > 0 {
+                chunk.hash = None;
+            }
+        }
+        for is_stored in self
+            .messages
+            .values_mut()
+            .chain(self.history_pages.values_mut())
+        {
+            *is_stored = false;
+        }
+        for length in self.pages.values_mut() {
+            *length = None;
+        }
+    }
+
     /// Returns the total size of the stored chunks, in bytes.
     pub fn chunk_bytes(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.bytes).sum()

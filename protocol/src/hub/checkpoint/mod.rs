@@ -4,6 +4,7 @@
 
 pub mod checkpointer;
 pub mod config;
+pub mod definitions;
 pub mod inventory;
 pub mod restore;
 mod round;

@@ -104,6 +104,7 @@ impl CheckpointLoader {
             CheckpointKey::History(id) => {
                 _ = self.history_pages.insert(id, decode_history_page(bytes)?)
             }
+            CheckpointKey::Definitions => self.stored.definitions = Some(covered_offset),
             CheckpointKey::Message(message_ref) => {
                 self.stored.messages.insert(message_ref, true);
                 self.messages.insert(message_ref, bytes);
@@ -250,7 +251,7 @@ impl MessageResolver {
                 history_pages: &parts.history_pages,
                 boot: hub.proposer.boot(),
             };
-            let state = HubState::restore(*applied, &stored);
+            let state = HubState::restore(Some(*applied), &stored);
             hub.state = state.ok_or(CheckpointError::Invalid(
                 "list of requests or history pages",
             ))?;

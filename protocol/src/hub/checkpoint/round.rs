@@ -75,6 +75,8 @@ pub(super) enum Write {
     HistoryPages(Vec<u64>),
     /// The round's last write.
     HubPart,
+    /// The definitions, which belong to no round.
+    Definitions,
 }
 
 /// The chunks and message copies collected for the next write.
@@ -411,7 +413,7 @@ impl Write {
                     stored.history_pages.insert(id, is_success);
                 }
             }
-            Self::HubPart => {}
+            Self::HubPart | Self::Definitions => {}
         }
     }
 }

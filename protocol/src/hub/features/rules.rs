@@ -77,7 +77,23 @@ impl State for HubRules {
     }
 }
 
+impl HubState {
+    /// Sets the rules to a stored copy, because the record that set them may be lost.
+    pub fn restore_rules(&mut self, stored: &RulesCheckpoint) {
+        self.rules.configured_offset = stored.configured_offset.map(Offset);
+        self.rules.last_retry_guard_seconds = stored.last_retry_guard_seconds;
+        let old = self.rules.replace(stored.rules.clone());
+        self.on_rules_changed(&old);
+    }
+}
+
 impl HubRules {
+    /// Returns the offset of the record that set the rules, if any has.
+    #[inline]
+    pub fn configured_offset(&self) -> Option<Offset> {
+        self.configured_offset
+    }
+
     /// Sets the rules, and returns the old ones.
     fn replace(&mut self, rules: Rules) -> Rules {
         self.history_patterns = rules

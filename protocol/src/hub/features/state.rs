@@ -140,9 +140,9 @@ impl HubState {
         state
     }
 
-    /// Restores the state from a checkpoint taken at offset `applied`. Returns `None` if a page is missing
-    /// or invalid.
-    pub fn restore(applied: Offset, stored: &StoredState) -> Option<Self> {
+    /// Restores the state from a checkpoint that includes the log up to `applied`. Returns `None` if a page is
+    /// missing or invalid.
+    pub fn restore(applied: Option<Offset>, stored: &StoredState) -> Option<Self> {
         let mut state = Self {
             log: LogState::restore(applied, stored.hub),
             ..Self::default()
@@ -173,7 +173,18 @@ impl HubState {
 
     /// Decides whether the next record of the log takes effect, and applies it to this state. If a transaction
     /// takes effect without some of its messages, `record` is replaced by one that lacks them.
+    #[inline]
     pub fn fold(&mut self, offset: Offset, record: &mut Arc<Record>) -> Verdict {
+        self.fold_with(offset, record, Self::check)
+    }
+
+    /// Like `fold`, with `check` in the place of the features' checks.
+    pub fn fold_with(
+        &mut self,
+        offset: Offset,
+        record: &mut Arc<Record>,
+        check: impl FnOnce(&Self, &Entry) -> Result<(), IgnoreReason>,
+    ) -> Verdict {
         let gone_boot = self.boot_ended_by(record);
         let entry = Entry {
             offset,
@@ -183,7 +194,7 @@ impl HubState {
             left_out_bytes: 0,
         };
         let advanced = self.log.advance(offset, record, gone_boot);
-        if let Err(reason) = advanced.and_then(|()| self.check(&entry)) {
+        if let Err(reason) = advanced.and_then(|()| check(self, &entry)) {
             each_state!(type S => S::on_ignored(self, &entry, reason));
             return Verdict::Ignored(reason);
         }
@@ -205,7 +216,8 @@ impl HubState {
         Verdict::TakesEffect
     }
 
-    fn check(&self, entry: &Entry) -> Result<(), IgnoreReason> {
+    /// Returns the first reason that a feature has to ignore a record.
+    pub fn check(&self, entry: &Entry) -> Result<(), IgnoreReason> {
         each_state!(type S => S::check(self, entry)?);
         Ok(())
     }

@@ -190,6 +190,11 @@ impl World {
     /// Writes a checkpoint, and boots a new process from that alone, as if the whole log were trimmed.
     pub fn restart_from_checkpoint(&mut self) {
         self.write_checkpoint();
+        self.restart_from_stored_checkpoint();
+    }
+
+    /// Starts a new boot from `checkpoint`, which must cover the whole log.
+    pub fn restart_from_stored_checkpoint(&mut self) {
         let applied = self.applied;
         let checkpoint = std::mem::take(&mut self.checkpoint);
         self.start();

@@ -93,8 +93,12 @@ impl World {
             };
             loop {
                 let is_trimmed = self.hub.log_start().is_none_or(|start| offset < start);
-                if is_trimmed || store.damaged.contains(&offset) {
+                if is_trimmed {
                     read.on_damage();
+                    break;
+                }
+                if store.damaged.contains(&offset) {
+                    read.on_hole(offset..Offset(offset.0 + 1));
                     break;
                 }
                 if records_max == 0 {

@@ -3,6 +3,7 @@
 //! ```text
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
+//! definitions                the rules and the subscriptions' settings once more, for a repair
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
@@ -21,6 +22,7 @@
 
 mod audit;
 mod chunk;
+mod definitions;
 mod history;
 mod hub;
 mod message;
@@ -36,6 +38,7 @@ pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
     ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdGenerator, SessionCheckpoint,
 };
+pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
 };
@@ -206,6 +209,8 @@ pub enum CheckpointKey {
     Message(MessageRef),
     /// The page of the hub's history with this id.
     History(u64),
+    /// The rules and the settings of the subscriptions.
+    Definitions,
 }
 
 impl CheckpointKey {
@@ -220,6 +225,9 @@ impl CheckpointKey {
         };
         if key == "hub" {
             return Some(Self::Hub);
+        }
+        if key == "definitions" {
+            return Some(Self::Definitions);
         }
         if let Some(chunk) = key.strip_prefix("chunk/") {
             let chunk = u16::try_from(parse_number(chunk, 4)?).ok()?;
@@ -253,6 +261,7 @@ impl std::fmt::Display for CheckpointKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Hub => f.write_str("hub"),
+            Self::Definitions => f.write_str("definitions"),
             Self::Chunk(chunk) => write!(f, "chunk/{chunk:04}"),
             Self::Requests(RequestPage { kind, number }) => {
                 write!(f, "requests/{}/{number:020}", kind.name())

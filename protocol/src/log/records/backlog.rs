@@ -96,10 +96,24 @@ pub enum PurgeTarget {
     /// All messages in this state.
     #[n(0)]
     State(#[n(0)] MessageState),
-    /// All messages in these extents, which can't be read. Those that no longer exist in this form are
-    /// skipped.
+    /// The messages that can't be read.
     #[n(1)]
-    Lost(#[n(0)] Vec<ExtentId>),
+    Lost(#[n(0)] Vec<Loss>),
+}
+
+/// An extent that lacks items, and the parts of it that can be read. These replace it, so the missing items stay
+/// given up even if their file is put back. A loss is skipped if the extent has changed since it was read.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct Loss {
+    /// The extent.
+    #[n(0)]
+    pub extent: ExtentId,
+    /// The number of its waiting messages when it was read.
+    #[n(1)]
+    pub waiting: u64,
+    /// The parts that lack nothing, in order. The fold counts their `open_bytes` itself.
+    #[n(2)]
+    pub intact: Vec<Extent>,
 }
 
 /// The state of a message in its subscription.
@@ -149,7 +163,7 @@ impl Purged {
     pub(super) fn size(&self) -> Size {
         let count = match &self.target {
             PurgeTarget::State(_) => 0,
-            PurgeTarget::Lost(extents) => extents.len(),
+            PurgeTarget::Lost(losses) => losses.iter().map(|loss| 1 + loss.intact.len()).sum(),
         };
         extents_size(count).add_text(self.subscription.as_str())
     }

@@ -40,7 +40,7 @@ mod webhook;
 
 pub use ack::{AckFloor, AckRecord};
 pub use backlog::{
-    Checked, ENCODED_EXTENT_BYTES, Import, MessageState, NewPage, Paged, PurgeTarget, Purged,
+    Checked, ENCODED_EXTENT_BYTES, Import, Loss, MessageState, NewPage, Paged, PurgeTarget, Purged,
     Replayed,
 };
 pub(super) use cluster::decode_record_version;

@@ -138,8 +138,10 @@ impl OpenStream {
         let name = self.closing?;
         let message = if name == ErrorName::Stale {
             "The lease under which the stream was written has ended."
-        } else {
+        } else if name == ErrorName::Cancelled {
             "The application has cancelled the stream."
+        } else {
+            "Stored data was damaged, so the stream can't go on."
         };
         Some(StreamError::new(name, message))
     }

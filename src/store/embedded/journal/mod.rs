@@ -6,7 +6,8 @@
 //!
 //! There are two files. When one is full, the other takes over, and the full one is recycled in the background:
 //! its segments are synced, and a new header invalidates its frames. The header lies in one sector, so it is
-//! replaced atomically. If neither file can take a frame, the segments are synced instead.
+//! replaced atomically. Old frames stay behind the new ones, so a mark follows the last, and tells a clean end from a
+//! torn one. If neither file can take a frame, the segments are synced instead.
 //!
 //! If the replay into a segment fails, only that hub can't be opened. The journal's files are not recycled until a
 //! later replay succeeds.
@@ -32,7 +33,7 @@ use parking_lot::Mutex;
 use super::directory::{DataDirectory, JOURNAL_FILES};
 use super::disk::{Disk, DiskFile, remove_if_present};
 use super::errors::IoResultExt;
-use super::frames::{FrameBuffer, FrameWriter, Syncer};
+use super::frames::{END_MARK_BYTES, FrameBuffer, FrameWriter, Syncer};
 use super::pool::Pool;
 use super::space::{Priority, SpaceTracker};
 use crate::store::StoreError;
@@ -227,9 +228,11 @@ impl JournalFile {
         let Some(mut writer) = self.writer.take() else {
             return Ok(false);
         };
-        if writer.end.position + buffer.stored_bytes() > self.len {
+        let end = writer.end.position + buffer.stored_bytes();
+        if end + END_MARK_BYTES > self.len {
             return Ok(false);
         }
+        writer.mark_end(end)?;
         writer.write(buffer)?;
         writer.syncer.sync()?;
         self.writer = Some(writer);
@@ -250,6 +253,7 @@ impl JournalFile {
         }
         let len = len.min(self.len);
         let writer = FrameWriter::start(&self.path, Arc::clone(&self.file), [journal_id, len], 0)?;
+        writer.mark_end(writer.end.position)?;
         writer.syncer.sync()?;
         if len < self.len {
             self.len = len;
@@ -267,7 +271,10 @@ fn create(disk: &dyn Disk, paths: &[PathBuf], len: u64) -> Result<u64> {
         remove_if_present(disk, path).with_path(path)?;
     }
     for path in paths {
-        let reserve = |writer: &mut FrameWriter| writer.file.file.set_len(len).with_path(path);
+        let reserve = |writer: &mut FrameWriter| {
+            writer.file.file.set_len(len).with_path(path)?;
+            writer.mark_end(writer.end.position)
+        };
         FrameWriter::create(disk, path, [id, len], 0, reserve)?;
     }
     Ok(id)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::StoredJournal;
+use super::replay::{StoredJournal, replay_entries};
 use crate::store::embedded::disk::{Disk, DiskDirectory, DiskFile};
 
 /// A disk whose `open_read_only` replays the journal into memory.
@@ -46,9 +46,7 @@ impl Disk for OverlayDisk {
             file: self.disk.open_read_only(path)?,
             writes: Mutex::default(),
         });
-        for entry in entries {
-            entry.replay(&*segment)?;
-        }
+        replay_entries(path, &segment, entries).map_err(io::Error::other)?;
         *last_segment = Some((path.to_owned(), Arc::clone(&segment)));
         Ok(segment)
     }
@@ -74,7 +72,7 @@ impl Disk for OverlayDisk {
     }
 }
 
-/// A file whose writes are kept in memory. They must neither overlap nor leave a gap after the file's end.
+/// A file whose writes are kept in memory. They must not overlap.
 #[derive(Debug)]
 struct OverlayFile {
     file: Arc<dyn DiskFile>,
@@ -96,7 +94,9 @@ impl DiskFile for OverlayFile {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let stored_bytes = self.file.len()?.clamp(offset, end) - offset;
-        self.file.read(offset, &mut out[..stored_bytes as usize])?;
+        let (stored, beyond) = out.split_at_mut(stored_bytes as usize);
+        self.file.read(offset, stored)?;
+        beyond.fill(0);
         for (&position, bytes) in self.writes.lock().range(..end).rev() {
             let from = position.max(offset);
             let until = end.min(position + bytes.len() as u64);

@@ -3,15 +3,15 @@
 //!
 //! ```text
 //! name length (u32), the hub's name, the segment's base (u64), the position in the segment (u64),
-//! the checksum before that position (u64), batch length (u32), the batch as it is in the segment
+//! batch length (u32), the batch as it is in the segment
 //! ```
 //!
-//! An entry is replayed only if the segment has that checksum before the position. Each checksum covers the
-//! random id of its file. So an entry can only continue the file that it was written to, and never gets into a
-//! backup, a discarded log's successor, or a new hub of the same name.
+//! A batch begins with the random id of its file, and is replayed only into a segment with that id. So it never gets
+//! into a backup, a discarded log's successor, or a new hub of the same name. It is replayed even if the bytes before
+//! it are damaged, which then shows as a hole in the segment.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -23,14 +23,16 @@ use crate::store::checkpoint_format::{get_length_prefixed, put_length_prefixed};
 use crate::store::embedded::directory::{DataDirectory, JOURNAL_FILES};
 use crate::store::embedded::disk::{Disk, DiskFile};
 use crate::store::embedded::errors::{IoResultExt, damaged};
-use crate::store::embedded::frames::{CHECKSUM_BYTES, Cursor, FrameFile, FrameReader};
+use crate::store::embedded::frames::{
+    Cursor, Frame, FrameFile, FrameReader, file_id_of, require_file, warn_of_tail,
+};
 use crate::store::embedded::segments;
 use crate::store::embedded::space::{Priority, SpaceTracker};
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The size of an encoded entry without its hub's name and its batch.
-const ENTRY_HEADER_BYTES: usize = 32;
+const ENTRY_HEADER_BYTES: usize = 24;
 
 /// A record batch, and its place in a hub's log.
 #[derive(Debug)]
@@ -38,7 +40,6 @@ pub struct Entry {
     pub hub: HubName,
     pub base: Offset,
     pub position: u64,
-    pub previous_checksum: u64,
     pub batch: Bytes,
 }
 
@@ -51,7 +52,6 @@ impl Entry {
         put_length_prefixed(out, self.hub.as_str().as_bytes());
         out.put_u64_le(self.base.0);
         out.put_u64_le(self.position);
-        out.put_u64_le(self.previous_checksum);
         put_length_prefixed(out, &self.batch);
     }
 
@@ -61,23 +61,29 @@ impl Entry {
             hub: HubName::new(name).ok()?,
             base: Offset(bytes.try_get_u64_le().ok()?),
             position: bytes.try_get_u64_le().ok()?,
-            previous_checksum: bytes.try_get_u64_le().ok()?,
             batch: Bytes::copy_from_slice(get_length_prefixed(bytes)?),
         })
     }
+}
 
-    /// Writes the batch to `segment` if it continues that file.
-    pub fn replay(&self, segment: &dyn DiskFile) -> io::Result<()> {
-        let mut checksum = [0; CHECKSUM_BYTES];
-        let position = self.position.saturating_sub(CHECKSUM_BYTES as u64);
-        match segment.read(position, &mut checksum) {
-            Ok(()) if u64::from_le_bytes(checksum) == self.previous_checksum => {
-                segment.write(self.position, &self.batch)
-            }
-            Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
-            _ => Ok(()),
+/// Writes the batches of those `entries` that belong to `segment`, the file at `path`.
+pub fn replay_entries(path: &Path, segment: &Arc<dyn DiskFile>, entries: &[Entry]) -> Result<()> {
+    let id = match FrameFile::recover(path, Arc::clone(segment)) {
+        Ok((file, _)) => Some(file.id),
+        // Nothing is left of the file, so the journal may have all that is intact.
+        Err(error) if error.is_damaged() => {
+            entries.first().and_then(|first| file_id_of(&first.batch))
+        }
+        Err(error) => return Err(error),
+    };
+    for entry in entries {
+        if file_id_of(&entry.batch) == id {
+            segment
+                .write(entry.position, &entry.batch)
+                .with_path(path)?;
         }
     }
+    Ok(())
 }
 
 /// The contents of the journal's files.
@@ -90,7 +96,7 @@ pub struct StoredJournal {
 }
 
 impl StoredJournal {
-    /// Reads the journal. Damage is no error: it is logged, and the entries before it are kept.
+    /// Reads the journal. Damage is no error: it is logged, and all intact entries are kept.
     pub fn read(directory: &DataDirectory) -> Result<Self> {
         let mut journal = Self::default();
         let paths = JOURNAL_FILES.map(|name| directory.path().join(name));
@@ -121,23 +127,58 @@ impl StoredJournal {
 
     /// Adds the entries of one file, and returns the journal id in its label.
     fn read_file(&mut self, directory: &DataDirectory, path: &Path) -> Result<u64> {
-        let file = FrameFile::new(path, directory.disk().open_read_only(path))?;
-        let mut reader = FrameReader::new(Arc::clone(&file), Cursor::first(0))?;
-        while let Some(frame) = reader.next_frame()? {
-            let mut payload = frame.payload();
-            while !payload.is_empty() {
-                let malformed = || damaged(path, "an entry is malformed");
-                let entry = Entry::decode(&mut payload).ok_or_else(malformed)?;
-                let segment = segments::path(&directory.hub_path(&entry.hub), entry.base);
-                self.entries.entry(segment).or_default().push(entry);
+        let stored = require_file(path, directory.disk().open_read_only(path))?;
+        let file = match FrameFile::new(path, Ok(Arc::clone(&stored))) {
+            Err(error) if error.is_damaged() => {
+                // The frames of an earlier id do no harm: their segments have been synced with the same bytes.
+                for id in FrameFile::find_ids(path, &stored)? {
+                    self.read_frames(directory, FrameFile::with_id(path, Arc::clone(&stored), id))?;
+                }
+                return Err(error);
             }
-        }
-        reader.check_tail()?;
+            outcome => outcome?,
+        };
         let [id, len] = file.label;
-        if file.file.len().with_path(path)? < len {
+        let (mut reader, is_whole) = self.read_frames(directory, file)?;
+        if !is_whole {
+            return Err(damaged(path, "a frame is damaged"));
+        }
+        if stored.len().with_path(path)? < len {
             return Err(damaged(path, "the file is truncated"));
         }
+        warn_of_tail(path, reader.bytes_before_end_mark()?);
         Ok(id)
+    }
+
+    /// Adds the entries of a file's valid frames. Returns the reader after the last, and false if any before it is
+    /// damaged.
+    fn read_frames(
+        &mut self,
+        directory: &DataDirectory,
+        file: Arc<FrameFile>,
+    ) -> Result<(FrameReader, bool)> {
+        let mut reader = FrameReader::new(file, Cursor::first(0))?;
+        let mut expected = reader.cursor;
+        let mut is_whole = true;
+        while let Some(frame) = reader.next_frame()? {
+            is_whole &= frame.start == expected;
+            is_whole &= self.add_entries(directory, &frame);
+            expected = frame.end();
+        }
+        Ok((reader, is_whole))
+    }
+
+    /// Adds the entries of a frame. Returns false if it is malformed.
+    fn add_entries(&mut self, directory: &DataDirectory, frame: &Frame) -> bool {
+        let mut payload = frame.payload();
+        while !payload.is_empty() {
+            let Some(entry) = Entry::decode(&mut payload) else {
+                return false;
+            };
+            let segment = segments::path(&directory.hub_path(&entry.hub), entry.base);
+            self.entries.entry(segment).or_default().push(entry);
+        }
+        true
     }
 
     /// Returns true if there are no entries to replay.
@@ -201,8 +242,6 @@ fn replay_segment(
     };
     let bytes = entries.iter().map(|entry| entry.batch.len() as u64).sum();
     let _claim = space.claim(Priority::Essential, bytes)?;
-    for entry in entries {
-        entry.replay(&*segment).with_path(path)?;
-    }
+    replay_entries(path, &segment, entries)?;
     segment.sync().with_path(path)
 }

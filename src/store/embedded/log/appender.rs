@@ -240,6 +240,15 @@ impl Appender {
         }
     }
 
+    /// Requests a roll if damage has been found in the active segment, so that a later start need not read it.
+    pub fn seal_if_damaged(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        if !state.is_closing && self.files.segments.is_damaged(state.active.base) {
+            state.is_roll_requested = true;
+            self.schedule(state);
+        }
+    }
+
     /// Queues the removal of the segments and pages that had to be kept, because the segment was still active
     /// or a backup was running. If the queue of commands is full, that is left to a later trim.
     pub fn retry_trim(self: &Arc<Self>) {
@@ -310,22 +319,22 @@ impl Appender {
     /// growing, and the next commit requests the roll again.
     fn roll(self: &Arc<Self>, active: &mut ActiveSegment) -> Result<()> {
         active.roll(self.files.sync_enabled)?;
+        self.files.high_water.start_segment(active.base);
         self.state.lock().active = ActiveSize::of(active);
         self.retry_trim();
         Ok(())
     }
 
-    /// Appends a batch to the active segment, and returns the checksum that precedes it there and its frame.
+    /// Appends a batch to the active segment, and returns its frame.
     /// If that fails, tries once more in a new segment, because the file may have reached a size limit.
     fn write_batch(
         self: &Arc<Self>,
         active: &mut ActiveSegment,
         batch: &mut FrameBuffer,
-    ) -> Result<(u64, Frame)> {
+    ) -> Result<Frame> {
         loop {
-            let previous_checksum = active.writer.last_checksum;
             match active.append(batch) {
-                Ok(frame) => return Ok((previous_checksum, frame)),
+                Ok(frame) => return Ok(frame),
                 Err(error) if error.is_fatal() || active.end() == active.base => return Err(error),
                 Err(error) => self.report(&error),
             }
@@ -430,12 +439,11 @@ impl Turn {
         let mut guard = log.active.lock();
         let active = guard.as_mut()?;
         match log.write_batch(active, &mut batch) {
-            Ok((previous_checksum, frame)) => Some(Commit {
+            Ok(frame) => Some(Commit {
                 entry: Entry {
                     hub: log.hub.clone(),
                     base: active.base,
                     position: frame.start.position,
-                    previous_checksum,
                     batch: frame.bytes.clone(),
                 },
                 syncer: Arc::clone(&active.writer.syncer),

@@ -1,4 +1,4 @@
-//! The files of a hub's log. Checks that they fit together, recovers them after a crash, and discards them on
+//! The files of a hub's log. Recovers them after a crash, and discards them on
 //! request or if a reboot may have lost unsynced writes.
 
 use std::path::Path;
@@ -8,152 +8,18 @@ use bytes::Bytes;
 use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
-use super::high_water::{HighWaterMark, HighWaterWriter, history_lost};
+use super::high_water::{EMPTY_SEGMENT, HighWaterMark, HighWaterWriter};
+use super::stored_log::{StoredLog, check_has_meta};
 use crate::store::CheckpointChange;
 use crate::store::embedded::directory::{DataDirectory, segment_bases};
-use crate::store::embedded::disk::{Disk, with_cached_directory};
-use crate::store::embedded::errors::{IoResultExt, damaged};
-use crate::store::embedded::frames::Frame;
+use crate::store::embedded::disk::{Disk, sync_file, with_cached_directory};
+use crate::store::embedded::errors::IoResultExt;
+use crate::store::embedded::findings::Findings;
 use crate::store::embedded::meta::{META_FILE, Meta, State, StoredMeta, WriteCache};
 use crate::store::embedded::pages::PageFiles;
 use crate::store::embedded::segments::{self, ActiveSegment, SegmentList};
 use crate::store::embedded::space::{PAGE_OVERHEAD_BYTES, Priority, SpaceTracker};
 use crate::store::error::{Result, in_doubt};
-
-/// A hub's log that has been read and checked, but not changed.
-pub struct StoredLog {
-    pub meta: StoredMeta,
-    pub segments: Arc<SegmentList>,
-    /// The base of the last segment. `None` if the log has no segment yet.
-    last_base: Option<Offset>,
-    /// The last batch of that segment, if it has any.
-    last_batch: Option<Frame>,
-}
-
-impl StoredLog {
-    /// Reads a hub's `meta` and its last segment. `disk` must show the segments after the journal's replay.
-    /// Returns `None` if the hub must start empty: it was being discarded, or its durability was `os` and
-    /// `cache` no longer has its unsynced writes.
-    ///
-    /// # Errors
-    /// Fails on an I/O error, or if the files are damaged or missing, or may have lost acknowledged writes.
-    pub fn read(
-        directory: &DataDirectory,
-        disk: Arc<dyn Disk>,
-        hub: &HubName,
-        cache: &WriteCache,
-    ) -> Result<Option<Self>> {
-        let lost = |evidence: &str| Err(history_lost(directory, hub, evidence));
-        let path = &directory.hub_path(hub);
-        check_has_meta(directory, hub)?;
-        let meta = StoredMeta::read(&*disk, path)?;
-        let state = &meta.state;
-        if let Some(unsynced) = &state.unsynced
-            && !unsynced.survives_in(cache)
-        {
-            if unsynced.journal_id.is_none() {
-                return Ok(None);
-            }
-            if !state.is_backup {
-                return lost(
-                    "the journal may have had its newest records, but is damaged or missing",
-                );
-            }
-        }
-        // A restored backup is usually older than the log that it replaces, whose mark may still be here.
-        // Ignoring that mark is safe, because a restored hub ends its sessions and begins a new epoch anyway.
-        let mark = if state.is_backup {
-            None
-        } else {
-            HighWaterMark::read(directory, hub)?
-        };
-        let bases = segment_bases(path)?;
-        if bases.is_empty() && state.synced_end.is_some() {
-            return Err(damaged(path, "all segments of the log are missing"));
-        }
-        let segments = Arc::new(SegmentList::new(disk, path, bases.iter().copied()));
-        let last_base = bases.last().copied();
-        let mut last_batch = None;
-        let mut has_marked_batch = true;
-        if let Some(base) = last_base {
-            let marked_batch = mark.map(|mark| (mark.end.0, mark.last_batch_checksum));
-            has_marked_batch = mark.is_none_or(|mark| mark.end <= base);
-            segments.scan(base, |batch| {
-                has_marked_batch |= marked_batch == Some((batch.end().number, batch.checksum()));
-                last_batch = Some(batch);
-            })?;
-        }
-        let log = Self {
-            meta,
-            segments,
-            last_base,
-            last_batch,
-        };
-        if let Some(evidence) = log.find_loss(path, mark) {
-            return lost(&evidence);
-        }
-        if !has_marked_batch {
-            return lost("the newest records are not the ones that were committed");
-        }
-        Ok(Some(log))
-    }
-
-    /// Returns the offset after the last record.
-    pub fn end(&self) -> Offset {
-        match &self.last_batch {
-            Some(batch) => Offset(batch.end().number),
-            None => self.last_base.unwrap_or_default(),
-        }
-    }
-
-    /// Returns the evidence, if the files in `path` are older than `mark` or than `meta` says.
-    fn find_loss(&self, path: &Path, mark: Option<HighWaterMark>) -> Option<String> {
-        let state = &self.meta.state;
-        let mut reached = state.synced_end.unwrap_or(0);
-        if let Some(mark) = mark {
-            if mark.epoch.is_some_and(|epoch| epoch.0 != state.epoch) {
-                return Some("`meta` and the high-water mark have different epochs".to_owned());
-            }
-            if mark.meta_writes > state.writes {
-                return Some("`meta` lacks its newest writes".to_owned());
-            }
-            reached = reached.max(mark.end.0);
-        }
-        let end = self.end().0;
-        if end >= reached {
-            return None;
-        }
-        let file = segments::path(path, self.last_base.unwrap_or_default());
-        Some(format!(
-            "{} ends at offset {end}, but the log had reached {reached}",
-            file.display()
-        ))
-    }
-}
-
-/// Fails if a hub's `meta` is missing although other files show that it had one. A new `meta` would put the
-/// hub under a different epoch.
-pub fn check_has_meta(directory: &DataDirectory, hub: &HubName) -> Result<()> {
-    let path = directory.hub_path(hub);
-    let meta_path = path.join(META_FILE);
-    if meta_path.exists() {
-        return Ok(());
-    }
-    if !segment_bases(&path)?.is_empty() {
-        return Err(damaged(
-            &meta_path,
-            "the file is missing, but segments exist",
-        ));
-    }
-    if directory.high_water_path(hub).exists() {
-        return Err(history_lost(
-            directory,
-            hub,
-            "all files of the hub are missing",
-        ));
-    }
-    Ok(())
-}
 
 /// Options for opening a log's files.
 pub struct FileOptions {
@@ -172,6 +38,8 @@ pub struct LogFiles {
     pub meta: Arc<Meta>,
     pub high_water: HighWaterWriter,
     pub pages: Arc<PageFiles>,
+    /// The damage that has been found in the segments and in `meta`.
+    pub findings: Findings,
     pub space: Arc<SpaceTracker>,
     /// See [`FileOptions::sync_enabled`].
     pub sync_enabled: bool,
@@ -204,18 +72,39 @@ impl LogFiles {
             tracing::warn!(hub = %path.display(), "the log has unsynced writes from before a reboot: the hub starts empty");
             reset_hub(directory, hub)?;
         };
-        let segments = stored.segments;
-        let meta = Meta::resume(disk, path, stored.meta, &options.space)?;
-        let active = match stored.last_base {
-            Some(base) => ActiveSegment::resume(&segments, base, stored.last_batch.as_ref())?,
-            None => ActiveSegment::create(&segments, Offset(0))?,
+        let StoredLog {
+            meta,
+            segments,
+            last,
+            end,
+        } = stored;
+        let findings = segments.findings.clone();
+        let meta = Meta::resume(
+            Arc::clone(&disk),
+            path,
+            meta,
+            &options.space,
+            findings.clone(),
+        )?;
+        let active = match last.base {
+            Some(base) if last.scan.damage.is_empty() => {
+                ActiveSegment::resume(&segments, base, last.last_batch.as_ref())?
+            }
+            Some(base) => {
+                sync_file(&*disk, &segments::path(path, base))?;
+                ActiveSegment::create(&segments, end)?
+            }
+            None => ActiveSegment::create(&segments, end)?,
         };
         let may_use_journal = announce_writes(&meta, &segments, options)?;
         let mark = HighWaterMark {
             epoch: Some(meta.epoch()),
             end: active.end(),
-            last_batch_checksum: active.writer.last_checksum,
-            meta_writes: meta.state().writes,
+            last_batch_checksum: match &last.last_batch {
+                Some(batch) if active.base < end => batch.checksum(),
+                Some(_) | None => EMPTY_SEGMENT,
+            },
+            meta: meta.version(),
         };
         let pages = Arc::new(directory.pages(hub));
         if let Err(error) = pages.remove_temp_files() {
@@ -227,6 +116,7 @@ impl LogFiles {
             meta: Arc::new(meta),
             high_water: HighWaterWriter::open(directory, hub, mark),
             pages,
+            findings,
             space: Arc::clone(&options.space),
             sync_enabled: options.sync_enabled,
             may_use_journal,
@@ -260,7 +150,7 @@ impl LogFiles {
             outcome.inspect_err(|error| self.space.record_write_failure(error))
         });
         match &outcome {
-            Ok(()) => self.high_water.advance_meta(self.meta.state().writes),
+            Ok(()) => self.high_water.advance_meta(self.meta.version()),
             Err(error) if error.is_fatal() => return outcome,
             // A compaction may free the space that the next attempt needs.
             Err(_) => {}
@@ -320,7 +210,7 @@ impl LogFiles {
             }
             Err(error) => Err(error),
             Ok(()) => {
-                self.high_water.advance_meta(self.meta.state().writes);
+                self.high_water.advance_meta(self.meta.version());
                 Ok(())
             }
         }
@@ -355,7 +245,7 @@ fn create_meta_if_missing(disk: &dyn Disk, path: &Path) -> Result<()> {
     if path.join(META_FILE).exists() {
         return Ok(());
     }
-    Meta::create(disk, path)
+    Meta::create(disk, path, &State::new(), &[])
 }
 
 /// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions. The log may
@@ -374,7 +264,7 @@ pub fn flag_as_backup(
         state.synced_end = state.synced_end.and(Some(0));
         state.empty_since = None;
     };
-    Meta::resume(disk, path, stored, space)?.write(update, &[])
+    Meta::resume(disk, path, stored, space, Findings::default())?.write(update, &[])
 }
 
 /// Discards a hub's log, checkpoints and pages, even if they are damaged, and starts a new epoch. If
@@ -390,7 +280,7 @@ pub fn discard_hub(
     if let Ok(stored) = StoredMeta::read(&*disk, path) {
         // Nothing survives in a cache that has neither a boot id nor a journal.
         let update = |state: &mut State| state.unsynced = Some(WriteCache::default());
-        Meta::resume(disk, path, stored, space)?.write(update, &[])?;
+        Meta::resume(disk, path, stored, space, Findings::default())?.write(update, &[])?;
     }
     reset_hub(directory, hub)
 }
@@ -409,5 +299,5 @@ fn reset_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
         disk.remove(&segment).with_path(&segment)?;
     }
     disk.sync_directory(path).with_path(path)?;
-    Meta::create(disk, path)
+    Meta::create(disk, path, &State::new(), &[])
 }

@@ -3,16 +3,18 @@
 //!
 //! A damaged last batch looks like a torn one, which is cut off, and a deleted or replaced file leaves no trace
 //! in the others. So the end of the log is also kept in a file outside the hub's directory. That file is
-//! overwritten after each commit, before any ack or delivery. It is not synced, so a mark may be behind its log.
+//! overwritten after each commit, before any ack or delivery. It is synced only when a segment starts, so a
+//! mark may be behind its log.
 //! A mark is ahead of its log only if the log has lost records or checkpoints. A mark that is missing or damaged
 //! proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while a new epoch is being stored
 //! byte 16..24   the offset after the last committed record, u64 LE
-//! byte 24..32   the checksum of the batch with that record, u64 LE
+//! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if a new segment starts after it
 //! byte 32..40   the number of writes to the hub's `meta`, u64 LE
-//! byte 40..48   the XXH3 hash of bytes 0..40, u64 LE
+//! byte 40..48   the digest of the entries in `meta`, u64 LE
+//! byte 48..56   the XXH3 hash of bytes 0..48, u64 LE
 //! ```
 
 use std::io;
@@ -29,11 +31,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::store::embedded::directory::DataDirectory;
 use crate::store::embedded::disk::{Disk, DiskFile, write_atomically};
 use crate::store::embedded::errors::{IoResultExt, io_error};
+use crate::store::embedded::meta::MetaVersion;
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-const MARK_BYTES: usize = 48;
+const MARK_BYTES: usize = 56;
+/// The `last_batch_checksum` of a log whose newest segment is empty.
+pub const EMPTY_SEGMENT: u64 = 0;
 
 /// The end offset that a log is known to have reached, with the values that identify that log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +49,8 @@ pub struct HighWaterMark {
     pub end: Offset,
     /// The checksum of the record batch that ends at `end`. Meaningless if that is not in the newest segment.
     pub last_batch_checksum: u64,
-    /// The number of writes to the hub's `meta`.
-    pub meta_writes: u64,
+    /// The version of the hub's `meta`.
+    pub meta: MetaVersion,
 }
 
 impl HighWaterMark {
@@ -79,7 +84,8 @@ impl HighWaterMark {
         cursor.put_u128_le(self.epoch.map_or(0, |epoch| epoch.0));
         cursor.put_u64_le(self.end.0);
         cursor.put_u64_le(self.last_batch_checksum);
-        cursor.put_u64_le(self.meta_writes);
+        cursor.put_u64_le(self.meta.writes);
+        cursor.put_u64_le(self.meta.digest);
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
     }
@@ -94,7 +100,10 @@ impl HighWaterMark {
             epoch: (epoch != 0).then_some(LogEpoch(epoch)),
             end: Offset(content.get_u64_le()),
             last_batch_checksum: content.get_u64_le(),
-            meta_writes: content.get_u64_le(),
+            meta: MetaVersion {
+                writes: content.get_u64_le(),
+                digest: content.get_u64_le(),
+            },
         })
     }
 }
@@ -102,8 +111,8 @@ impl HighWaterMark {
 /// Returns the error for a hub that has lost history. Its message tells the operator how to recover.
 pub fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
     let detail = format!(
-        "{evidence}. To continue with an empty hub, stop the gateway and run \
-         `oncewire log new-epoch --data-dir {} --hub {hub}`",
+        "{evidence}. To continue with what is intact, stop the gateway and run \
+         `oncewire log repair --data-dir {} --hub {hub}`",
         directory.path().display()
     );
     definite(StoreErrorCause::HistoryLost {
@@ -154,9 +163,19 @@ impl HighWaterWriter {
         });
     }
 
+    /// Writes and syncs the mark of a log whose newest segment starts at `base`, and is empty. Nothing else would show
+    /// after a power failure that this segment is missing.
+    pub fn start_segment(&self, base: Offset) {
+        self.advance(base, EMPTY_SEGMENT);
+        let file = self.state.lock().file.clone();
+        if let Some(Err(error)) = file.map(|file| file.sync()) {
+            self.warn(&io_error(&self.path, &error));
+        }
+    }
+
     /// Writes the mark after a write to `meta`, like `advance`.
-    pub fn advance_meta(&self, meta_writes: u64) {
-        self.update(|mark| mark.meta_writes = meta_writes);
+    pub fn advance_meta(&self, meta: MetaVersion) {
+        self.update(|mark| mark.meta = meta);
     }
 
     /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared and synced first, and
@@ -183,9 +202,13 @@ impl HighWaterWriter {
     fn update(&self, change: impl FnOnce(&mut HighWaterMark)) {
         let mut state = self.state.lock();
         change(&mut state.mark);
-        if let Err(error) = self.write(&mut state)
-            && self.failure_log_throttle.should_log(Instant::now())
-        {
+        if let Err(error) = self.write(&mut state) {
+            self.warn(&error);
+        }
+    }
+
+    fn warn(&self, error: &StoreError) {
+        if self.failure_log_throttle.should_log(Instant::now()) {
             tracing::warn!(
                 %error,
                 "a high-water mark cannot be written, so a loss of the newest records would go unnoticed"
@@ -206,9 +229,13 @@ impl HighWaterWriter {
     }
 
     fn open_file(&self, initial_bytes: &[u8]) -> Result<Arc<dyn DiskFile>> {
-        if !self.path.exists() {
-            let parent = self.path.parent().unwrap_or(Path::new("."));
+        let parent = self.path.parent().unwrap_or(Path::new("."));
+        if !parent.exists() {
+            let root = parent.parent().unwrap_or(Path::new("."));
             self.disk.create_directory(parent).with_path(parent)?;
+            self.disk.sync_directory(root).with_path(root)?;
+        }
+        if !self.path.exists() {
             write_atomically(&*self.disk, &self.path, initial_bytes)?;
         }
         let file = self.disk.open(&self.path).with_path(&self.path)?;
@@ -227,7 +254,10 @@ mod tests {
             epoch: Some(LogEpoch(7)),
             end: Offset(8),
             last_batch_checksum: 9,
-            meta_writes: 10,
+            meta: MetaVersion {
+                writes: 10,
+                digest: 11,
+            },
         };
         let encoded = mark.encode();
         assert_eq!(
@@ -236,9 +266,10 @@ mod tests {
                 encoded[16],
                 encoded[24],
                 encoded[32],
+                encoded[40],
                 HighWaterMark::decode(&encoded)
             ),
-            (7, 8, 9, 10, Some(mark))
+            (7, 8, 9, 10, 11, Some(mark))
         );
         for bit in 0..MARK_BYTES * 8 {
             let mut damaged = encoded;

@@ -6,6 +6,7 @@ pub mod commands;
 pub mod committer;
 pub mod files;
 pub mod high_water;
+pub mod stored_log;
 pub mod tail;
 pub mod tail_buffer;
 
@@ -23,7 +24,9 @@ use super::directory::DataDirectory;
 use super::errors::fatal;
 use super::space::Priority;
 use crate::store::error::Result;
-use crate::store::{Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
+use crate::store::{
+    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, Tail,
+};
 use appender::{Appender, SegmentLimits};
 use committer::Workers;
 use files::{FileOptions, LogFiles};
@@ -204,6 +207,10 @@ impl Log for EmbeddedLog {
         LogHealth::local()
     }
 
+    fn damage(&self) -> watch::Receiver<Vec<StoreError>> {
+        self.files().findings.subscribe()
+    }
+
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         self.appender.mark_trimmed(before);
         if !self.files().segments.has_segment_before(before) {
@@ -217,6 +224,8 @@ impl Log for EmbeddedLog {
         _: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<()>> {
+        // A checkpoint follows each finding of damage.
+        self.appender.seal_if_damaged();
         self.run_command(move |files| files.apply_changes(&changes))
     }
 

@@ -514,7 +514,7 @@ async fn an_interrupted_backup_cannot_be_opened() {
             let expected = StoreErrorCause::IncompleteBackup(directory.display().to_string());
             assert_eq!(opened.err().unwrap().cause, expected, "step {step}");
             assert_eq!(
-                new_epoch(&directory, None, false).unwrap_err().cause,
+                OfflineStore::open_damaged(&directory).unwrap_err().cause,
                 expected
             );
             assert_eq!(OfflineStore::open(&directory).unwrap_err().cause, expected);
@@ -557,40 +557,41 @@ async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() 
 }
 
 #[tokio::test]
-async fn a_damaged_hub_is_skipped_and_reported() {
-    // Damaged metadata prevents opening the hub. A damaged segment is noticed only when it is read.
-    for (damage, can_be_opened) in [("meta", false), ("00000000000000000000.seg", true)] {
-        let harness = populated_harness().await;
-        let opened = harness.open().await.unwrap();
-        opened
-            .store
-            .open(&other_hub())
-            .await
-            .unwrap()
-            .append(vec![publish_record(0, 10)])
-            .await
-            .unwrap();
-        opened.close().await;
-        fs::write(harness.hub_path().join(damage), "nonsense").unwrap();
-        let store = Arc::new(harness.store().unwrap());
-        assert_eq!(store.open(&chat()).await.is_ok(), can_be_opened);
-        let to = TempDir::new().unwrap();
-        let outcomes = back_up(&store, to.path()).await.unwrap();
-        assert!(
-            matches!(&outcomes[..], [(hub, HubBackupOutcome::Skipped(StoreErrorCause::Damaged { .. })), (kept, HubBackupOutcome::Complete(1))]
-                if *hub == chat() && *kept == other_hub()),
-            "{outcomes:?}"
-        );
-        assert_eq!(
-            harness_for_backup(to)
-                .store()
-                .unwrap()
-                .hubs()
-                .await
-                .unwrap(),
-            [other_hub()]
-        );
-    }
+async fn a_hub_that_cannot_be_opened_is_skipped_and_reported() {
+    let harness = populated_harness().await;
+    let opened = harness.open().await.unwrap();
+    let other = opened.store.open(&other_hub()).await.unwrap();
+    other.append(vec![publish_record(0, 10)]).await.unwrap();
+    drop(other);
+    opened.close().await;
+    fs::write(harness.hub_path().join("meta"), "nonsense").unwrap();
+    let store = Arc::new(harness.store().unwrap());
+    let to = TempDir::new().unwrap();
+    let outcomes = back_up(&store, to.path()).await.unwrap();
+    assert!(
+        matches!(&outcomes[..], [(hub, HubBackupOutcome::Skipped(StoreErrorCause::Damaged { .. })), (kept, HubBackupOutcome::Complete(1))]
+            if *hub == chat() && *kept == other_hub()),
+        "{outcomes:?}"
+    );
+    let copy = harness_for_backup(to).store().unwrap();
+    assert_eq!(copy.hubs().await.unwrap(), [other_hub()]);
+}
+
+#[tokio::test]
+async fn a_backup_reports_damaged_records_and_copies_the_others() {
+    let harness = populated_harness().await;
+    let segment = harness.hub_path().join("00000000000000000000.seg");
+    fs::write(segment, "nonsense").unwrap();
+    let store = Arc::new(harness.store().unwrap());
+    let log = store.open(&chat()).await.unwrap();
+    let to = TempDir::new().unwrap();
+    let outcomes = back_up(&store, to.path()).await.unwrap();
+    assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
+    assert_eq!(log.damage().borrow().len(), 1);
+    let copy = OfflineStore::open(to.path()).unwrap();
+    let report = copy.scan(&chat(), |_| {});
+    assert_eq!(report.problems, []);
+    assert_eq!(report.lost_records(), report.segments[1].first.0);
 }
 
 #[tokio::test]
@@ -600,7 +601,14 @@ async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
         let path = harness.hub_path();
         let space = Arc::new(SpaceTracker::new(Arc::new(SystemDisk), &path));
         let stored = meta::StoredMeta::read(&SystemDisk, &path).unwrap();
-        let meta = meta::Meta::resume(Arc::new(SystemDisk), &path, stored, &space).unwrap();
+        let meta = meta::Meta::resume(
+            Arc::new(SystemDisk),
+            &path,
+            stored,
+            &space,
+            Default::default(),
+        )
+        .unwrap();
         let cache = WriteCache {
             boot_id: Some(boot.to_owned()),
             journal_id: None,
@@ -666,15 +674,12 @@ async fn only_one_backup_runs_at_a_time() {
 }
 
 #[tokio::test]
-async fn new_epoch_with_keep_flags_the_hub_as_a_backup() {
+async fn a_restored_hub_is_flagged_as_a_backup() {
     let harness = populated_harness().await;
     let opened = harness.open().await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     opened.close().await;
-    assert_eq!(
-        new_epoch(harness.path(), Some(&chat()), true).unwrap(),
-        [chat()]
-    );
+    flag_as_restored(harness.path(), &chat());
     let opened = harness.open().await.unwrap();
     assert_eq!(
         (opened.log.is_backup(), opened.numbers().await.len()),

@@ -122,16 +122,11 @@ async fn memory_durability_discards_the_hubs_data_on_disk() {
 }
 
 #[tokio::test]
-async fn a_new_epoch_empties_all_hubs_and_keeps_the_secret() {
+async fn a_discarded_hub_is_empty_and_the_secret_stays() {
     let harness = harness(Some("one"), Durability::Sync);
     let secret = harness.store().unwrap().reconnection_secret().unwrap();
     let epoch = write(&harness, false).await;
-    let other = HubName::new("other").unwrap();
-    harness.store().unwrap().open(&other).await.unwrap();
-    assert_eq!(
-        new_epoch(harness.path(), None, false).unwrap(),
-        [chat(), other]
-    );
+    discard(harness.path(), &chat());
     assert!(!has_history(&harness, epoch).await);
     assert_eq!(
         harness.store().unwrap().reconnection_secret().unwrap(),

@@ -10,12 +10,12 @@ use super::*;
 /// segment and 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
 const FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-6"
+    "/src/store/embedded/tests/fixture-7"
 );
 /// The fixture of the version before.
 const OLDER_FIXTURE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-5"
+    "/src/store/embedded/tests/fixture-6"
 );
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
@@ -66,7 +66,7 @@ async fn manual_write_the_fixture() {
 }
 
 #[tokio::test]
-async fn files_of_version_6_are_read() {
+async fn files_of_version_7_are_read() {
     let harness = fixture();
     let opened = harness.open().await.unwrap();
     assert_eq!(
@@ -107,7 +107,7 @@ async fn an_unknown_directory_version_is_refused() {
     let harness = fixture();
     let location = harness.path().join("format").display().to_string();
     // Earlier versions have other files.
-    for stored_version in [1, 2, 3, 4, 5, 7] {
+    for stored_version in [1, 2, 3, 4, 5, 6, 8] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -115,20 +115,20 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 6
+                supported_version: 7
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 6");
+            format!("format version {stored_version} is unknown; this build reads version 7");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
             error.cause
         );
     }
-    for (text, detail) in [("one", "no format version"), ("", "no format version")] {
+    for text in ["one", "", "6\n7\n", "7\n5\n"] {
         fs::write(harness.path().join("format"), text).unwrap();
-        let detail = detail.to_owned();
+        let detail = "no format version. Run `oncewire log repair`".to_owned();
         assert_eq!(
             harness.store().err().unwrap().cause,
             StoreErrorCause::Damaged {
@@ -164,7 +164,7 @@ async fn the_directory_of_an_older_build_stays_untouched() {
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 5 is unknown; this build reads version 6";
+        let text = "format version 6 is unknown; this build reads version 7";
         assert!(error.to_string().contains(text), "{error}");
         assert!(error.to_string().contains("another data_dir"), "{error}");
     }
@@ -188,7 +188,7 @@ async fn an_unknown_file_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location,
                 stored_version: 7,
-                supported_version: 1
+                supported_version: 2
             }
         );
         let report = OfflineStore::open(harness.path())
@@ -319,11 +319,7 @@ async fn a_gap_between_segments_is_found() {
     let report = OfflineStore::open(harness.path())
         .unwrap()
         .scan(&chat(), |_| {});
-    assert!(!report.problems.is_empty());
-    assert!(
-        report
-            .problems
-            .iter()
-            .all(|damage| damage.to_string().contains("00000000000000000006"))
-    );
+    let problems = format!("{:?}", report.problems);
+    assert!(problems.contains("00000000000000000006"), "{problems}");
+    assert!(!report.can_open);
 }

@@ -57,7 +57,7 @@ async fn unknown_files_and_directories_are_ignored() {
     let report = offline.scan(&chat(), |_| {});
     assert_eq!((report.problems, report.segments.len()), (Vec::new(), 1));
     drop(offline);
-    new_epoch(harness.path(), None, false).unwrap();
+    discard(harness.path(), &chat());
     assert_eq!(
         fs::read(hub.join("notes.txt.tmp")).unwrap(),
         b"stray",
@@ -90,14 +90,11 @@ async fn a_renamed_segment_is_detected_as_missing() {
             Err(error) => break error,
         }
     };
-    assert!(
-        matches!(error.cause, StoreErrorCause::Damaged { .. }),
-        "{error}"
-    );
+    assert_eq!(error.hole(), Some(Offset(1)..Offset(2)), "{error}");
 }
 
 #[tokio::test]
-async fn a_new_epoch_of_one_hub_leaves_the_others_as_they_are() {
+async fn discarding_one_hub_leaves_the_others_as_they_are() {
     let harness = two_hubs().await;
     let epochs = async || {
         let opened = harness.open().await.unwrap();
@@ -111,10 +108,7 @@ async fn a_new_epoch_of_one_hub_leaves_the_others_as_they_are() {
         epochs
     };
     let before = epochs().await;
-    assert_eq!(
-        new_epoch(harness.path(), Some(&chat()), false).unwrap(),
-        [chat()]
-    );
+    discard(harness.path(), &chat());
     let after = epochs().await;
     assert_ne!(after.0, before.0);
     assert_eq!(after.1, before.1);
@@ -131,12 +125,6 @@ async fn offline_commands_report_a_missing_hub() {
             hub: name.to_owned(),
             directory,
         };
-        assert_eq!(
-            new_epoch(harness.path(), Some(&hub), false)
-                .unwrap_err()
-                .cause,
-            missing
-        );
         assert_eq!(remove_hub(harness.path(), &hub).unwrap_err().cause, missing);
         let offline = OfflineStore::open(harness.path()).unwrap();
         assert_eq!(offline.hubs(Some(&hub)).unwrap_err().cause, missing);
@@ -196,7 +184,7 @@ async fn a_hub_whose_epoch_is_lost_is_damaged() {
         harness.store().unwrap().hubs().await.unwrap(),
         [chat(), other_hub()]
     );
-    new_epoch(harness.path(), Some(&chat()), false).unwrap();
+    remove_hub(harness.path(), &chat()).unwrap();
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
 
@@ -224,7 +212,7 @@ async fn a_hub_whose_only_segment_is_missing_is_reported_as_damaged() {
         harness.store().unwrap().hubs().await.unwrap(),
         [chat(), other_hub()]
     );
-    new_epoch(harness.path(), Some(&chat()), false).unwrap();
+    remove_hub(harness.path(), &chat()).unwrap();
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
 

@@ -208,7 +208,6 @@ fn request_growth(journal: &Arc<Journal>, pool: &Pool) {
         hub: chat(),
         base: Offset(0),
         position: 0,
-        previous_checksum: 0,
         batch: vec![0; 100_000].into(),
     };
     let root = TempDir::new().unwrap();

@@ -256,7 +256,7 @@ async fn offline_tools_see_the_records_that_only_the_journal_has_and_change_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_is_replayed_only_into_the_segment_that_it_continues() {
+async fn an_entry_is_replayed_only_into_the_file_that_it_was_written_to() {
     let mut hubs = Hubs::new(4).await;
     let backup = TempDir::new().unwrap();
     let back_up = || {
@@ -268,7 +268,7 @@ async fn an_entry_is_replayed_only_into_the_segment_that_it_continues() {
     hubs.store.remove(&name(0)).await.unwrap();
     hubs.store.open(&name(0)).await.unwrap();
     let harness = hubs.without_records();
-    new_epoch(harness.path(), Some(&name(1)), false).unwrap();
+    discard(harness.path(), &name(1));
     copy_directory(
         &backup.path().join("hubs/hub2"),
         &harness.path().join("hubs/hub2"),
@@ -310,10 +310,11 @@ async fn damage_to_the_journal_is_reported_for_each_hub_that_may_have_lost_recor
             let report = OfflineStore::open(harness.path())
                 .unwrap()
                 .scan(&name(0), |_| {});
-            assert!(matches!(
-                report.problems[..],
-                [StoreErrorCause::HistoryLost { .. }]
-            ));
+            let problems = &report.problems;
+            assert!(
+                matches!(problems.last(), Some(StoreErrorCause::HistoryLost { .. })),
+                "{problems:?}"
+            );
             let opened = harness.open().await.unwrap();
             assert_eq!(opened.numbers().await.len(), 3, "this hub was closed");
             for index in 0..2 {
@@ -321,7 +322,7 @@ async fn damage_to_the_journal_is_reported_for_each_hub_that_may_have_lost_recor
                 assert!(error.is_history_lost(), "{error}");
             }
         }
-        new_epoch(harness.path(), Some(&name(0)), true).unwrap();
+        flag_as_restored(harness.path(), &name(0));
         record_count(&harness.store().unwrap(), 0).await.unwrap();
     }
 }
@@ -341,6 +342,48 @@ async fn the_error_for_an_unreadable_journal_names_a_remedy_that_works() {
     );
     fs::remove_file(&file).unwrap();
     assert_eq!(record_count(&harness.store().unwrap(), 0).await, Ok(3));
+}
+
+/// The first record is synced in its segment, and only the journal has the others.
+#[tokio::test]
+async fn entries_are_replayed_although_the_bytes_before_them_are_damaged_and_the_hole_is_reported()
+{
+    let mut hubs = Hubs::new(2).await;
+    for log in &hubs.logs {
+        log.append(vec![publish_record(0, 2_000)]).await.unwrap();
+    }
+    hubs.end = 1;
+    hubs.rounds(3, RECORD_BYTES).await;
+    let stored = fs::read(hubs.harness.path().join("hubs/hub0").join(SEGMENT)).unwrap();
+    let harness = hubs.without_records();
+    overwrite(
+        &harness.path().join("hubs/hub0").join(SEGMENT),
+        &stored[..1_536],
+    );
+    for _ in 0..2 {
+        let report = OfflineStore::open(harness.path())
+            .unwrap()
+            .scan(&name(0), |_| {});
+        assert_eq!((report.records(), report.lost_records()), (3, 1));
+        let error = record_count(&harness.store().unwrap(), 0)
+            .await
+            .unwrap_err();
+        assert!(error.is_damaged(), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_intact_entries_of_a_damaged_journal_are_kept() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(3, RECORD_BYTES).await;
+    for (position, records) in [(10, 3), (200, 2)] {
+        let harness = hubs.without_records();
+        flip_bit(&harness.path().join(JOURNAL_FILES[0]), position);
+        let report = OfflineStore::open(harness.path())
+            .unwrap()
+            .scan(&name(0), |_| {});
+        assert_eq!(report.records(), records);
+    }
 }
 
 fn flip_bit(path: &Path, position: usize) {

@@ -51,10 +51,7 @@ async fn assert_lost(harness: &Harness) {
             matches!(error.cause, StoreErrorCause::HistoryLost { .. }),
             "{error}"
         );
-        assert!(
-            error.to_string().contains("oncewire log new-epoch"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("oncewire log repair"), "{error}");
     }
     let offline = OfflineStore::open(harness.path()).unwrap();
     assert_eq!(offline.hubs(None).unwrap(), [chat()]);
@@ -82,7 +79,8 @@ async fn a_loss_stays_detected_until_a_remedy_is_applied() {
         assert_lost(&harness).await;
         match remedy {
             0 => remove_hub(harness.path(), &chat()).unwrap(),
-            _ => drop(new_epoch(harness.path(), Some(&chat()), remedy == 2).unwrap()),
+            1 => discard(harness.path(), &chat()),
+            _ => flag_as_restored(harness.path(), &chat()),
         }
         let opened = harness.open().await.unwrap();
         assert_eq!(
@@ -113,7 +111,7 @@ async fn a_deleted_hub_directory_is_a_loss() {
         if is_removed {
             remove_hub(harness.path(), &chat()).unwrap();
         } else {
-            new_epoch(harness.path(), None, false).unwrap();
+            discard(harness.path(), &chat());
         }
         assert_eq!(harness.open().await.unwrap().numbers().await, []);
     }
@@ -124,7 +122,7 @@ async fn a_file_of_an_earlier_epoch_is_a_loss_even_if_it_is_longer() {
     let harness = Harness::new();
     append_each(&harness.open().await.unwrap(), 0..10).await;
     let earlier = snapshot(&harness);
-    new_epoch(harness.path(), None, false).unwrap();
+    discard(harness.path(), &chat());
     append_each(&harness.open().await.unwrap(), 100..103).await;
     for file in [FIRST_SEGMENT, "hubs/chat/meta"] {
         let harness = snapshot(&harness);
@@ -281,11 +279,11 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
                 match read_all(&case).await {
                     Ok(found) => assert_eq!(found, intact, "{context}"),
                     Err(error) => {
-                        use StoreErrorCause::{Damaged, HistoryLost, Trimmed};
+                        use StoreErrorCause::{Damaged, HistoryLost, Hole, Trimmed};
                         assert!(
                             matches!(
                                 error.cause,
-                                Damaged { .. } | HistoryLost { .. } | Trimmed { .. }
+                                Damaged { .. } | Hole { .. } | HistoryLost { .. } | Trimmed { .. }
                             ),
                             "{context}: {error}"
                         );

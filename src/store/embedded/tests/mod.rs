@@ -2,6 +2,7 @@
 
 mod backup;
 mod crashes;
+mod damage;
 mod epoch;
 mod faulty_disk;
 mod format;
@@ -135,6 +136,20 @@ impl OpenedHub {
     async fn close(self) {
         self.store.close().await.unwrap();
     }
+}
+
+/// Discards a hub's log, as the durability `memory` does.
+fn discard(path: &Path, hub: &HubName) {
+    let directory = DataDirectory::open(path, Arc::new(SystemDisk)).unwrap();
+    let space = SpaceTracker::new(Arc::new(SystemDisk), path);
+    discard_hub(&directory, hub, &Arc::new(space)).unwrap();
+}
+
+fn flag_as_restored(path: &Path, hub: &HubName) {
+    OfflineStore::open(path)
+        .unwrap()
+        .flag_as_restored(hub)
+        .unwrap();
 }
 
 /// Returns the offset and number of every record in a log.
@@ -408,9 +423,17 @@ async fn a_directory_serves_one_store_at_a_time() {
         in_use
     );
     assert_eq!(
-        new_epoch(harness.path(), None, false).unwrap_err().cause,
+        OfflineStore::open_damaged(harness.path())
+            .unwrap_err()
+            .cause,
         in_use
     );
+    std::fs::remove_file(harness.path().join("lock")).unwrap();
+    assert_eq!(
+        OfflineStore::open(harness.path()).unwrap_err().cause,
+        in_use
+    );
+    assert_eq!(harness.store().err().unwrap().cause, in_use);
     drop(first);
     harness.store().unwrap();
 }

@@ -59,12 +59,12 @@ async fn scan(opened: &OpenedHub, from: u64) -> Result<u64, StoreError> {
 
 /// Checks that only the scan of the record `lost` fails, and that the log can be trimmed past it.
 async fn assert_only_lost(opened: &OpenedHub, lost: u64) {
-    use StoreErrorCause::{Damaged, Trimmed};
+    use StoreErrorCause::{Hole, Trimmed};
     for from in 0..RECORDS {
         let result = scan(opened, from).await;
         if from == lost {
             let cause = result.unwrap_err().cause;
-            assert!(matches!(cause, Damaged { .. } | Trimmed { .. }), "{cause}");
+            assert!(matches!(cause, Hole { .. } | Trimmed { .. }), "{cause}");
         } else {
             assert_eq!(result, Ok(from));
         }

@@ -359,7 +359,7 @@ async fn expect_loss(evidence: &str, damage: impl FnOnce(&Nats, Value)) {
     assert!(running_error.is_history_lost() && starting_error.is_history_lost());
     for text in [running_error.to_string(), starting_error.to_string()] {
         assert!(
-            text.contains(evidence) && text.contains("oncewire log new-epoch"),
+            text.contains(evidence) && text.contains("oncewire log repair --discard"),
             "{text}"
         );
     }

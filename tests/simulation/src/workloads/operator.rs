@@ -215,6 +215,5 @@ fn purge_lost(world: &mut World, at: HubLocation, name: SubscriptionName) -> Opt
         .check_backlog(&name, MessageRef::default())
         .ok()?;
     world.serve_read(at, &mut read, usize::MAX);
-    let extents = read.lost_extents().into_iter().map(|(_, extent)| extent);
-    Some(Action::purge(name, PurgeTarget::Lost(extents.collect())))
+    Some(Action::purge(name, PurgeTarget::Lost(read.losses())))
 }

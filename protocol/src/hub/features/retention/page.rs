@@ -186,6 +186,8 @@ pub struct HistoryPage {
     pub before: Option<Position>,
     /// The start of the next page, or `None` if this page is the last.
     pub next: Option<Cursor>,
+    /// False if the page has passed damaged records, which may have had messages of the group.
+    pub is_complete: bool,
     /// The size of the records that were read from the log, in bytes.
     pub scanned_bytes: u64,
 }
@@ -227,6 +229,8 @@ pub struct PageReader {
     message_bytes: usize,
     /// True once a message did not fit into the page. That message is at `progress.next`.
     is_full: bool,
+    /// True once a scan has passed damaged records.
+    has_hole: bool,
 }
 
 /// A message of the page, to which further parts of its stream may be joined.
@@ -357,6 +361,7 @@ impl PageReader {
             runs: Vec::new(),
             message_bytes: 0,
             is_full: false,
+            has_hole: false,
         }
     }
 
@@ -558,13 +563,25 @@ impl PageReader {
         }
         if let Some(search) = &mut self.progress.search {
             search.add_scanned(bytes);
-            if MessageRef::after(offset) >= to {
-                self.search_in_scan();
-            }
-        } else {
-            self.progress.next = MessageRef::after(offset).min(to);
         }
-        MessageRef::after(offset) < to
+        self.advance_to(MessageRef::after(offset))
+    }
+
+    /// Passes damaged records, up to the offset `end`. Returns true if the scan needs the record there.
+    pub fn on_hole(&mut self, end: Offset) -> bool {
+        self.has_hole = true;
+        self.advance_to(MessageRef::at(end))
+    }
+
+    /// Notes that the scan has reached `next`. Returns true if it goes on.
+    fn advance_to(&mut self, next: MessageRef) -> bool {
+        let to = self.scan.to;
+        if self.progress.search.is_none() {
+            self.progress.next = next.min(to);
+        } else if next >= to {
+            self.search_in_scan();
+        }
+        next < to
     }
 
     /// Continues the search with the messages of a scan that is complete.
@@ -632,6 +649,7 @@ impl PageReader {
             progress,
             runs,
             scanned_bytes,
+            has_hole,
             ..
         } = self;
         let end = self.end.unwrap_or_default();
@@ -650,6 +668,7 @@ impl PageReader {
             end,
             before,
             next,
+            is_complete: !has_hole,
             scanned_bytes,
         }
     }

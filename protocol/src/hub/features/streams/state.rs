@@ -301,6 +301,40 @@ impl OpenStreams {
         !self.by_job.is_empty() && messages.any(|message| self.by_job.contains(&job(message.key)))
     }
 
+    /// Returns true if a step starts a stream that is not open, or has the next number of one that is.
+    pub fn is_next_step(&self, streamed: &Streamed) -> bool {
+        match self.get(&streamed.stream) {
+            Some(open) => {
+                streamed.change != StreamChange::Start && open.next_number == streamed.number
+            }
+            None => streamed.change == StreamChange::Start,
+        }
+    }
+
+    /// Opens the stream of the record at `offset` if that has its first part, and its start is lost.
+    pub fn restore_start(&mut self, streamed: &Streamed, offset: Offset, time: Time) {
+        let is_first = matches!(streamed.change, StreamChange::Parts(_)) && streamed.number == 1;
+        let stream = &streamed.stream;
+        if is_first && self.get(stream).is_none() && self.ends.find(stream, time).is_none() {
+            self.start(stream, offset, time);
+        }
+    }
+
+    /// Marks all streams as closing, because records of theirs may be lost.
+    pub fn close_all(&mut self) {
+        let mut streams = Vec::new();
+        for open in self.by_owner.values().flat_map(BTreeMap::values) {
+            streams.push(Arc::clone(&open.stream));
+        }
+        for stream in streams {
+            let error = match stream.lease() {
+                Some(_) => ErrorName::Stale,
+                None => ErrorName::InternalServerError,
+            };
+            self.close(&key_of(&stream), error);
+        }
+    }
+
     /// Marks a stream as closing, unless it is already.
     fn close(&mut self, key: &StreamKey, error: ErrorName) {
         if let Some(open) = self.by_key_mut(key) {
@@ -313,15 +347,7 @@ impl OpenStreams {
     fn apply_step(&mut self, streamed: &Streamed, offset: Offset, time: Time) {
         let stream = &streamed.stream;
         match &streamed.change {
-            StreamChange::Start => self.insert(OpenStream {
-                stream: Arc::clone(stream),
-                start_offset: offset,
-                next_number: 1,
-                first_part: None,
-                active_at: time,
-                closing: None,
-                part_hashes: Vec::new(),
-            }),
+            StreamChange::Start => self.start(stream, offset, time),
             StreamChange::Parts(parts) => {
                 let Some(open) = self.by_key_mut(&key_of(stream)) else {
                     return;
@@ -345,6 +371,18 @@ impl OpenStreams {
                 }
             }
         }
+    }
+
+    fn start(&mut self, stream: &Arc<Stream>, offset: Offset, time: Time) {
+        self.insert(OpenStream {
+            stream: Arc::clone(stream),
+            start_offset: offset,
+            next_number: 1,
+            first_part: None,
+            active_at: time,
+            closing: None,
+            part_hashes: Vec::new(),
+        });
     }
 
     fn insert(&mut self, open: OpenStream) {

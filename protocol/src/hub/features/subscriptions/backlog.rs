@@ -338,7 +338,13 @@ impl Backlog {
         }
     }
 
-    fn insert(&mut self, extent: Extent) {
+    /// Moves the cursor back to a waiting message that a repair has found.
+    pub fn move_cursor_back(&mut self, place: MessageRef) {
+        self.cursor = self.cursor.min(place);
+    }
+
+    /// Adds an extent, which must overlap no other.
+    pub fn insert(&mut self, extent: Extent) {
         let first = extent.id.first;
         self.remove(first);
         self.waiting += extent.waiting;

@@ -84,6 +84,8 @@ struct LeaderEntry {
     is_active: bool,
     /// The extents that have been found lost (true) or readable again (false), until the log shows that too.
     findings: Vec<(ExtentId, bool)>,
+    /// The extents in which the log has a hole, until a read has shown whether they lack items.
+    suspects: Vec<ExtentId>,
     /// The time at which the first lost extent is read again.
     recheck_at: Time,
     /// After a failed append or read, the time of the next try.
@@ -101,6 +103,8 @@ enum ReadKind {
     Retries,
     /// Finds out if a lost extent can be read again.
     Recheck(ExtentId),
+    /// Finds out if a hole in the log has cost an extent any item.
+    Suspect(ExtentId),
     /// A purge has made the result useless.
     Outdated,
 }
@@ -116,6 +120,7 @@ impl LeaderEntry {
             read: None,
             is_active: false,
             findings: Vec::new(),
+            suspects: Vec::new(),
             recheck_at: now,
             paused_until: Time(0),
             deadline: None,
@@ -183,6 +188,13 @@ impl LeaderEntry {
             self.buffer.read_gap(&mut read, ctx.state, subscription);
             if !read.is_empty() {
                 return Some((ReadKind::Gap, read));
+            }
+        }
+        for &id in &self.suspects {
+            if let Some(extent) = subscription.backlog.get(id) {
+                let mut read = new_read(usize::MAX);
+                read.add_whole(ctx.state, subscription, &[*extent]);
+                return Some((ReadKind::Suspect(id), read));
             }
         }
         let lost = subscription.backlog.lost().next()?;
@@ -358,6 +370,14 @@ impl Leader {
         }
     }
 
+    /// Notes that the log has a hole within an extent of the subscription `id`.
+    pub fn on_suspect(&mut self, id: Offset, extent: ExtentId) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.suspects.push(extent);
+            self.changed.insert(id);
+        }
+    }
+
     /// Takes the result of a read for the subscription `id`. Pauses the subscription's work for
     /// `APPEND_RETRY_MS` if the read has failed.
     pub fn on_read(&mut self, now: Time, id: Offset, mut read: BacklogRead) {
@@ -378,7 +398,11 @@ impl Leader {
                 entry.findings.retain(|(other, _)| *other != extent);
                 entry.findings.push((extent, false));
             }
-            Some(ReadKind::Outdated) | None => {}
+            Some(ReadKind::Suspect(extent)) if read.next_source().is_none() => {
+                entry.suspects.retain(|other| *other != extent);
+                return;
+            }
+            Some(ReadKind::Suspect(_) | ReadKind::Outdated) | None => {}
         }
         if has_failed {
             entry.paused_until = now.plus_ms(APPEND_RETRY_MS);

@@ -7,7 +7,7 @@ use super::queue::Subscription;
 use super::read::{BacklogRead, READ_EXTENTS_MAX, Waiting, messages_of};
 use crate::hub::{Action, HubConfig, HubState};
 use crate::log::{
-    Body, ExtentId, Item, Lease, LogEpoch, MessageKey, MessageRef, MessageState, Offset,
+    Body, ExtentId, Item, Lease, LogEpoch, Loss, MessageKey, MessageRef, MessageState, Offset,
     OpenMessage, QueuedMessage, Replayed, SubscriptionError, SubscriptionRecord,
 };
 use crate::wire::SubscriptionName;
@@ -152,7 +152,7 @@ impl Backlogs<'_> {
     }
 
     /// Starts one step of reading all that a subscription has stored, from the place `from` on. Once the read is
-    /// served, [`BacklogRead::lost_extents`] has the result. Also returns the place at which the next step
+    /// served, [`BacklogRead::losses`] has the result. Also returns the place at which the next step
     /// starts, or `None` if this is the last.
     ///
     /// # Errors
@@ -179,11 +179,15 @@ impl Backlogs<'_> {
         Ok((read, next))
     }
 
-    /// Returns the number of messages in an extent. Returns `None` if the subscription no longer has the
+    /// Returns the number of messages that a loss costs. Returns `None` if the subscription no longer has the
     /// extent in this form.
-    pub fn message_count_in(&self, name: &SubscriptionName, extent: ExtentId) -> Option<u64> {
+    pub fn lost_count(&self, name: &SubscriptionName, loss: &Loss) -> Option<u64> {
         let subscription = self.state.subscriptions.get(name)?;
-        Some(subscription.message_count_in(subscription.backlog.get(extent)?))
+        let mut count = subscription.message_count_in(subscription.backlog.get(loss.extent)?);
+        for part in &loss.intact {
+            count = count.saturating_sub(subscription.message_count_in(part));
+        }
+        Some(count)
     }
 
     fn find_subscription(

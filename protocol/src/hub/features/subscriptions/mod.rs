@@ -23,6 +23,8 @@
 //! * [`sockets`]: removes a session's workers when its socket ends.
 //! * [`backpressure`]: refuses publishes while a backlog is full.
 //! * [`status`] and [`listing`]: answer queries.
+//!
+//! [`rebuild`] is for a repair, while no gateway runs.
 
 mod backlog;
 pub mod backpressure;
@@ -37,6 +39,7 @@ mod plan;
 pub mod pulls;
 pub mod queue;
 pub mod read;
+pub mod rebuild;
 pub mod settings;
 pub mod sockets;
 pub mod state;
@@ -270,6 +273,9 @@ impl SubscriptionUpkeep {
         };
         for (subscription, extent) in read.lost_extents() {
             leader.on_lost(ctx.now, subscription, extent);
+        }
+        for (subscription, extent) in read.suspect_extents() {
+            leader.on_suspect(subscription, extent);
         }
         match read.owner {
             Some(subscription) => leader.on_read(ctx.now, subscription, read),

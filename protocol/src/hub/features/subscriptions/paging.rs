@@ -496,6 +496,10 @@ impl PageWriter {
             subscription,
             extent,
         });
-        self.pages.push(Page { id, items });
+        self.pages.push(Page {
+            id,
+            subscription,
+            items,
+        });
     }
 }

@@ -19,7 +19,7 @@
 //! Leased, delayed and dead messages are called open, and each has a small entry here. Waiting messages are
 //! only counted, by the [`Backlog`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use super::parked::Parked;
 use super::workers::{Attempt, Workers};
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
-    Item, Lease, MessageKey, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget,
+    Item, Lease, Loss, MessageKey, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget,
     QueuedMessage, ReasonRef, Settlement, SubscriptionCheckpoint, SubscriptionCounts,
     SubscriptionSettings, Time,
 };
@@ -275,6 +275,23 @@ impl Subscription {
         let leased = leased.map(|lease| (lease.origin, &lease.message));
         let parked = self.delayed.by_place().iter().chain(self.dead.by_place());
         leased.chain(parked.map(|(place, message)| (*place, message)))
+    }
+
+    /// Returns the place and the size in bytes of each open message and of each of their reasons.
+    pub fn open_items(&self) -> Vec<(MessageRef, u32)> {
+        let mut items = Vec::new();
+        for (place, message) in self.open_messages() {
+            items.push((place, message.bytes));
+            if let Some(reason) = message.reason {
+                items.push((reason.place(), reason.bytes.get().into()));
+            }
+        }
+        items
+    }
+
+    /// Returns the number of messages, in all states.
+    pub fn message_count(&self) -> u64 {
+        self.unfinished_count() + self.dead.len() as u64
     }
 
     /// Returns the number of messages in an extent, in all states.
@@ -565,32 +582,90 @@ impl Subscription {
                 let dead = std::mem::take(&mut self.dead);
                 self.release_all(&dead)
             }
-            PurgeTarget::Lost(extents) => self.give_up(extents),
+            PurgeTarget::Lost(losses) => self.give_up(losses),
         };
         self.counts.skipped += count;
         self.previous = offset;
         count
     }
 
-    /// Drops extents with their messages, and returns the number of those.
-    fn give_up(&mut self, extents: &[ExtentId]) -> u64 {
-        let mut count = 0;
-        let mut dropped = Parked::default();
-        for &id in extents {
-            let Some(&Extent { waiting, .. }) = self.backlog.get(id) else {
-                continue;
-            };
-            self.backlog.remove(id.first);
-            for parked in [&mut self.delayed, &mut self.dead] {
-                while let Some((&place, _)) = parked.by_place().range(id.first..=id.last).next()
-                    && let Some(message) = parked.remove(place)
-                {
-                    dropped.insert(place, message);
-                }
+    /// Drops the messages that can't be read, and returns their number.
+    fn give_up(&mut self, losses: &[Loss]) -> u64 {
+        let count = self.message_count();
+        let mut intact = Vec::new();
+        for loss in losses {
+            let extent = self.backlog.get(loss.extent);
+            if extent.is_some_and(|extent| is_applicable(loss, extent)) {
+                self.backlog.remove(loss.extent.first);
+                intact.extend(&loss.intact);
             }
-            count += waiting + self.drop_leases(|lease| id.contains(lease.origin));
         }
-        count += self.release_all(&dropped);
+        self.add_extents(&intact);
+        count - self.message_count()
+    }
+
+    /// Replaces the extents `removed` by pages that a repair has written. Returns the number of messages that
+    /// are dropped because they are in none.
+    pub(super) fn replace_extents(&mut self, removed: &[ExtentId], pages: &[Extent]) -> u64 {
+        let count = self.message_count();
+        for id in removed {
+            self.backlog.remove(id.first);
+        }
+        self.add_extents(pages);
+        let dropped = count.saturating_sub(self.message_count());
+        self.counts.skipped += dropped;
+        self.counts.received += self.message_count().saturating_sub(count);
+        dropped
+    }
+
+    /// Ends all leases, and makes their messages due at `time`. None of them dies of it.
+    pub(super) fn revoke_leases(&mut self, time: Time) {
+        for mut lease in self.end_leases(|_| true) {
+            lease.message.time = time;
+            self.delayed.insert(lease.origin, lease.message);
+        }
+    }
+
+    /// Adds extents in the place of some that have been removed. Then drops the open messages and the reasons that
+    /// are left without one.
+    fn add_extents(&mut self, extents: &[Extent]) {
+        let mut added = BTreeMap::new();
+        for extent in extents {
+            let open_bytes = 0;
+            added.insert(
+                extent.id.first,
+                Extent {
+                    open_bytes,
+                    ..*extent
+                },
+            );
+        }
+        for (place, bytes) in self.open_items() {
+            if let Some((_, extent)) = added.range_mut(..=place).next_back()
+                && extent.id.contains(place)
+            {
+                extent.open_bytes += u64::from(bytes);
+            }
+        }
+        for extent in added.into_values() {
+            if extent.needed_bytes() > 0 {
+                self.backlog.insert(extent);
+            }
+        }
+
+        let mut missing = BTreeSet::new();
+        for (place, _) in self.open_messages() {
+            if self.backlog.extent_of(place).is_none() {
+                missing.insert(place);
+            }
+        }
+        self.drop_leases(|lease| missing.contains(&lease.origin));
+        for place in missing {
+            let parked = self.delayed.remove(place).or(self.dead.remove(place));
+            if let Some(message) = parked {
+                self.release_reason(&message);
+            }
+        }
 
         // Messages in other extents may have had their reasons in these.
         let leased = self
@@ -603,7 +678,6 @@ impl Subscription {
         {
             reason.take_if(|stored| self.backlog.extent_of(stored.place()).is_none());
         }
-        count
     }
 
     fn drop_leases(&mut self, is_dropped: impl Fn(&Lease) -> bool) -> u64 {
@@ -649,6 +723,26 @@ impl Subscription {
                 .release(reason.place(), reason.bytes.get().into());
         }
     }
+}
+
+/// Returns true if `extent` is as it was when `loss` was found, and the intact parts fit into it.
+fn is_applicable(loss: &Loss, extent: &Extent) -> bool {
+    let mut last = None;
+    let mut waiting = 0_u64;
+    let mut waiting_bytes = 0_u64;
+    for part in &loss.intact {
+        let ExtentId { first, page, .. } = part.id;
+        let is_inside = extent.id.contains(first) && extent.id.contains(part.id.last);
+        if !is_inside || page != extent.id.page || Some(first) <= last || first > part.id.last {
+            return false;
+        }
+        last = Some(part.id.last);
+        waiting = waiting.saturating_add(part.waiting);
+        waiting_bytes = waiting_bytes.saturating_add(part.waiting_bytes);
+    }
+    loss.waiting == extent.waiting
+        && waiting <= extent.waiting
+        && waiting_bytes <= extent.waiting_bytes
 }
 
 impl From<&QueuedMessage> for AgedMessage {

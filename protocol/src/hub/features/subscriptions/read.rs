@@ -2,6 +2,7 @@
 //! (R15).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use super::index::PrefixIndex;
 use super::queue::{Patterns, Subscription};
@@ -9,8 +10,8 @@ use crate::hub::HubState;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::starts::Starts;
 use crate::log::{
-    Body, Extent, ExtentId, Item, LogEpoch, MessageKey, MessageRecord, MessageRef, Offset,
-    OffsetRange, Page, PageId, QueuedMessage, Record, SubscriptionRecord, Time,
+    Body, DecodedPage, Extent, ExtentId, Item, LogEpoch, Loss, MessageKey, MessageRecord,
+    MessageRef, Offset, OffsetRange, Page, PageId, QueuedMessage, Record, SubscriptionRecord, Time,
 };
 use crate::wire::Sender;
 
@@ -22,8 +23,8 @@ pub const READ_EXTENTS_MAX: usize = 16;
 pub enum Source {
     /// A page, for [`BacklogRead::on_page`].
     Page(PageId),
-    /// The log's records from this offset on, for [`BacklogRead::on_record`]. If they are trimmed or damaged,
-    /// call [`BacklogRead::on_damage`].
+    /// The log's records from this offset on, for [`BacklogRead::on_record`]. If some can't be read, call
+    /// [`BacklogRead::on_hole`], [`BacklogRead::on_trimmed`] or [`BacklogRead::on_damage`].
     Log(Offset),
 }
 
@@ -44,6 +45,8 @@ pub struct BacklogRead {
     queue: VecDeque<usize>,
     /// The records that the fold has ignored, as a whole or in part, by the start of their range.
     skipped: BTreeMap<u64, OffsetRange>,
+    /// The first place of each damaged stretch of the log or of a page that the read has passed.
+    holes: BTreeSet<MessageRef>,
     starts: Starts,
     epoch: LogEpoch,
     /// The memory that further messages may use, in bytes. The last message may exceed it.
@@ -70,6 +73,10 @@ struct Part {
     to: MessageRef,
     /// The number of items that must be found, if it is known.
     expected: Option<u64>,
+    /// The end of the last hole in the log that the part has met.
+    hole_end: Option<Offset>,
+    /// True if the part only checks that the log has its records.
+    is_probe: bool,
     state: PartState,
 }
 
@@ -101,6 +108,7 @@ impl BacklogRead {
             parts: Vec::new(),
             queue: VecDeque::new(),
             skipped: BTreeMap::new(),
+            holes: BTreeSet::new(),
             starts: state.starts.clone(),
             epoch,
             bytes_left: bytes_max.max(1),
@@ -123,6 +131,8 @@ impl BacklogRead {
             from: wanted.first().copied().unwrap_or(extent.last),
             to: wanted.last().copied().unwrap_or(extent.last),
             expected: Some(wanted.len() as u64),
+            hole_end: None,
+            is_probe: false,
             state: PartState::Unread,
         };
         let collector = self.collectors.entry(part.subscription).or_insert_with(|| {
@@ -164,6 +174,8 @@ impl BacklogRead {
             from: extent.first,
             to: extent.last,
             expected: None,
+            hole_end: None,
+            is_probe: true,
             state: PartState::Unread,
         };
         self.push(state, part);
@@ -217,10 +229,10 @@ impl BacklogRead {
         };
         let range = first.id.first..=last.id.last;
         let mut open = Vec::new();
-        for (place, message) in subscription.open_messages() {
-            let reason = message.reason.map(|reason| reason.place());
-            let places = [Some(place), reason].into_iter().flatten();
-            open.extend(places.filter(|place| range.contains(place)));
+        for (place, _) in subscription.open_items() {
+            if range.contains(&place) {
+                open.push(place);
+            }
         }
         open.sort_unstable();
         for extent in extents {
@@ -257,28 +269,38 @@ impl BacklogRead {
             return None;
         }
         let part = self.front()?;
-        let log = Source::Log(part.from.offset);
+        let log = Source::Log(part.hole_end.unwrap_or(part.from.offset));
         Some(part.extent.page.map_or(log, Source::Page))
     }
 
-    /// Takes the page that `next_source` has asked for, or `None` if the store does not have it.
-    pub fn on_page(&mut self, bytes: Option<&[u8]>) {
+    /// Takes the page that `next_source` has asked for, or `None` if the store does not have it. Returns false if
+    /// the page exists but is damaged, even where the read needs nothing.
+    pub fn on_page(&mut self, bytes: Option<&[u8]>) -> bool {
         let Some(part) = self.front() else {
-            return;
+            return true;
         };
         let subscription = part.subscription;
         let stored = part.extent.page.zip(bytes);
-        let Some(page) = stored.and_then(|(id, bytes)| Page::decode(id, bytes)) else {
-            return self.on_damage();
+        let Some(DecodedPage { page, holes }) =
+            stored.and_then(|(id, bytes)| Page::decode(id, bytes))
+        else {
+            self.on_damage();
+            return bytes.is_none();
         };
+        for &count in &holes {
+            if let Some(previous) = page.items[..count].last() {
+                self.holes.insert(previous.place().next());
+            }
+        }
         for item in page.items {
             let is_message = matches!(item, Item::Message(_));
             let is_wanted = self.wants(subscription, item.place(), Some(page.id), is_message);
             if is_wanted && !self.keep(subscription, item) {
-                return;
+                return holes.is_empty();
             }
         }
         self.finish_front(PartState::Read);
+        holes.is_empty()
     }
 
     /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
@@ -302,7 +324,42 @@ impl BacklogRead {
         false
     }
 
-    /// Notes that the source that is being read is missing or damaged.
+    /// Notes that the log's next records, `hole`, can't be read. The read goes on after them.
+    pub fn on_hole(&mut self, hole: Range<Offset>) {
+        self.holes.insert(MessageRef::at(hole.start));
+        for part in &mut self.parts {
+            let is_hit = part.from.offset < hole.end && hole.start <= part.to.offset;
+            if is_hit && part.extent.page.is_none() {
+                part.hole_end = part.hole_end.max(Some(hole.end));
+            }
+        }
+        while let Some(part) = self.front()
+            && part.hole_end > Some(part.to.offset)
+        {
+            self.finish_front(PartState::Read);
+        }
+    }
+
+    /// Notes that the log begins only at `first`.
+    pub fn on_trimmed(&mut self, first: Offset) {
+        let Some(part) = self.front() else {
+            return;
+        };
+        let next = part.hole_end.unwrap_or(part.from.offset);
+        // Only a count can tell whether the trimmed records had any of the part's items.
+        if part.expected.is_none() || first <= next {
+            return self.on_damage();
+        }
+        let is_past_part = first > part.to.offset;
+        self.holes.insert(MessageRef::at(next));
+        if is_past_part {
+            return self.on_damage();
+        }
+        let index = self.queue[0];
+        self.parts[index].hole_end = Some(first);
+    }
+
+    /// Notes that the rest of the source that is being read is missing or damaged.
     pub fn on_damage(&mut self) {
         self.finish_front(PartState::Damaged);
     }
@@ -312,6 +369,59 @@ impl BacklogRead {
     pub fn lost_extents(&self) -> Vec<(Offset, ExtentId)> {
         let lost = self.parts.iter().filter(|part| self.is_lost(part));
         lost.map(|part| (part.subscription, part.extent)).collect()
+    }
+
+    /// Returns the extents in which a probe has met a hole, each with the id of its subscription. Only reading
+    /// their items tells whether they lack any.
+    pub(super) fn suspect_extents(&self) -> Vec<(Offset, ExtentId)> {
+        let mut suspects = Vec::new();
+        for part in &self.parts {
+            let is_import = part.extent.first.offset < part.subscription;
+            if part.is_probe && part.hole_end.is_some() && !is_import {
+                suspects.push((part.subscription, part.extent));
+            }
+        }
+        suspects
+    }
+
+    /// Returns what a purge must give up, for a read from [`Backlogs::check_backlog`](super::listing::Backlogs).
+    pub fn losses(&self) -> Vec<Loss> {
+        let mut losses = Vec::new();
+        for part in &self.parts {
+            if self.is_lost(part) {
+                losses.push(self.loss_of(part));
+            }
+        }
+        losses
+    }
+
+    fn loss_of(&self, part: &Part) -> Loss {
+        let mut loss = Loss {
+            extent: part.extent,
+            waiting: 0,
+            intact: Vec::new(),
+        };
+        let (Some(expected), Some(collector)) =
+            (part.expected, self.collectors.get(&part.subscription))
+        else {
+            return loss;
+        };
+        let range = part.from..=part.to;
+        loss.waiting = expected - collector.wanted.range(range.clone()).count() as u64;
+        for (&place, item) in collector.items.range(range) {
+            let is_continued = loss.intact.last().is_some_and(|previous| {
+                let after = previous.id.last.next();
+                self.holes.range(after..=place).next().is_none()
+                    && collector.wanted.range(after..place).next().is_none()
+            });
+            if !is_continued {
+                loss.intact.push(Extent::empty_at(place, part.extent.page));
+            }
+            if let Some(extent) = loss.intact.last_mut() {
+                extent.push(item, !collector.wanted.contains(&place));
+            }
+        }
+        loss
     }
 
     /// Returns true if the read has stopped at its limit on memory.

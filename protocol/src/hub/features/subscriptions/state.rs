@@ -13,8 +13,8 @@ use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     Body, BootId, ClusterRecord, DeliveryId, Extent, HubCheckpoint, MessageKey, MessageRecord,
     MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange,
-    SubscriptionError, SubscriptionRecord, SubscriptionSettings, SubscriptionStart,
-    SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
+    SubscriptionDefinition, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
@@ -36,6 +36,8 @@ pub struct Subscriptions {
     sealed_at: Offset,
     /// See [`SubscriptionsCheckpoint::page_barrier`].
     page_barrier: Offset,
+    /// The offset of the last `Changed` record since this state was created or restored.
+    changed_at: Option<Offset>,
     /// The sum of the subscriptions' `memory_bytes`.
     memory_bytes: usize,
     /// The sum of the sizes of their backlogs.
@@ -274,6 +276,11 @@ impl Subscriptions {
         self.page_barrier
     }
 
+    #[inline]
+    pub fn changed_at(&self) -> Option<Offset> {
+        self.changed_at
+    }
+
     pub fn backlog_bytes(&self) -> u64 {
         self.backlog_bytes
     }
@@ -351,6 +358,53 @@ impl Subscriptions {
         firsts.any(|first| first < offset)
     }
 
+    /// Returns the subscriptions without their messages.
+    pub fn definitions(&self) -> Vec<SubscriptionDefinition> {
+        let mut definitions = Vec::new();
+        for subscription in self.iter() {
+            definitions.push(SubscriptionDefinition {
+                name: subscription.name().clone(),
+                settings: subscription.settings().clone(),
+                created: subscription.created(),
+            });
+        }
+        definitions
+    }
+
+    /// Makes up for `Changed` records that may be lost before the offset `end`. `definitions` are from then or
+    /// later. Returns the ids of the subscriptions that were missing.
+    pub fn redefine(&mut self, definitions: &[SubscriptionDefinition], end: Offset) -> Vec<Offset> {
+        for old in self.definitions() {
+            if !definitions.iter().any(|new| new.created == old.created) {
+                self.delete(&old.name);
+            }
+        }
+        let mut added = Vec::new();
+        for definition in definitions.iter().filter(|found| found.created < end) {
+            let SubscriptionDefinition {
+                name,
+                settings,
+                created,
+            } = definition.clone();
+            if self.by_id.contains_key(&created) {
+                self.update_by_id(created, |found| found.set_settings(settings, end));
+            } else {
+                self.insert(Subscription::new(name, settings, created, created));
+                self.is_used = true;
+                added.push(created);
+            }
+        }
+        added
+    }
+
+    /// Ends all leases, and makes their messages due at `time`.
+    pub fn revoke_leases(&mut self, time: Time) {
+        let ids: Vec<Offset> = self.by_id.keys().copied().collect();
+        for id in ids {
+            self.update_by_id(id, |found| found.revoke_leases(time));
+        }
+    }
+
     /// Returns the changes that the last validated record has made.
     pub fn last_record(&self) -> &RecordEffects {
         &self.last_record
@@ -425,9 +479,11 @@ impl Subscriptions {
                 self.last_record.message_count = self.update(&purged.subscription, |found| {
                     found.purge(offset, &purged.target)
                 });
-                // A page in flight may have messages that are given up here.
                 if let PurgeTarget::Lost(_) = purged.target {
+                    // A page in flight may have messages that are given up here.
                     self.page_barrier = offset;
+                    // An intact part must not grow across them.
+                    self.sealed_at = offset;
                 }
             }
         }
@@ -469,6 +525,7 @@ impl Subscriptions {
 
     /// Applies a record that has passed `check_change`.
     fn change(&mut self, offset: Offset, change: &SubscriptionChange, log_start: Offset) {
+        self.changed_at = Some(offset);
         let Some(settings) = change.settings.clone() else {
             return self.delete(&change.name);
         };
@@ -529,7 +586,7 @@ impl Subscriptions {
 
     /// Calls `update` on a subscription, keeps the sums up to date, and lists the subscription as changed in
     /// `last_record`. Returns `None` if it does not exist.
-    fn update_by_id<T>(
+    pub(super) fn update_by_id<T>(
         &mut self,
         id: Offset,
         update: impl FnOnce(&mut Subscription) -> T,

@@ -16,6 +16,11 @@ fn with_three_extents() -> (World, Offset) {
     (world, offset)
 }
 
+/// Returns the offsets of messages 2 and 3, given that of message 3.
+fn records_of_2_and_3(offset: Offset) -> [Offset; 2] {
+    [Offset(offset.0 - 1), offset]
+}
+
 /// Like `World::drain`, and also waits out the pause after a failed read.
 fn drain_across_pause(world: &mut World) -> Vec<usize> {
     let mut numbers = world.drain("q");
@@ -37,13 +42,16 @@ fn damaged_worlds() -> Vec<(World, Store)> {
         (true, |store, ids, _| {
             let mut bytes = store.pages[&ids[1]].to_vec();
             bytes[KIB] ^= 1;
+            bytes[200 * KIB] ^= 1;
             store.pages.insert(ids[1], bytes.into());
         }),
         (true, |store, ids, _| {
             let other = store.pages[&ids[2]].clone();
             store.pages.insert(ids[1], other);
         }),
-        (false, |store, _, offset| _ = store.damaged.insert(offset)),
+        (false, |store, _, offset| {
+            store.damaged.extend(records_of_2_and_3(offset))
+        }),
     ];
     let mut worlds = Vec::new();
     for (is_paged, damage) in damages {
@@ -270,4 +278,78 @@ fn giving_up_spares_messages_that_have_been_moved_since_they_were_missed() {
     world.trim();
     assert_eq!(count_of(world.execute(give_up)), 0);
     assert_eq!(world.drain("q"), [0, 1, 2, 3, 4, 5]);
+}
+
+/// Returns restarted worlds with 100 messages in one extent, of which only those in the returned range are damaged.
+/// The first has them in the log, and the second in a page.
+fn with_damage_inside_an_extent() -> Vec<(World, Range<usize>)> {
+    let mut in_log = world_with(over("g"));
+    in_log.publish_numbers(0..40, KIB);
+    let offset = in_log.log_end();
+    in_log.publish_numbers(40..100, KIB);
+    in_log.store.borrow_mut().damaged.insert(offset);
+    in_log.restart_from_checkpoint();
+
+    let mut in_page = world_with(over("g"));
+    in_page.publish_numbers(0..100, KIB);
+    in_page.trim();
+    for bytes in in_page.store.borrow_mut().pages.values_mut() {
+        let mut damaged = bytes.to_vec();
+        let at = memchr::memmem::find(&damaged, b"41   ").unwrap();
+        damaged[at] ^= 1;
+        *bytes = damaged.into();
+    }
+    in_page.restart_from_checkpoint();
+    vec![(in_log, 40..41), (in_page, 40..44)]
+}
+
+#[test]
+fn giving_up_spares_the_intact_messages_of_a_damaged_extent() {
+    for (mut world, damaged) in with_damage_inside_an_extent() {
+        assert_eq!(world.give_up(), damaged.len() as u64);
+        assert_eq!(world.give_up(), 0);
+        assert_eq!(
+            world.drain("q"),
+            Vec::from_iter((0..damaged.start).chain(damaged.end..100))
+        );
+        assert_eq!(world.status("q").backlog_bytes, 0);
+    }
+}
+
+#[test]
+fn a_message_that_is_put_back_after_it_was_given_up_takes_the_place_of_no_other() {
+    let (mut world, _) = with_damage_inside_an_extent().remove(0);
+    assert_eq!(world.give_up(), 1);
+    world.store.borrow_mut().damaged.clear();
+    assert_eq!(world.drain("q"), Vec::from_iter((0..40).chain(41..100)));
+}
+
+#[test]
+fn a_loss_is_skipped_if_messages_of_its_extent_were_delivered_since_it_was_read() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..2, 0);
+    let offset = world.log_end();
+    world.publish_numbers(2..4, 0);
+    world.store.borrow_mut().damaged.insert(offset);
+    let give_up = world.plan_give_up();
+    // The leader still has all messages in memory.
+    let job = world.pull_one("q");
+    assert_eq!(count_of(world.execute(give_up)), 0);
+    assert_eq!(world.give_up(), 1);
+    world.execute(job.settle(Outcome::Complete)).unwrap();
+    assert_eq!(drain_across_pause(&mut world), [1, 3]);
+}
+
+#[test]
+fn a_hole_without_a_message_of_the_subscription_is_no_loss() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..2, 0);
+    let offset = world.log_end();
+    world.publish_to("other", "nobody needs this");
+    world.publish_numbers(2..4, 0);
+    world.store.borrow_mut().damaged.insert(offset);
+    world.restart_from_checkpoint();
+    world.commit_all();
+    assert!(!world.record_summaries().contains(&"checked".to_owned()));
+    assert_eq!(world.drain("q"), [0, 1, 2, 3]);
 }

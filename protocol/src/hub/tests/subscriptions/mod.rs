@@ -11,6 +11,7 @@ mod model;
 mod operators;
 mod pages;
 mod races;
+mod repair;
 mod restarts;
 
 use std::collections::BTreeSet;
@@ -369,7 +370,7 @@ impl World {
         while let Some(from) = next {
             let (mut read, after) = self.hub.backlogs().check_backlog(&name("q"), from).unwrap();
             self.read(&mut read, usize::MAX);
-            lost.extend(read.lost_extents().into_iter().map(|(_, extent)| extent));
+            lost.extend(read.losses());
             next = after;
         }
         Action::purge(name("q"), PurgeTarget::Lost(lost))

@@ -118,8 +118,13 @@ fn a_listing_fails_if_it_is_not_served_or_a_trim_overtakes_it() {
     let Err(ListError::Missing(extent)) = world.finish(listing) else {
         panic!("the log is trimmed")
     };
+    let loss = crate::log::Loss {
+        extent,
+        waiting: 0,
+        intact: Vec::new(),
+    };
     assert_eq!(
-        world.hub.backlogs().message_count_in(&name("q"), extent),
+        world.hub.backlogs().lost_count(&name("q"), &loss),
         None,
         "it has only moved"
     );

@@ -543,6 +543,7 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
     let keys = [
         (CheckpointKey::Chunk(7), "chunk/0007"),
         (CheckpointKey::Chunk(1023), "chunk/1023"),
+        (CheckpointKey::Definitions, "definitions"),
         (CheckpointKey::History(12), "history/00000000000000000012"),
         (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),

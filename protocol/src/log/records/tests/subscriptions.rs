@@ -213,6 +213,11 @@ fn backlog_records() -> Vec<(&'static str, SubscriptionRecord)> {
         extents: vec![in_log, in_page],
         is_lost: true,
     };
+    let loss = Loss {
+        extent: in_page,
+        waiting: 5,
+        intact: vec![page.extent],
+    };
     let replayed = Replayed {
         subscription: Offset(40),
         messages: vec![queued()],
@@ -224,7 +229,7 @@ fn backlog_records() -> Vec<(&'static str, SubscriptionRecord)> {
         ("checked", SubscriptionRecord::Checked(Box::new(checked))),
         ("replayed", SubscriptionRecord::Replayed(Box::new(replayed))),
         ("purged", purged(PurgeTarget::State(MessageState::Dead))),
-        ("purged-lost", purged(PurgeTarget::Lost(vec![in_page]))),
+        ("purged-lost", purged(PurgeTarget::Lost(vec![loss]))),
     ]
 }
 
@@ -335,6 +340,18 @@ fn any_delivery() -> impl Strategy<Value = SubscriptionRecord> {
     prop_oneof![assigned, advanced]
 }
 
+fn any_loss() -> impl Strategy<Value = Loss> {
+    let intact = any_extent_id().prop_map(|id| Extent {
+        id,
+        ..Extent::default()
+    });
+    (any_extent_id(), any::<u64>(), vec(intact, 0..2)).prop_map(|(extent, waiting, intact)| Loss {
+        extent,
+        waiting,
+        intact,
+    })
+}
+
 fn any_backlog_record() -> impl Strategy<Value = SubscriptionRecord> {
     let page = (any_offset(), any_extent_id(), any::<[u64; 4]>()).prop_map(
         |(subscription, id, [stored_bytes, waiting, waiting_bytes, open_bytes])| NewPage {
@@ -381,7 +398,7 @@ fn any_backlog_record() -> impl Strategy<Value = SubscriptionRecord> {
             }))
         }),
         select(MessageState::ALL.to_vec()).prop_map(|state| purged(PurgeTarget::State(state))),
-        vec(any_extent_id(), 0..2).prop_map(|extents| purged(PurgeTarget::Lost(extents))),
+        vec(any_loss(), 0..2).prop_map(|losses| purged(PurgeTarget::Lost(losses))),
     ]
 }
 
@@ -449,7 +466,17 @@ fn any_page() -> impl Strategy<Value = Page> {
         any_message().prop_map(Item::Message),
         (any_place(), any::<String>()).prop_map(|(place, text)| Item::Reason(place, text)),
     ];
-    (any_page_id(), vec(item, 0..4)).prop_map(|(id, items)| Page { id, items })
+    (any_page_id(), any_offset(), vec(item, 0..4)).prop_map(|(id, subscription, items)| Page {
+        id,
+        subscription,
+        items,
+    })
+}
+
+/// Decodes a page that has no damage.
+fn decode_whole(id: PageId, bytes: &[u8]) -> Option<Page> {
+    let decoded = Page::decode(id, bytes)?;
+    decoded.holes.is_empty().then_some(decoded.page)
 }
 
 proptest! {
@@ -458,7 +485,7 @@ proptest! {
         let stored = page.encode();
         let other = PageId { number: page.id.number ^ 1, ..page.id };
         prop_assert_eq!(Page::decode(other, &stored), None);
-        prop_assert_eq!(Page::decode(page.id, &stored), Some(page));
+        prop_assert_eq!(decode_whole(page.id, &stored), Some(page));
     }
 
     #[test]
@@ -466,7 +493,7 @@ proptest! {
         let mut stored = page.encode().to_vec();
         let at = at.index(stored.len());
         stored[at] ^= 1 << bit;
-        prop_assert_eq!(Page::decode(page.id, &stored), None);
+        prop_assert_eq!(decode_whole(page.id, &stored), None);
     }
 
     #[test]
@@ -480,14 +507,37 @@ proptest! {
 fn the_encoding_of_pages_is_stable() {
     let page = Page {
         id: PAGE_ID,
+        subscription: Offset(40),
         items: vec![
             Item::Message(queued()),
             Item::Reason(place(18, 3), "no".to_owned()),
         ],
     };
     check("pages.txt", &[("page", page)], Page::encode, |bytes| {
-        Page::decode(PAGE_ID, &bytes).ok_or("damaged")
+        decode_whole(PAGE_ID, &bytes).ok_or("damaged")
     });
+}
+
+#[test]
+fn damage_anywhere_in_a_page_costs_one_block_and_is_marked_where_it_is() {
+    let reason = |number| Item::Reason(place(number, 0), "x".repeat(1_000));
+    let page = Page {
+        id: PAGE_ID,
+        subscription: Offset(40),
+        items: (0..12).map(reason).collect(),
+    };
+    let stored = page.encode();
+    for at in 0..stored.len() {
+        let mut damaged = stored.to_vec();
+        damaged[at] ^= 1;
+        let decoded = Page::decode(PAGE_ID, &damaged).unwrap();
+        let [hole] = decoded.holes[..] else {
+            panic!("byte {at}: {:?}", decoded.holes)
+        };
+        let mut expected = page.items.clone();
+        expected.drain(hole..hole + 4);
+        assert!(decoded.page.items == expected, "byte {at}");
+    }
 }
 
 #[test]

@@ -10,8 +10,8 @@ use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
 use oncewire_protocol::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
-use super::disk::reading_bar;
 use super::fold::fold_hub;
+use super::verify::reading_bar;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 

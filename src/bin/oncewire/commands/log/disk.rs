@@ -5,20 +5,18 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
 use axum::http::Method;
-use indicatif::{HumanBytes, HumanCount, ProgressBar};
+use indicatif::{HumanBytes, HumanCount};
 use oncewire::admin::api::responses::HubBackup;
 use oncewire::admin::control;
-use oncewire::store::{
-    HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
-};
+use oncewire::store::{HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, remove_hub};
 use oncewire_protocol::wire::HubName;
 
-use super::fold::verify_hub;
 use super::record_kinds::KindCounts;
-use super::{NEW_EPOCH_MESSAGE, Operation};
+use super::verify::{Verdict, reading_bar, verify};
+use super::{Operation, repair};
 use crate::failure::{Failure, print};
 use crate::process::block_on;
-use crate::progress::{self, PolledBar};
+use crate::progress::PolledBar;
 
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
 pub(super) fn run(
@@ -30,7 +28,7 @@ pub(super) fn run(
         Operation::Inspect | Operation::Verify => {
             scan_hubs(directory, hub_filter, operation == Operation::Verify)
         }
-        Operation::NewEpoch { keep_data } => start_new_epoch(directory, hub_filter, keep_data),
+        Operation::Repair(options) => repair::run(directory, hub_filter, options),
         Operation::Remove => {
             let hub = hub_filter.context("no hub is specified")?;
             remove_hub(directory, hub)?;
@@ -39,60 +37,8 @@ pub(super) fn run(
     }
 }
 
-/// Checks that a hub's log can be folded, and that its subscriptions have all their messages. `report` is the
-/// result of an earlier `OfflineStore::scan` of the hub's files.
-///
-/// Returns a summary line, and the problems that `report` does not list.
-fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) -> (String, Vec<String>) {
-    let records = HumanCount(record_count(report));
-    let checkpoints = HumanCount(report.checkpoints);
-    let summary = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
-    let damaged = format!("{summary}: damaged");
-    if report.epoch.is_none() {
-        return (damaged, Vec::new());
-    }
-    // Fold even if segments are damaged: if they are older than the checkpoints, they cost only messages.
-    let is_intact = report.problems.is_empty();
-    match block_on(verify_hub(hub, &store.log(hub, report))) {
-        Ok((sessions, losses)) if is_intact && losses.is_empty() => {
-            let sessions = HumanCount(sessions);
-            (format!("{summary}, {sessions} sessions: ok"), Vec::new())
-        }
-        Ok((_, losses)) => (damaged, losses),
-        Err(error) if is_intact => (
-            damaged,
-            vec![format!("the checkpoints of hub {hub}: {error}")],
-        ),
-        Err(_) => (damaged, Vec::new()),
-    }
-}
-
-/// Starts a new epoch for the selected hubs and deletes their data. With `keep_data`, the data stays and the
-/// epoch changes when a gateway next starts.
-fn start_new_epoch(
-    directory: &Path,
-    hub_filter: Option<&HubName>,
-    keep_data: bool,
-) -> Result<(), Failure> {
-    let hubs = new_epoch(directory, hub_filter, keep_data)?;
-    let deferred_message = "the next start begins a new epoch; earlier sessions can't resume";
-    let message = if keep_data {
-        deferred_message
-    } else {
-        NEW_EPOCH_MESSAGE
-    };
-    for hub in &hubs {
-        print(&format!("hub {hub}: {message}"))?;
-    }
-    if hubs.is_empty() {
-        print("there are no hubs")
-    } else {
-        Ok(())
-    }
-}
-
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
-/// Damaged hubs are left out, and the command then fails after it has backed up the other hubs.
+/// Fails, but keeps the copy, if a hub is too damaged to be copied, or if the copy lacks something that a hub needs.
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     // Make the path absolute, because the gateway may have a different working directory.
     let destination = std::path::absolute(destination)?;
@@ -128,13 +74,37 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
         Err(error) => return Err(error.into()),
     }
     drop(progress);
+    let damaged_hubs =
+        verify_backup(&destination).context("the backup is kept, but can't be verified")?;
     if skipped_hubs > 0 {
         return Err(anyhow!("damaged hubs left out of the backup: {skipped_hubs}").into());
+    }
+    if damaged_hubs > 0 {
+        let destination = destination.display();
+        return Err(anyhow!(
+            "the backup in {destination} is kept, but has damaged hubs: {damaged_hubs}"
+        )
+        .into());
     }
     print(&format!(
         "backed up to {}; starting from it begins a new epoch, and earlier sessions can't resume",
         destination.display()
     ))
+}
+
+/// Verifies each hub of a backup, and prints what it lacks. Returns the number of hubs that are damaged.
+fn verify_backup(directory: &Path) -> anyhow::Result<usize> {
+    let store = OfflineStore::open(directory)?;
+    let mut damaged_hubs = 0;
+    for hub in store.hubs(None)? {
+        let report = store.scan(&hub, |_| {});
+        let verdict = verify(&store, &hub, &report);
+        damaged_hubs += usize::from(!verdict.problems.is_empty());
+        if !verdict.problems.is_empty() || report.lost_records() > 0 {
+            let _ = print(&verdict.to_string());
+        }
+    }
+    Ok(damaged_hubs)
 }
 
 /// Asks the gateway that uses `directory` for a backup, and waits until it is complete.
@@ -158,11 +128,15 @@ fn scan_hubs(
 ) -> Result<(), Failure> {
     let store = OfflineStore::open(directory)?;
     let hubs = store.hubs(hub_filter)?;
+    let mut damage_count = 0;
+    for problem in store.directory_problems() {
+        damage_count += 1;
+        print(&format!("damaged: {problem}"))?;
+    }
     if hubs.is_empty() {
-        return print("there are no hubs");
+        print("there are no hubs")?;
     }
     let progress = reading_bar(&store, &hubs)?;
-    let mut damage_count = 0;
     for hub in &hubs {
         let mut kinds = KindCounts::default();
         let report = store.scan(hub, |item| match item {
@@ -170,25 +144,13 @@ fn scan_hubs(
             ScanItem::Progress(bytes) => progress.inc(bytes),
             ScanItem::Checkpoint(..) => {}
         });
-        let (summary, more_problems) = if should_fold {
+        let verdict = if should_fold {
             verify(&store, hub, &report)
         } else {
-            (describe(hub, &kinds, &report), Vec::new())
+            Verdict::new(describe(hub, &kinds, &report), &report)
         };
-        let problems: Vec<_> = report
-            .problems
-            .iter()
-            .map(ToString::to_string)
-            .chain(more_problems)
-            .collect();
-        damage_count += problems.len();
-        progress.suspend(|| {
-            print(&summary)?;
-            for damage in &problems {
-                print(&format!("  damaged: {damage}"))?;
-            }
-            Ok::<_, Failure>(())
-        })?;
+        damage_count += verdict.problems.len();
+        progress.suspend(|| print(&verdict.to_string()))?;
     }
     progress.finish_and_clear();
     if damage_count > 0 {
@@ -212,7 +174,7 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
     if report.is_backup {
         let _ = write!(
             text,
-            "\n  backup: the next start begins a new epoch and ends all sessions"
+            "\n  backup or repair: the next start begins a new epoch and ends all sessions"
         );
     }
     if report.is_unsynced {
@@ -234,11 +196,14 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
         HumanCount(report.pages),
         HumanBytes(report.page_bytes)
     );
-    let _ = write!(
-        text,
-        "\n  records: {}{kinds}",
-        HumanCount(record_count(report))
-    );
+    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(report.records()));
+    if report.lost_records() > 0 {
+        let _ = write!(
+            text,
+            "\n  lost records: {}",
+            HumanCount(report.lost_records())
+        );
+    }
     for segment in &report.segments {
         let _ = write!(
             text,
@@ -252,21 +217,4 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
         );
     }
     text
-}
-
-fn record_count(report: &HubReport) -> u64 {
-    report
-        .segments
-        .iter()
-        .map(|segment| segment.end.0 - segment.first.0)
-        .sum()
-}
-
-/// Returns a progress bar over the bytes in the files of `hubs`.
-pub(super) fn reading_bar(store: &OfflineStore, hubs: &[HubName]) -> Result<ProgressBar, Failure> {
-    let mut bytes = 0;
-    for hub in hubs {
-        bytes += store.file_bytes(hub)?;
-    }
-    Ok(progress::new_bar("reading", bytes))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use futures_util::stream::StreamExt;
 use indicatif::HumanCount;
-use oncewire::engine::{lost_extents, restore};
+use oncewire::engine::{find_losses, restore};
 use oncewire::store::{BlockingPool, LogReader};
 use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, Offset, Record};
@@ -64,14 +64,14 @@ pub(super) async fn verify_hub(
     log: &dyn LogReader,
 ) -> anyhow::Result<(u64, Vec<String>)> {
     let mut hub = fold_hub(log).await?;
-    let extents = lost_extents(&hub, log).await?;
-    if !extents.is_empty() {
+    let found = find_losses(&hub, log).await?;
+    if !found.is_empty() {
         // A running gateway may only have moved or finished those messages.
         hub = fold_hub(log).await?;
     }
     let mut counts = BTreeMap::new();
-    for (subscription, extent) in extents {
-        if let Some(count) = hub.backlogs().message_count_in(&subscription, extent) {
+    for (subscription, loss) in found {
+        if let Some(count) = hub.backlogs().lost_count(&subscription, &loss) {
             *counts.entry(subscription).or_insert(0u64) += count;
         }
     }

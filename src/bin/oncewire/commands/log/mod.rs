@@ -1,4 +1,4 @@
-//! `oncewire log`: inspects, verifies, backs up and modifies stored logs, on [`disk`] or in [`nats`]. Also
+//! `oncewire log`: inspects, verifies, backs up, repairs and removes stored logs, on [`disk`] or in [`nats`]. Also
 //! `oncewire audit`, which folds stored logs and checks their delivery audit.
 
 mod audit;
@@ -6,6 +6,8 @@ mod disk;
 mod fold;
 mod nats;
 mod record_kinds;
+mod repair;
+mod verify;
 
 use std::path::{Path, PathBuf};
 
@@ -18,9 +20,6 @@ use crate::args::ClusterArgs;
 use crate::failure::{Failure, usage_failure};
 use crate::process::block_on;
 
-/// The result printed for a hub that `new-epoch` has emptied.
-const NEW_EPOCH_MESSAGE: &str = "empty, in a new epoch; earlier sessions can't resume";
-
 /// The subcommands of `log`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
@@ -29,13 +28,14 @@ pub enum LogCommand {
     /// Check that a gateway could start from the stored data, and that subscriptions have all their messages. The
     /// exit code is 1 if the data is damaged.
     Verify(HubsArgs),
-    /// Delete the hubs' data and end all their sessions.
+    /// Repair damaged hubs, and keep all that is intact. Their sessions end.
     #[command(
-        after_help = "Run this after you restore a backup that was not made by `oncewire log backup`.\n\
-                            Otherwise old sessions would reuse sequence ids, and their clients would drop new messages as duplicates."
+        after_help = "Keeps the subscriptions, and every job, history entry and message id whose bytes are intact.\n\
+                            The files that it replaces stay in the folder `damaged` of the data directory.\n\
+                            If it can't recover a hub's subscriptions, it leaves that hub as it is, and exits with 1."
     )]
-    NewEpoch(NewEpochArgs),
-    /// Back up a data directory, even while a gateway is using it.
+    Repair(RepairArgs),
+    /// Back up a data directory, even while a gateway is using it, and verify the copy.
     #[command(
         after_help = "A gateway that starts from the backup keeps the hubs but ends their sessions.\n\
                             It refuses to start from an unfinished backup."
@@ -56,15 +56,31 @@ pub struct HubsArgs {
     hub_filter: Option<HubName>,
 }
 
-/// Arguments of `log new-epoch`.
+/// Arguments of `log repair`.
 #[derive(Debug, Args)]
-pub struct NewEpochArgs {
+pub struct RepairArgs {
     #[command(flatten)]
     hubs: HubsArgs,
 
-    /// Keep the hubs' data, and only end their sessions at the next start. Not supported with NATS
-    #[arg(long = "keep")]
-    keep_data: bool,
+    #[command(flatten)]
+    options: RepairOptions,
+}
+
+/// The flags that say how to repair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+struct RepairOptions {
+    /// Also end the sessions of intact hubs. Use it after you restore a copy that `oncewire log backup` did not make,
+    /// or clients would drop new messages as duplicates
+    #[arg(long = "restored")]
+    is_restored: bool,
+
+    /// Only say what a repair would keep and give up
+    #[arg(long = "dry-run")]
+    is_dry_run: bool,
+
+    /// Empty the hubs, with their subscriptions. Only on NATS, where there is no other repair
+    #[arg(long = "discard")]
+    may_discard: bool,
 }
 
 /// Arguments of `log backup`.
@@ -177,8 +193,8 @@ enum Operation {
     Inspect,
     /// Folds each hub's log as at gateway startup, and reads its backlogs.
     Verify,
-    /// Gives each hub a new epoch, which ends its sessions. Deletes its data unless `keep_data` is set.
-    NewEpoch { keep_data: bool },
+    /// Makes damaged hubs usable again, in a new epoch.
+    Repair(RepairOptions),
     /// Deletes one hub.
     Remove,
 }
@@ -186,7 +202,7 @@ enum Operation {
 impl Operation {
     /// Returns true if the operation deletes data or ends sessions.
     fn is_destructive(self) -> bool {
-        matches!(self, Self::NewEpoch { .. } | Self::Remove)
+        matches!(self, Self::Repair(_) | Self::Remove)
     }
 }
 
@@ -206,12 +222,10 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
     let (location, hub_filter, operation) = match command {
         LogCommand::Inspect(hubs) => (&hubs.location, hubs.hub_filter.as_ref(), Operation::Inspect),
         LogCommand::Verify(hubs) => (&hubs.location, hubs.hub_filter.as_ref(), Operation::Verify),
-        LogCommand::NewEpoch(NewEpochArgs { hubs, keep_data }) => (
+        LogCommand::Repair(RepairArgs { hubs, options }) => (
             &hubs.location,
             hubs.hub_filter.as_ref(),
-            Operation::NewEpoch {
-                keep_data: *keep_data,
-            },
+            Operation::Repair(*options),
         ),
         LogCommand::Remove(args) => (&args.location, Some(&args.hub), Operation::Remove),
         LogCommand::Backup(args) => {

@@ -1,18 +1,19 @@
-//! `oncewire log` for a cluster. While gateways are running, logs can be read, but `new-epoch` and `remove`
-//! work only on lost hubs. Those are hubs whose logs have lost records (R12), so no gateway serves them.
+//! `oncewire log` for a cluster. While gateways are running, logs can be read, but `repair` and `remove` work only on
+//! lost hubs. Those are hubs whose logs have lost records (R12), so no gateway serves them.
 
 use anyhow::{anyhow, bail};
 use futures_util::stream::TryStreamExt;
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::config::Config;
+use oncewire::engine::HubUnavailable;
 use oncewire::gateway::nats_settings;
-use oncewire::store::{NatsStore, Store};
+use oncewire::store::{NatsStore, Store, StoreError};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{read_to_end, verify_hub};
 use super::record_kinds::KindCounts;
-use super::{NEW_EPOCH_MESSAGE, Operation};
-use crate::failure::{Failure, print, usage_failure};
+use super::{Operation, RepairOptions};
+use crate::failure::{Failure, print};
 
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
 pub(super) async fn run(
@@ -20,9 +21,6 @@ pub(super) async fn run(
     hub_filter: Option<&HubName>,
     operation: Operation,
 ) -> Result<(), Failure> {
-    if matches!(operation, Operation::NewEpoch { keep_data: true }) {
-        return Err(usage_failure("--keep works only on a data directory"));
-    }
     let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
     let mut hubs = store.hubs().await?;
     hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
@@ -32,24 +30,12 @@ pub(super) async fn run(
         };
         return Err(anyhow!("there is no hub {hub} in NATS").into());
     }
-    if operation.is_destructive()
-        && store.has_gateways().await
-        && !have_all_lost_history(&store, &hubs).await
-    {
-        let message = "a gateway is connected to this cluster: stop all gateways first, or name a hub that \
-                       has lost history with --hub";
-        return Err(anyhow!(message).into());
-    }
     let mut failures = 0;
     for hub in &hubs {
         let outcome = match operation {
             Operation::Inspect => inspect(&store, hub).await,
             Operation::Verify => verify(&store, hub).await,
-            // Removing the hub is enough: a gateway creates it again, in a new epoch, when a client next
-            // connects to it.
-            Operation::NewEpoch { .. } => remove(&store, hub)
-                .await
-                .map(|()| NEW_EPOCH_MESSAGE.to_owned()),
+            Operation::Repair(options) => repair(&store, hub, options).await,
             Operation::Remove => remove(&store, hub).await.map(|()| "removed".to_owned()),
         };
         failures += usize::from(outcome.is_err());
@@ -66,22 +52,58 @@ pub(super) async fn run(
     }
 }
 
-/// Returns true if all these hubs have lost history, so that no gateway can serve them.
-async fn have_all_lost_history(store: &NatsStore, hubs: &[HubName]) -> bool {
-    for hub in hubs {
-        if !store
-            .open(hub)
-            .await
-            .is_err_and(|error| error.is_history_lost())
-        {
-            return false;
+/// Empties a hub that is damaged or restored, if `options` allow that. Returns a summary line.
+async fn repair(
+    store: &NatsStore,
+    hub: &HubName,
+    options: RepairOptions,
+) -> anyhow::Result<String> {
+    let reason = if options.is_restored {
+        "it is restored".to_owned()
+    } else {
+        match verify(store, hub).await {
+            Ok(_) => return Ok("not damaged".to_owned()),
+            Err(error) if is_damage(&error) => error.to_string(),
+            Err(error) => return Err(error),
         }
+    };
+    if !options.may_discard {
+        bail!(
+            "{reason}\n  On NATS, the only repair is to empty the hub, with its sessions, messages and subscriptions. \
+             Add --discard to do that"
+        );
     }
-    true
+    if options.is_dry_run {
+        return Ok(format!("would be emptied: {reason}"));
+    }
+    // A gateway creates the hub again, in a new epoch, when a client next connects to it.
+    remove(store, hub).await?;
+    Ok("empty, in a new epoch; earlier sessions can't resume".to_owned())
 }
 
+/// Returns true if an error of `verify` means that no gateway can start the hub, whatever its version. A subscription's
+/// lost messages don't, because a purge gives up only those.
+fn is_damage(error: &anyhow::Error) -> bool {
+    let cause = match error.downcast_ref::<StoreError>() {
+        Some(error) => Some(HubUnavailable::from(error.clone())),
+        None => error.downcast_ref::<HubUnavailable>().cloned(),
+    };
+    cause.is_some_and(|cause| cause.is_permanent() && !cause.is_newer_version())
+}
+
+/// Removes a hub, unless a gateway may be serving it.
 async fn remove(store: &NatsStore, hub: &HubName) -> anyhow::Result<()> {
+    if store.has_gateways().await && !has_lost_history(store, hub).await {
+        bail!(
+            "a gateway is connected to this cluster, and the hub has not lost history: stop all gateways first"
+        );
+    }
     Ok(store.remove(hub).await?)
+}
+
+async fn has_lost_history(store: &NatsStore, hub: &HubName) -> bool {
+    let opened = store.open(hub).await;
+    opened.is_err_and(|error| error.is_history_lost())
 }
 
 /// Reads a hub, and describes its epoch, checkpoints and records.

@@ -1,0 +1,384 @@
+//! Recovers a hub's state from a damaged checkpoint, log and pages. No gateway may be running the hub.
+//!
+//! ```text
+//! Repair::new --> fold each intact record --> into_search --> search each record --> search and write pages --> finish
+//! ```
+//!
+//! The result is a new checkpoint without sessions, which covers the whole log. Up to the first hole after the old
+//! checkpoint, the fold is the usual one. The log stores no verdicts, so behind a hole it is unknown which records took
+//! effect. There a repeat is preferred to a loss:
+//!
+//! * A publish is kept, unless it repeats one that is kept. So is a whole transaction.
+//! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
+//! * A stream is kept up to its first missing part.
+//! * In the end, no lease is current, every stream is closing, and every producer is fenced.
+
+mod parts;
+
+pub use parts::StoredParts;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::features::state::Entry;
+use super::features::subscriptions::rebuild::{PageIndex, Rebuild};
+use super::{HubState, IgnoreReason};
+use crate::log::{
+    Body, BootId, CheckpointChange, ClusterRecord, DefinitionsCheckpoint, LogEpoch, MessageRecord,
+    Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,
+};
+use crate::session::Rejection;
+use crate::wire::SubscriptionName;
+
+/// The reason why a hub's subscriptions can't be recovered.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RepairError {
+    /// The checkpoint is lost, and so are records.
+    #[error(
+        "its checkpoint and some of its records are lost, so it is unknown which subscriptions it had"
+    )]
+    NoDefinitions,
+    /// The log has deliveries of a subscription that nothing defines.
+    #[error("the settings of its subscription {0} are lost")]
+    UnknownSubscription(SubscriptionName),
+    /// The intact parts of the checkpoint contradict each other.
+    #[error("the remains of its checkpoint don't fit together")]
+    Inconsistent,
+}
+
+/// What a repair keeps and gives up.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RepairReport {
+    /// True if records are lost that the fold needs, so that the later ones could not be folded exactly.
+    pub is_inexact: bool,
+    /// The number of pages of the history buffers that are lost.
+    pub lost_history_pages: u64,
+    /// The number of remembered request ids and message ids that are lost.
+    pub lost_ids: u64,
+    /// The subscriptions, in the order of their creation.
+    pub subscriptions: Vec<RepairedSubscription>,
+}
+
+/// The messages of a subscription after a repair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RepairedSubscription {
+    /// The subscription's name.
+    pub name: SubscriptionName,
+    /// The number of messages that it has now, in all states.
+    pub kept: u64,
+    /// The number of messages that it had counted, and that were not found. Those of records that the fold needed
+    /// and lacked were never counted.
+    pub given_up: u64,
+}
+
+/// The first stage of a repair: folds the intact records.
+#[derive(Debug)]
+pub struct Repair {
+    state: HubState,
+    /// With the offset that they cover.
+    definitions: Option<(Offset, DefinitionsCheckpoint)>,
+    /// False if the checkpoint is lost, so that only a log without holes can tell which subscriptions exist.
+    knows_subscriptions: bool,
+    /// The boot that wrote the last record that has been folded.
+    last_boot: Option<BootId>,
+    /// Makes the keys of the records that stand in for holes.
+    proposer: Proposer,
+    now: Time,
+    /// The offset after the last record that has been passed.
+    next: Offset,
+    /// All offsets that the log lacks, including those before its start.
+    unreadable: Vec<Range<Offset>>,
+    /// For each subscription, the offsets whose messages it has not counted.
+    missed: BTreeMap<Offset, Vec<Range<Offset>>>,
+    pages: PageIndex,
+    report: RepairReport,
+}
+
+impl Repair {
+    /// Starts from what is left of a checkpoint. `boot` must be random. `now` is the wall clock's time.
+    ///
+    /// # Errors
+    /// Fails if the parts contradict each other.
+    pub fn new(parts: StoredParts, boot: BootId, now: Time) -> Result<Self, RepairError> {
+        let mut report = RepairReport::default();
+        Ok(Self {
+            definitions: parts.definitions(),
+            knows_subscriptions: parts.knows_subscriptions(),
+            last_boot: parts.last_boot(),
+            state: parts.into_state(boot, now, &mut report)?,
+            proposer: Proposer::new(boot),
+            now,
+            next: Offset(0),
+            unreadable: Vec::new(),
+            missed: BTreeMap::new(),
+            pages: PageIndex::default(),
+            report,
+        })
+    }
+
+    /// Takes a stored page. Returns false if it is damaged.
+    pub fn add_page(&mut self, id: PageId, bytes: &[u8]) -> bool {
+        self.pages.add(id, bytes)
+    }
+
+    /// Takes the log's next intact record. An offset that is skipped is that of a lost record.
+    ///
+    /// # Errors
+    /// Fails if the hub's subscriptions can't be recovered.
+    pub fn fold(&mut self, offset: Offset, mut record: Arc<Record>) -> Result<(), RepairError> {
+        self.skip_to(offset, Some(&record))?;
+        self.next = Offset(offset.0 + 1);
+        if self.state.is_validated(offset) {
+            return Ok(());
+        }
+        self.last_boot = Some(record.key.append.boot);
+        if !self.report.is_inexact {
+            self.prune();
+            self.state.fold(offset, &mut record);
+            return Ok(());
+        }
+        self.check_subscription_is_known(offset, &record)?;
+        if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body {
+            let time = self.state.time();
+            self.state.streams.restore_start(streamed, offset, time);
+        }
+        self.prune();
+        self.state.fold_with(offset, &mut record, check_behind_hole);
+        Ok(())
+    }
+
+    /// Ends the fold of a log whose next record will have the offset `end`. That must lie past the checkpoint. `epoch`
+    /// is the log's epoch before the repair.
+    ///
+    /// # Errors
+    /// Fails if the hub's subscriptions can't be recovered.
+    pub fn into_search(mut self, end: Offset, epoch: LogEpoch) -> Result<Search, RepairError> {
+        self.skip_to(end, None)?;
+        self.prune();
+        if self.report.is_inexact {
+            self.state.streams.close_all();
+            // A producer that the hub does not know has no current epoch.
+            self.state.producers = Default::default();
+        }
+        let first_page = PageId {
+            planned_at: self.state.applied().unwrap_or_default(),
+            boot: self.proposer.boot(),
+            number: 0,
+        };
+        let rebuild = Rebuild::new(
+            &self.state,
+            epoch,
+            self.pages,
+            &self.unreadable,
+            &self.missed,
+            first_page,
+        );
+        Ok(Search {
+            state: self.state,
+            rebuild,
+            given_up: BTreeMap::new(),
+            report: self.report,
+        })
+    }
+
+    /// Passes the lost records before `end`, if there are any. `next_record` is the one at `end`.
+    fn skip_to(&mut self, end: Offset, next_record: Option<&Record>) -> Result<(), RepairError> {
+        if self.next < end {
+            self.unreadable.push(self.next..end);
+        }
+        let start = Offset(self.state.applied().map_or(0, |applied| applied.0 + 1));
+        if start >= end {
+            return Ok(());
+        }
+        if !self.knows_subscriptions {
+            return Err(RepairError::NoDefinitions);
+        }
+        self.report.is_inexact = true;
+        self.state.subscriptions.revoke_leases(self.state.time());
+        let mut added = Vec::new();
+        if let Some((covered_offset, definitions)) = &self.definitions
+            && start <= *covered_offset
+        {
+            self.state.restore_rules(&definitions.rules);
+            added = self
+                .state
+                .subscriptions
+                .redefine(&definitions.subscriptions, end);
+        }
+        for subscription in self.state.subscriptions.iter() {
+            let id = subscription.created();
+            // A subscription may have started before its creation.
+            let first = if added.contains(&id) {
+                Offset(0)
+            } else {
+                start
+            };
+            self.missed.entry(id).or_default().push(first..end);
+        }
+        let mut stand_in = Arc::new(self.stand_in(next_record));
+        self.prune();
+        self.state.fold(Offset(end.0 - 1), &mut stand_in);
+        Ok(())
+    }
+
+    /// Returns the record that is folded in the place of a hole. It seals the extents, so that none spans the hole.
+    ///
+    /// If a gateway has started within the hole, it is that start. Later messages then get keys that are at least as
+    /// high as their true ones. With lower keys, a worker that keeps a watermark would skip them.
+    fn stand_in(&mut self, next_record: Option<&Record>) -> Record {
+        let last_time = self.state.time();
+        let time = next_record.map_or(self.now, |record| record.time);
+        let (key, _) = self.proposer.next_key(time, None);
+        let mut record = Record {
+            key,
+            time: last_time,
+            sequence_ack: None,
+            producer: None,
+            body: Body::Subscription(SubscriptionRecord::Sealed),
+        };
+        let has_new_boot = next_record.is_some_and(|next| {
+            let is_start = matches!(next.body, Body::Cluster(ClusterRecord::Booted { .. }));
+            !is_start && self.last_boot != Some(next.key.append.boot)
+        });
+        if has_new_boot || self.last_boot.is_none() {
+            record.time = time;
+            let since = self.last_boot.map_or(time, |_| last_time);
+            record.body = Body::Cluster(ClusterRecord::Booted {
+                notify_disconnected: false,
+                ends_all_sessions: true,
+                downtime_ms: time.0.saturating_sub(since.0),
+                ended_epoch_prefix: None,
+            });
+        }
+        record
+    }
+
+    /// Fails if a record delivers messages of a subscription whose creation is lost. Before the offset of the
+    /// definitions, such a subscription is one that has been deleted since.
+    fn check_subscription_is_known(
+        &self,
+        offset: Offset,
+        record: &Record,
+    ) -> Result<(), RepairError> {
+        let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body else {
+            return Ok(());
+        };
+        let name = &assigned.subscription;
+        let defined_at = self
+            .definitions
+            .as_ref()
+            .map(|(covered_offset, _)| *covered_offset);
+        // The leader may have planned the record just before a deletion.
+        let changed_at = defined_at.max(self.state.subscriptions.changed_at());
+        if Some(assigned.previous) > changed_at
+            && Some(offset) > defined_at
+            && self.state.subscriptions.get(name).is_none()
+        {
+            return Err(RepairError::UnknownSubscription(name.clone()));
+        }
+        Ok(())
+    }
+
+    fn prune(&mut self) {
+        while self.state.needs_pruning() {
+            self.state.prune_history();
+        }
+    }
+}
+
+/// Decides whether a record behind a hole takes effect.
+fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+    let body = &entry.record.body;
+    let mut is_publish = matches!(body, Body::Message(_));
+    if let Body::Subscription(record) = body {
+        match record {
+            SubscriptionRecord::Changed(_) | SubscriptionRecord::Sealed => {}
+            SubscriptionRecord::Replayed(_) => is_publish = true,
+            SubscriptionRecord::Worker(_)
+            | SubscriptionRecord::Assigned(_)
+            | SubscriptionRecord::Advanced(_)
+            | SubscriptionRecord::Paged(_)
+            | SubscriptionRecord::Checked(_)
+            | SubscriptionRecord::Purged(_) => return Err(IgnoreReason::ConditionFailed),
+        }
+    }
+    let Err(reason) = state.check(entry) else {
+        return Ok(());
+    };
+    let is_repeat = matches!(
+        reason,
+        IgnoreReason::DuplicateRequest(_) | IgnoreReason::Rejected(Rejection::DuplicateMessage)
+    );
+    if is_repeat || !is_publish {
+        return Err(reason);
+    }
+    if let Body::Message(MessageRecord::Streamed(streamed)) = body {
+        // Only its lease and its producer are in doubt.
+        let is_in_doubt = matches!(
+            reason,
+            IgnoreReason::Rejected(Rejection::Fenced | Rejection::Subscription(_))
+        );
+        if !is_in_doubt || !state.streams.is_next_step(streamed) {
+            return Err(reason);
+        }
+    }
+    Ok(())
+}
+
+/// The second stage of a repair: looks for the messages that subscriptions lack.
+///
+/// Unless `is_done`, pass all intact records to `search_record`. Then, until `is_done`, pass the `pages_to_search` to
+/// `search_page`, and store the result of `take_pages`. Each such round has one subscription's damaged part in memory.
+#[derive(Debug)]
+pub struct Search {
+    state: HubState,
+    rebuild: Rebuild,
+    /// By subscription.
+    given_up: BTreeMap<Offset, u64>,
+    report: RepairReport,
+}
+
+impl Search {
+    /// Returns true if no subscription lacks anything that has not been looked for.
+    pub fn is_done(&self) -> bool {
+        self.rebuild.is_done()
+    }
+
+    /// Takes one of the log's intact records.
+    pub fn search_record(&mut self, offset: Offset, record: &Record) {
+        self.rebuild.search_record(&self.state, offset, record);
+    }
+
+    /// Returns the pages that this round needs.
+    pub fn pages_to_search(&self) -> Vec<PageId> {
+        self.rebuild.pages_to_search()
+    }
+
+    /// Takes one of those pages.
+    pub fn search_page(&mut self, id: PageId, bytes: &[u8]) {
+        self.rebuild.search_page(id, bytes);
+    }
+
+    /// Ends a round, and returns the pages that must be stored before the new checkpoint.
+    pub fn take_pages(&mut self) -> Vec<Page> {
+        let Some((subscription, given_up, pages)) = self.rebuild.fill_next(&mut self.state) else {
+            return Vec::new();
+        };
+        self.given_up.insert(subscription, given_up);
+        pages
+    }
+
+    /// Returns all parts of the new checkpoint, and the report.
+    pub fn finish(mut self) -> (Vec<CheckpointChange>, RepairReport) {
+        for subscription in self.state.subscriptions.iter() {
+            let given_up = self.given_up.get(&subscription.created());
+            self.report.subscriptions.push(RepairedSubscription {
+                name: subscription.name().clone(),
+                kept: subscription.message_count(),
+                given_up: given_up.copied().unwrap_or(0),
+            });
+        }
+        (parts::save(&self.state), self.report)
+    }
+}

@@ -1,0 +1,486 @@
+//! Repairs of hubs whose records, checkpoints or pages are lost.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::hub::checkpoint::definitions::save_definitions;
+use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
+use crate::hub::{Repair, RepairError, RepairReport, StoredParts};
+use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, Rules};
+use crate::wire::ErrorName;
+
+/// What is lost.
+#[derive(Default)]
+struct Damage {
+    records: BTreeSet<Offset>,
+    /// The start of the keys of the parts of the checkpoint that are lost.
+    parts: Vec<&'static str>,
+    /// The offset before which the store has trimmed the log.
+    first: Offset,
+}
+
+fn records(offsets: impl IntoIterator<Item = Offset>) -> Damage {
+    Damage {
+        records: offsets.into_iter().collect(),
+        ..Damage::default()
+    }
+}
+
+fn to_entry(change: CheckpointChange) -> (String, (Offset, Bytes)) {
+    let CheckpointChange::Save {
+        key,
+        covered_offset,
+        bytes,
+    } = change
+    else {
+        panic!("{change:?}")
+    };
+    (key.to_string(), (covered_offset, bytes))
+}
+
+impl World {
+    /// Repairs the hub's stored data after `damage`, and starts it.
+    fn repair(&mut self, damage: &Damage) -> Result<RepairReport, RepairError> {
+        let state = &self.hub.state;
+        let defined_at = state
+            .rules
+            .configured_offset()
+            .max(state.subscriptions.changed_at());
+        let mut stored = self.checkpoint.clone();
+        stored.extend([to_entry(save_definitions(state, defined_at.unwrap()))]);
+        let mut parts = StoredParts::new(damage.parts.is_empty(), damage.first);
+        for (key, (covered_offset, bytes)) in stored {
+            if !damage.parts.iter().any(|lost| key.starts_with(lost)) {
+                parts.load(&key, covered_offset, bytes).unwrap();
+            }
+        }
+        let mut intact = BTreeMap::from_iter((0..).map(Offset).zip(self.log.iter().cloned()));
+        intact.retain(|offset, _| *offset >= damage.first && !damage.records.contains(offset));
+
+        let mut repair = Repair::new(parts, BootId(1_000 + u128::from(self.next_id())), self.now)?;
+        for (offset, record) in &intact {
+            repair.fold(*offset, Arc::clone(record))?;
+        }
+        let mut store = self.store.borrow_mut();
+        for (id, bytes) in &store.pages {
+            repair.add_page(*id, bytes);
+        }
+        let mut search = repair.into_search(self.log_end(), LogEpoch(0))?;
+        for (offset, record) in &intact {
+            search.search_record(*offset, record);
+        }
+        while !search.is_done() {
+            for id in search.pages_to_search() {
+                search.search_page(id, &store.pages[&id]);
+            }
+            for page in search.take_pages() {
+                store.pages.insert(page.id, page.encode());
+            }
+        }
+        store.damaged.extend(&damage.records);
+        store.damaged.extend((0..damage.first.0).map(Offset));
+        drop(store);
+        let (changes, report) = search.finish();
+        self.checkpoint = changes.into_iter().map(to_entry).collect();
+        self.restart_from_stored_checkpoint();
+        self.commit_all();
+        Ok(report)
+    }
+
+    /// Stores a publish that nobody needs, and returns its offset.
+    fn publish_filler(&mut self) -> Offset {
+        let offset = self.log_end();
+        self.publish_to("nowhere", "filler");
+        offset
+    }
+
+    fn history_of(&self, name: &str) -> Vec<String> {
+        let view = self.hub.history(&group(name), self.now).unwrap();
+        view.messages()
+            .map(|kept| Job(kept.message.clone()).text())
+            .collect()
+    }
+}
+
+fn with_history_and_ids() -> World {
+    let mut world = World::with_rules(Rules {
+        history: vec![HistoryRule {
+            groups: "g".to_owned(),
+            messages_max: 1_000,
+            seconds: 3_600,
+            rewind_on_join: String::new(),
+        }],
+        history_bytes_max: 1 << 30,
+        ..id_rules(3_600, 1_000)
+    });
+    world.create("q", over("g"));
+    world
+}
+
+fn send_with_id(id: usize, text: &str) -> Action {
+    Action::send(Sent {
+        selection: to_group("g"),
+        ttl_seconds: 0,
+        payload: text_payload(text),
+        metadata: Metadata::new([("id", id.to_string().as_str())]).unwrap(),
+    })
+}
+
+fn publish_with_ids(world: &mut World, numbers: Range<usize>) {
+    for number in numbers {
+        world
+            .execute(send_with_id(number, &number.to_string()))
+            .unwrap();
+    }
+}
+
+fn is_known(world: &mut World, id: usize) -> bool {
+    let outcome = world.execute(send_with_id(id, &id.to_string())).unwrap();
+    outcome == outcome.as_duplicate()
+}
+
+/// What a run of `busy_world` has done to one job.
+#[derive(Default)]
+struct Fate {
+    published: Offset,
+    completed: Option<Offset>,
+}
+
+/// Returns a hub whose jobs are in all states, in pages and in the log, and before and after its checkpoint. Also
+/// returns the offset after that checkpoint.
+fn busy_world() -> (World, Vec<Fate>, Offset) {
+    let mut world = world_with(over("g"));
+    let mut fates: Vec<Fate> = Vec::new();
+    let mut checkpoint_end = Offset(0);
+    for round in 0..4 {
+        for _ in 0..6 {
+            let published = world.log_end();
+            world.publish_numbers(fates.len()..fates.len() + 1, 50 * KIB);
+            fates.push(Fate {
+                published,
+                completed: None,
+            });
+        }
+        if round == 1 {
+            world.write_checkpoint();
+            checkpoint_end = world.log_end();
+        }
+        let jobs: [Job; 4] = std::array::from_fn(|_| world.pull_one("q"));
+        fates[number_of(&jobs[0])].completed = Some(world.log_end());
+        world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
+        world
+            .execute(jobs[1].settle_because(Outcome::DeadLetter, "no"))
+            .unwrap();
+        world.execute(jobs[2].settle(Outcome::Abandon)).unwrap();
+        if round < 3 {
+            world.trim();
+            world.swept_page_count();
+        }
+        if round == 2 {
+            world.restart();
+        }
+    }
+    (world, fates, checkpoint_end)
+}
+
+/// Finishes all jobs of `q`, also the dead ones, and returns their numbers.
+fn finish_all(world: &mut World) -> Vec<usize> {
+    world.pass_ms(ACK_WAIT_MS);
+    let mut numbers = world.drain("q");
+    world.replay(None);
+    numbers.extend(world.drain("q"));
+    let status = world.status("q");
+    assert_eq!((status.lost, status.backlog_bytes), (0, 0));
+    numbers
+}
+
+#[test]
+fn whichever_record_is_lost_every_unfinished_job_with_intact_bytes_arrives_once() {
+    let (world, _, checkpoint_end) = busy_world();
+    for hole in (checkpoint_end.0..world.log_end().0).map(Offset) {
+        let (mut world, fates, _) = busy_world();
+        let last_copy = world.hub.log_start().unwrap();
+        let damage = Damage {
+            first: checkpoint_end,
+            ..records([hole])
+        };
+        assert!(world.repair(&damage).unwrap().is_inexact);
+        let numbers = finish_all(&mut world);
+        for (number, fate) in fates.iter().enumerate() {
+            let count = numbers.iter().filter(|other| **other == number).count();
+            let allowed = match fate.completed {
+                Some(offset) if offset < hole => 0..=0,
+                Some(_) => 0..=1,
+                None if fate.published == hole && hole >= last_copy => 0..=1,
+                None => 1..=1,
+            };
+            assert!(
+                allowed.contains(&count),
+                "{hole:?}: job {number} in {numbers:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn without_the_hub_part_the_jobs_are_found_in_pages_and_records() {
+    let (mut world, fates, checkpoint_end) = busy_world();
+    let damage = Damage {
+        parts: vec!["hub"],
+        first: checkpoint_end,
+        ..Damage::default()
+    };
+    world.repair(&damage).unwrap();
+    let numbers = finish_all(&mut world);
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    for (number, fate) in fates.iter().enumerate() {
+        assert!(
+            fate.completed.is_some() || numbers.contains(&number),
+            "{number} in {numbers:?}"
+        );
+    }
+}
+
+#[test]
+fn without_any_definition_of_its_subscriptions_a_hub_is_not_repaired() {
+    let (mut world, _, checkpoint_end) = busy_world();
+    let damage = Damage {
+        parts: vec!["hub", "definitions"],
+        first: checkpoint_end,
+        ..Damage::default()
+    };
+    assert_eq!(world.repair(&damage), Err(RepairError::NoDefinitions));
+}
+
+#[test]
+fn a_damaged_page_costs_only_its_own_messages_and_ends_no_lease() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..20, 5 * KIB);
+    world.trim();
+    let job = world.pull_one("q");
+    world.write_checkpoint();
+    for bytes in world.store.borrow_mut().pages.values_mut() {
+        let mut damaged = bytes.to_vec();
+        let at = memchr::memmem::find(&damaged, b"12   ").unwrap();
+        damaged[at] ^= 1;
+        *bytes = damaged.into();
+    }
+    let damage = Damage {
+        first: world.log_end(),
+        ..Damage::default()
+    };
+    let report = world.repair(&damage).unwrap();
+    let counts = &report.subscriptions[0];
+    assert_eq!(
+        (report.is_inexact, counts.kept, counts.given_up),
+        (false, 19, 1)
+    );
+    world.execute(job.settle(Outcome::Complete)).unwrap();
+    assert_eq!(world.drain("q"), Vec::from_iter((1..12).chain(13..20)));
+    assert_eq!(world.swept_page_count(), 0);
+}
+
+#[test]
+fn the_messages_of_a_missing_page_are_taken_from_the_log_if_that_still_has_them() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..5, 0);
+    world.trim();
+    world.store.borrow_mut().pages.clear();
+    let report = world.repair(&Damage::default()).unwrap();
+    assert_eq!(report.subscriptions[0].given_up, 0);
+    assert_eq!(world.drain("q"), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn the_loss_of_the_records_that_define_a_hub_costs_no_later_message() {
+    let mut world = with_history_and_ids();
+    let damage = records((0..world.log_end().0).map(Offset));
+    publish_with_ids(&mut world, 0..3);
+    world.repair(&damage).unwrap();
+    assert_eq!(world.history_of("g"), ["0", "1", "2"]);
+    assert!(is_known(&mut world, 1));
+    assert_eq!(world.drain("q"), [0, 1, 2]);
+}
+
+#[test]
+fn a_subscription_that_was_deleted_in_a_hole_stays_deleted() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..1, 0);
+    let hole = world.log_end();
+    world
+        .execute(Action::delete_subscription(name("q")))
+        .unwrap();
+    world.create("q", over("h"));
+    world.publish_to("h", "7");
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [7]);
+}
+
+#[test]
+fn a_lost_page_of_history_or_of_ids_costs_only_its_own_entries() {
+    let mut world = with_history_and_ids();
+    publish_with_ids(&mut world, 0..40);
+    world.trim();
+    world.write_checkpoint();
+    let mut keys = world
+        .checkpoint
+        .keys()
+        .filter(|key| key.starts_with("history/"));
+    let second_page = keys.nth(1).unwrap().clone();
+    world.checkpoint.remove(&second_page);
+    let damage = Damage {
+        parts: vec!["requests/message-id/00000000000000000001"],
+        first: world.log_end(),
+        ..Damage::default()
+    };
+    let report = world.repair(&damage).unwrap();
+    assert_eq!(
+        (
+            report.lost_history_pages,
+            report.lost_ids,
+            report.is_inexact
+        ),
+        (1, 4, false)
+    );
+    let expected = Vec::from_iter((0..8).chain(16..40).map(|number| number.to_string()));
+    assert_eq!(world.history_of("g"), expected);
+    for id in 0..40 {
+        assert_eq!(is_known(&mut world, id), !(4..8).contains(&id), "{id}");
+    }
+}
+
+#[test]
+fn history_and_ids_outlast_the_hub_part() {
+    let mut world = with_history_and_ids();
+    publish_with_ids(&mut world, 0..10);
+    world.trim();
+    let first = world.log_end();
+    publish_with_ids(&mut world, 10..20);
+    world.write_checkpoint();
+    let damage = Damage {
+        parts: vec!["hub"],
+        first,
+        ..Damage::default()
+    };
+    world.repair(&damage).unwrap();
+    assert_eq!(
+        world.history_of("g"),
+        Vec::from_iter((0..20).map(|number| number.to_string()))
+    );
+    assert!((0..20).all(|id| is_known(&mut world, id)));
+    assert_eq!(world.drain("q"), Vec::from_iter(0..20));
+}
+
+#[test]
+fn behind_a_hole_a_transaction_keeps_its_outputs_and_its_job_repeats_with_the_same_key() {
+    let mut world = world_with(over("g"));
+    world.create("out", over("results"));
+    world.publish_numbers(0..1, 0);
+    let before = world.log_end();
+    let job = world.pull_one("q");
+    let damage = records((before.0..world.log_end().0).map(Offset));
+    let outputs = vec![item("results", "1"), item("results", "2")];
+    world
+        .execute(Action::transact(
+            outputs,
+            vec![job.settlement(Outcome::Complete)],
+        ))
+        .unwrap();
+    world.repair(&damage).unwrap();
+    assert_eq!(world.drain("out"), [1, 2]);
+    assert_eq!(world.pull_one("q").key(), job.key());
+}
+
+#[test]
+fn a_hole_ends_all_leases_without_using_up_a_last_attempt() {
+    let mut world = world_with(SubscriptionSettings {
+        deliveries_max: 1,
+        ..over("g")
+    });
+    world.publish_numbers(0..2, 0);
+    let job = world.pull_one("q");
+    let hole = world.publish_filler();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.execute(job.settle(Outcome::Complete)), STALE);
+    assert_eq!(world.drain("q"), [0, 1]);
+}
+
+#[test]
+fn the_publishes_of_a_producer_whose_epoch_is_lost_are_kept_and_it_is_fenced() {
+    let mut world = world_with(over("g"));
+    fence(&mut world);
+    let hole = world.log_end();
+    let epoch = fence(&mut world);
+    let publish =
+        |world: &mut World| world.execute_with(send_action(to_group("g"), "5"), None, epoch);
+    publish(&mut world).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(publish(&mut world), Err(CommandError::ProducerFenced));
+    assert_eq!(world.drain("q"), [5]);
+}
+
+#[test]
+fn behind_a_hole_the_retry_of_an_intact_publish_is_still_ignored() {
+    let mut world = with_history_and_ids();
+    let hole = world.publish_filler();
+    // Both are in flight, so only the fold can tell that the second repeats the first.
+    world.command(send_with_id(1, "1"));
+    world.command(send_with_id(1, "1"));
+    world.commit_all();
+    assert_eq!(world.log_end().0, hole.0 + 3);
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [1]);
+}
+
+#[test]
+fn keys_do_not_fall_if_a_start_is_lost() {
+    let mut world = world_with(over("g"));
+    world.pass_ms(60_000);
+    let hole = world.log_end();
+    world.restart();
+    world.publish_numbers(0..2, 0);
+    let watermark = world.pull_one("q").key();
+    world.repair(&records([hole])).unwrap();
+    assert!(world.pull("q", 2)[1].key() > watermark);
+}
+
+#[test]
+fn a_stream_that_lacks_a_part_ends_with_an_error_before_that_part() {
+    let mut world = with_history_and_ids();
+    world.append(&parts(1, "a")).unwrap();
+    let hole = world.log_end();
+    world.append(&parts(2, "b")).unwrap();
+    world.append(&last_parts(3, "c")).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.history_of("g"), ["a", ""]);
+    let late = world.append(&parts(2, "b"));
+    assert_eq!(end_of(late), Some(ErrorName::InternalServerError));
+}
+
+#[test]
+fn the_definitions_are_saved_as_soon_as_they_change() {
+    use crate::hub::{CheckpointConfig, CheckpointStep, Checkpointer};
+    let mut world = world_with(over("g"));
+    let mut checkpointer = Checkpointer::new(CheckpointConfig::default(), None, Default::default());
+    checkpointer.prepare_for_repair();
+    let mut saves_definitions = |world: &World| {
+        let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.hub) else {
+            return false;
+        };
+        checkpointer.on_write_done(world.now, true);
+        matches!(
+            changes[..],
+            [CheckpointChange::Save {
+                key: CheckpointKey::Definitions,
+                ..
+            }]
+        )
+    };
+    assert!(saves_definitions(&world));
+    world.publish_numbers(0..1, 0);
+    assert!(!saves_definitions(&world));
+    world.create("other", over("h"));
+    assert!(saves_definitions(&world));
+}

@@ -1,0 +1,49 @@
+//! The part of a checkpoint that repeats a hub's rules and the settings of its subscriptions.
+
+use bytes::Bytes;
+use minicbor::{Decode, Encode};
+
+use super::{CheckpointError, RulesCheckpoint, decode_part, encode_part};
+use crate::log::{Offset, SubscriptionSettings};
+use crate::wire::SubscriptionName;
+
+/// What decides where a hub keeps its messages. It is saved as soon as it changes, and only a repair reads it.
+/// Without this copy, the loss of one record could make all later messages belong to no queue and no history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DefinitionsCheckpoint {
+    /// The rules.
+    #[n(0)]
+    pub rules: RulesCheckpoint,
+    /// The subscriptions, in the order of their creation.
+    #[n(1)]
+    pub subscriptions: Vec<SubscriptionDefinition>,
+}
+
+/// A subscription without its messages.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct SubscriptionDefinition {
+    /// The subscription's name.
+    #[n(0)]
+    pub name: SubscriptionName,
+    /// The settings in force.
+    #[n(1)]
+    pub settings: SubscriptionSettings,
+    /// The offset of the record that created the subscription.
+    #[n(2)]
+    pub created: Offset,
+}
+
+impl DefinitionsCheckpoint {
+    /// Encodes the part.
+    pub fn encode(&self) -> Bytes {
+        encode_part(self)
+    }
+
+    /// Decodes the part.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version or damaged.
+    pub fn decode(bytes: Bytes) -> Result<Self, CheckpointError> {
+        decode_part(&bytes)
+    }
+}

@@ -1,0 +1,322 @@
+//! `oncewire log repair` for a data directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use anyhow::anyhow;
+use indicatif::HumanCount;
+use oncewire::store::{HubReport, OfflineStore, RepairedHub, ScanItem, StoreError};
+use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
+use oncewire_protocol::log::{BootId, CheckpointChange, LogEpoch, Offset, Time};
+use oncewire_protocol::wire::HubName;
+
+use super::RepairOptions;
+use super::verify::{reading_bar, verify};
+use crate::failure::{Failure, print, usage_failure};
+
+/// The reason why a hub is left as it is.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("{0}")]
+    Unrecoverable(#[from] RepairError),
+    /// What was not read may be intact.
+    #[error("some of its data can't be read by this build or by this user, or the disk has failed")]
+    UnreadData,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// One run of the command.
+struct Run<'a> {
+    store: OfflineStore,
+    directory: &'a Path,
+    options: RepairOptions,
+    now: Time,
+    /// The directory that keeps the files that are replaced.
+    aside: PathBuf,
+}
+
+/// Repairs the hub `hub_filter`, or all hubs, if they need it. Fails after the last if any can't be repaired.
+pub(super) fn run(
+    directory: &Path,
+    hub_filter: Option<&HubName>,
+    options: RepairOptions,
+) -> Result<(), Failure> {
+    if options.may_discard {
+        return Err(usage_failure(
+            "--discard is only for NATS. On disk, `oncewire log remove` empties a hub",
+        ));
+    }
+    let store = OfflineStore::open_damaged(directory)?;
+    let hubs = store.hubs(hub_filter)?;
+    let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = Time(since_1970.as_millis() as u64);
+    let run = Run {
+        aside: store.aside_path(now),
+        store,
+        directory,
+        options,
+        now,
+    };
+    run.repair_directory()?;
+    if hubs.is_empty() {
+        return print("there are no hubs");
+    }
+    let mut refusals = 0;
+    for hub in &hubs {
+        refusals += usize::from(!run.repair_hub(hub)?);
+    }
+    if run.aside.exists() {
+        let aside = run.aside.display();
+        print(&format!(
+            "the replaced files are in {aside}. Delete them when you no longer need them"
+        ))?;
+    }
+    if refusals > 0 {
+        return Err(anyhow!("hubs that can't be repaired: {refusals}").into());
+    }
+    Ok(())
+}
+
+impl Run<'_> {
+    fn repair_directory(&self) -> Result<(), Failure> {
+        let problems = self.store.directory_problems();
+        if !self.options.is_dry_run {
+            self.store.repair_directory(&self.aside)?;
+        }
+        for problem in problems {
+            let outcome = if self.options.is_dry_run {
+                "would be replaced"
+            } else {
+                "replaced"
+            };
+            print(&format!(
+                "{outcome}: {}",
+                first_sentence(&problem.to_string())
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// Repairs a hub if it needs that, and prints the outcome. Returns false if it can't be repaired.
+    fn repair_hub(&self, hub: &HubName) -> Result<bool, Failure> {
+        let progress = reading_bar(&self.store, std::slice::from_ref(hub))?;
+        let report = self.store.scan(hub, |item| {
+            if let ScanItem::Progress(bytes) = item {
+                progress.inc(bytes);
+            }
+        });
+        progress.finish_and_clear();
+        let problems = verify(&self.store, hub, &report).problems;
+        // A gateway would empty a hub whose unsynced writes a reboot may have lost.
+        let needs_repair = !problems.is_empty() || (self.options.is_restored && !report.can_open);
+        if !needs_repair {
+            self.finish_intact_hub(hub)?;
+            return Ok(true);
+        }
+        let damage = indent(
+            problems
+                .iter()
+                .map(|problem| format!("damaged: {}", first_sentence(problem))),
+        );
+        let (repaired, outcome) = match self.recover(hub, &report) {
+            Ok(recovered) => recovered,
+            Err(refusal) => {
+                let directory = self.directory.display();
+                print(&format!(
+                    "hub {hub}: can't be repaired, and is unchanged: {refusal}{damage}\n  Restore it from a backup, or \
+                     delete it with `oncewire log remove --data-dir {directory} --hub {hub}`"
+                ))?;
+                return Ok(false);
+            }
+        };
+        let details = indent(describe(&report, &outcome));
+        if self.options.is_dry_run {
+            print(&format!("hub {hub}: would be repaired{damage}{details}"))?;
+            return Ok(true);
+        }
+        // The losses are printed first, because a second run after an interruption may no longer see them.
+        print(&format!("hub {hub}: repairing{damage}{details}"))?;
+        self.store
+            .store_repaired(hub, &report, &repaired, &self.aside)?;
+        print(&format!("hub {hub}: repaired"))?;
+        Ok(true)
+    }
+
+    fn finish_intact_hub(&self, hub: &HubName) -> Result<(), Failure> {
+        if !self.options.is_restored {
+            return print(&format!("hub {hub}: not damaged"));
+        }
+        if self.options.is_dry_run {
+            return print(&format!(
+                "hub {hub}: not damaged. Its sessions would end, and all else would be kept"
+            ));
+        }
+        self.store.flag_as_restored(hub)?;
+        print(&format!(
+            "hub {hub}: not damaged. The next start begins a new epoch and ends its sessions, and all else is kept"
+        ))
+    }
+
+    /// Computes the new state of a hub. Unless this is a dry run, also stores the pages that it refers to.
+    fn recover(
+        &self,
+        hub: &HubName,
+        report: &HubReport,
+    ) -> Result<(RepairedHub, RepairReport), Refusal> {
+        if report.has_unread_data {
+            return Err(Refusal::UnreadData);
+        }
+        let parts = self.load_parts(hub, report)?;
+        let mut repair = Repair::new(parts, BootId(rand::random()), self.now)?;
+        let mut outcome = Ok(());
+        self.read_again(hub, report, |item| {
+            if let ScanItem::Record(offset, record) = item
+                && outcome.is_ok()
+            {
+                outcome = repair.fold(offset, Arc::from(record));
+            }
+        })?;
+        outcome?;
+        let mut damaged_pages = Vec::new();
+        for id in self.store.page_ids(hub)? {
+            if !repair.add_page(id, &self.store.read_page(hub, id)?) {
+                damaged_pages.push(id);
+            }
+        }
+        let known_epoch = report.marked_epoch.or(report.epoch);
+        let epoch = known_epoch.unwrap_or_else(|| LogEpoch(rand::random()));
+        let mut search = repair.into_search(report.end, epoch)?;
+        self.search(hub, report, &mut search)?;
+        let (changes, outcome) = search.finish();
+        let repaired = RepairedHub {
+            epoch,
+            checkpoint: changes
+                .into_iter()
+                .map(CheckpointChange::with_string_key)
+                .collect(),
+            damaged_pages,
+        };
+        Ok((repaired, outcome))
+    }
+
+    fn load_parts(&self, hub: &HubName, report: &HubReport) -> Result<StoredParts, Refusal> {
+        let mut parts = StoredParts::new(report.is_checkpoint_whole, report.first());
+        let mut is_known_format = true;
+        self.read_again(hub, report, |item| {
+            if let ScanItem::Checkpoint(key, checkpoint) = item {
+                is_known_format &= parts
+                    .load(key, checkpoint.covered_offset, checkpoint.bytes)
+                    .is_ok();
+            }
+        })?;
+        if !is_known_format {
+            return Err(Refusal::UnreadData);
+        }
+        if report.first() == Offset(0) && report.lost_records() == 0 {
+            parts.prefer_log();
+        }
+        Ok(parts)
+    }
+
+    /// Looks for the messages that subscriptions lack, and stores those that it finds.
+    fn search(
+        &self,
+        hub: &HubName,
+        report: &HubReport,
+        search: &mut Search,
+    ) -> Result<(), Refusal> {
+        if search.is_done() {
+            return Ok(());
+        }
+        self.read_again(hub, report, |item| {
+            if let ScanItem::Record(offset, record) = item {
+                search.search_record(offset, &record);
+            }
+        })?;
+        while !search.is_done() {
+            for id in search.pages_to_search() {
+                search.search_page(id, &self.store.read_page(hub, id)?);
+            }
+            for page in search.take_pages() {
+                if !self.options.is_dry_run {
+                    self.store.write_pages(hub, &[(page.id, page.encode())])?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Scans a hub's files once more. Fails unless they are as in `first_report`, as on a disk that is failing.
+    fn read_again(
+        &self,
+        hub: &HubName,
+        first_report: &HubReport,
+        visit: impl FnMut(ScanItem<'_>),
+    ) -> Result<(), Refusal> {
+        if self.store.scan(hub, visit) != *first_report {
+            return Err(Refusal::UnreadData);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the lines that say what a repair keeps and gives up.
+fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    for subscription in &outcome.subscriptions {
+        lines.push(format!(
+            "subscription {}: {} jobs kept, {} given up",
+            subscription.name,
+            HumanCount(subscription.kept),
+            HumanCount(subscription.given_up)
+        ));
+    }
+    if outcome.subscriptions.is_empty() {
+        lines.push("it has no subscriptions".to_owned());
+    }
+    let losses = [
+        (
+            files.lost_records(),
+            "records, with the messages that only they had",
+        ),
+        (
+            outcome.lost_history_pages,
+            "pages of history, each with up to 256 KiB of messages",
+        ),
+        (
+            outcome.lost_ids,
+            "message ids and request ids, so a retry with one of them is published again",
+        ),
+    ];
+    for (count, what) in losses {
+        if count > 0 {
+            lines.push(format!("given up: {} {what}", HumanCount(count)));
+        }
+    }
+    lines.push("given up: its sessions, with their undelivered messages. The next start begins a new epoch".to_owned());
+    if outcome.is_inexact {
+        lines.push(
+            "what followed the lost records can't be replayed exactly. Its publishes are kept. All leases and streams \
+             end, and all producers are fenced. Jobs and outputs from that time may repeat, and deleted data may return"
+                .to_owned(),
+        );
+    }
+    lines
+}
+
+/// Returns a problem without the advice that may follow it.
+fn first_sentence(problem: &str) -> &str {
+    problem.split_once(". ").map_or(problem, |(first, _)| first)
+}
+
+/// Returns `lines` as an indented continuation of a line.
+fn indent(lines: impl IntoIterator<Item = String>) -> String {
+    let mut text = String::new();
+    for line in lines {
+        text.push_str("\n  ");
+        text.push_str(&line);
+    }
+    text
+}
