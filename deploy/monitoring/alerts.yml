@@ -16,7 +16,15 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Hub {{ $labels.hub }} is damaged
-          description: Its clients get 503. Run oncewire log verify, then restore a backup or discard the hub's data.
+          description: Its clients get 503. Stop the gateway, and see what oncewire log repair --dry-run would keep.
+
+      - alert: OncewireDamageFound
+        expr: oncewire_storage_damage_total > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The gateway has found damaged bytes in its files
+          description: Its hubs go on. The log names the files. Check the disk, and make a backup.
 
       - alert: OncewireAuditImbalance
         expr: oncewire_audit_imbalance > 0

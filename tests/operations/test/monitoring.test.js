@@ -155,6 +155,17 @@ const TROUBLES = {
     return [gateway, { HubDamaged() {}, RestFailing: () => assert.rejects(gateway.service().sendToAll("x"), { statusCode: 503 }) }];
   },
 
+  async harmlessDamage(t) {
+    const data = await temporaryFolder(t);
+    const before = await startGateway(t, `data_dir = "${data}"`);
+    await before.connect();
+    await before.daemon.stop("SIGKILL");
+    const meta = readFileSync(`${data}/hubs/chat/meta`);
+    meta[0] ^= 1;
+    await writeFile(`${data}/hubs/chat/meta`, meta);
+    return [await startGateway(t, `data_dir = "${data}"`), { DamageFound() {} }];
+  },
+
   async rollback(t) {
     const settings = `data_dir = "${await temporaryFolder(t)}"`;
     const before = await startGateway(t, settings);
