@@ -185,7 +185,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     assert_eq!(
         (
             code,
-            stdout.contains("hub chat: 4 records, 0 checkpoints, 1 sessions: ok")
+            stdout.contains("hub chat: 4 records, 1 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{stdout}{stderr}"

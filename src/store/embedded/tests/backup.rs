@@ -573,8 +573,8 @@ async fn a_hub_that_cannot_be_opened_is_skipped_and_reported() {
             if *hub == chat() && *kept == other_hub()),
         "{outcomes:?}"
     );
-    let copy = harness_for_backup(to).store().unwrap();
-    assert_eq!(copy.hubs().await.unwrap(), [other_hub()]);
+    let copy = harness_for_backup(to);
+    assert_eq!(copy.store().unwrap().hubs().await.unwrap(), [other_hub()]);
 }
 
 #[tokio::test]

@@ -322,8 +322,6 @@ async fn damage_to_the_journal_is_reported_for_each_hub_that_may_have_lost_recor
                 assert!(error.is_history_lost(), "{error}");
             }
         }
-        flag_as_restored(harness.path(), &name(0));
-        record_count(&harness.store().unwrap(), 0).await.unwrap();
     }
 }
 
