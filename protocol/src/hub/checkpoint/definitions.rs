@@ -25,11 +25,7 @@ impl DefinitionsWriter {
 
     /// Returns true if the definitions have changed since they were stored, and no failure delays the write.
     pub fn is_due(&self, now: Time, state: &HubState) -> bool {
-        let changed_at = state
-            .rules
-            .configured_offset()
-            .max(state.subscriptions.changed_at());
-        changed_at > self.covered_offset && self.retry_at <= Some(now)
+        changed_at(state) > self.covered_offset && self.retry_at <= Some(now)
     }
 
     /// Returns the change that stores the definitions as of the offset `applied`.
@@ -44,6 +40,15 @@ impl DefinitionsWriter {
     }
 }
 
+/// Returns the offset of the last record that has changed the definitions.
+pub(in crate::hub) fn changed_at(state: &HubState) -> Option<Offset> {
+    let configured_at = state.rules.configured_offset();
+    let subscribed_at = state.subscriptions.changed_at();
+    // Only the messages of subscriptions have keys.
+    let started_at = state.subscriptions().and(state.starts.last_offset());
+    configured_at.max(subscribed_at).max(started_at)
+}
+
 /// Returns the change that stores the definitions in `state`, which has applied the log up to `covered_offset`.
 pub(in crate::hub) fn save_definitions(
     state: &HubState,
@@ -51,9 +56,11 @@ pub(in crate::hub) fn save_definitions(
 ) -> CheckpointChange {
     let mut hub = HubCheckpoint::default();
     state.rules.save(&mut hub);
+    state.starts.save(&mut hub);
     let definitions = DefinitionsCheckpoint {
         rules: hub.rules,
         subscriptions: state.subscriptions.definitions(),
+        starts: hub.starts,
     };
     CheckpointChange::Save {
         key: CheckpointKey::Definitions,

@@ -6,6 +6,7 @@
 //! but serial numbers don't. That makes them fit for idempotency keys and for producer epochs. A shared log's
 //! offsets have gaps and may outrun the clock, but such a log is restored only with a new epoch.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::hub::HubState;
@@ -59,6 +60,23 @@ impl Starts {
             end = end.plus_ms(start.downtime_ms);
         }
         end
+    }
+
+    /// Returns the offset of the latest start.
+    pub fn last_offset(&self) -> Option<Offset> {
+        self.0.last().map(|start| start.offset)
+    }
+
+    /// Takes the starts in `hole`, a range of lost records, from a copy of the list. Does nothing if it has none.
+    pub fn recover(&mut self, copy: &[Start], hole: Range<Offset>) {
+        let in_hole = copy.iter().filter(|start| hole.contains(&start.offset));
+        let recovered = Vec::from_iter(in_hole.cloned());
+        if recovered.is_empty() {
+            return;
+        }
+        let starts = Arc::make_mut(&mut self.0);
+        starts.retain(|start| start.offset < hole.start);
+        starts.extend(recovered);
     }
 
     /// Returns the number of starts at or before `offset`.

@@ -219,13 +219,17 @@ impl Repair {
         let mut stand_in = Arc::new(self.stand_in(next_record));
         self.prune();
         self.state.fold(Offset(end.0 - 1), &mut stand_in);
+        if let Some((_, definitions)) = &self.definitions {
+            self.state.starts.recover(&definitions.starts, start..end);
+        }
         Ok(())
     }
 
     /// Returns the record that is folded in the place of a hole. It seals the extents, so that none spans the hole.
     ///
-    /// If a gateway has started within the hole, it is that start. Later messages then get keys that are at least as
-    /// high as their true ones. With lower keys, a worker that keeps a watermark would skip them.
+    /// If a gateway has started within the hole, it is that start. Unless the definitions know the true one, later
+    /// messages get keys that are at least as high as their true ones. With lower keys, a worker that keeps a
+    /// watermark would skip them.
     fn stand_in(&mut self, next_record: Option<&Record>) -> Record {
         let last_time = self.state.time();
         let time = next_record.map_or(self.now, |record| record.time);

@@ -1,10 +1,10 @@
-//! The part of a checkpoint that repeats a hub's rules and the settings of its subscriptions.
+//! The part of a checkpoint that repeats a hub's rules, the settings of its subscriptions, and its starts.
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, RulesCheckpoint, decode_part, encode_part};
-use crate::log::{Offset, SubscriptionSettings};
+use crate::log::{Offset, Start, SubscriptionSettings};
 use crate::wire::SubscriptionName;
 
 /// What decides where a hub keeps its messages. It is saved as soon as it changes, and only a repair reads it.
@@ -17,6 +17,9 @@ pub struct DefinitionsCheckpoint {
     /// The subscriptions, in the order of their creation.
     #[n(1)]
     pub subscriptions: Vec<SubscriptionDefinition>,
+    /// The starts of gateways, from which the keys of messages are derived.
+    #[n(2)]
+    pub starts: Vec<Start>,
 }
 
 /// A subscription without its messages.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::*;
-use crate::hub::checkpoint::definitions::save_definitions;
+use crate::hub::checkpoint::definitions::{changed_at, save_definitions};
 use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
 use crate::hub::{Repair, RepairError, RepairReport, StoredParts};
 use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, Rules};
@@ -44,12 +44,9 @@ impl World {
     /// Repairs the hub's stored data after `damage`, and starts it.
     fn repair(&mut self, damage: &Damage) -> Result<RepairReport, RepairError> {
         let state = &self.hub.state;
-        let defined_at = state
-            .rules
-            .configured_offset()
-            .max(state.subscriptions.changed_at());
+        let defined_at = changed_at(state).unwrap();
         let mut stored = self.checkpoint.clone();
-        stored.extend([to_entry(save_definitions(state, defined_at.unwrap()))]);
+        stored.extend([to_entry(save_definitions(state, defined_at))]);
         let mut parts = StoredParts::new(damage.parts.is_empty(), damage.first);
         for (key, (covered_offset, bytes)) in stored {
             if !damage.parts.iter().any(|lost| key.starts_with(lost)) {
@@ -156,8 +153,9 @@ fn busy_world() -> (World, Vec<Fate>, Offset) {
     let mut checkpoint_end = Offset(0);
     for round in 0..4 {
         for _ in 0..6 {
-            let published = world.log_end();
             world.publish_numbers(fates.len()..fates.len() + 1, 50 * KIB);
+            let is_message = |record: &Arc<Record>| matches!(record.body, Body::Message(_));
+            let published = Offset(world.log.iter().rposition(is_message).unwrap() as u64);
             fates.push(Fate {
                 published,
                 completed: None,
@@ -179,7 +177,9 @@ fn busy_world() -> (World, Vec<Fate>, Offset) {
             world.swept_page_count();
         }
         if round == 2 {
+            let checkpoint = world.checkpoint.clone();
             world.restart();
+            world.checkpoint = checkpoint;
         }
     }
     (world, fates, checkpoint_end)
@@ -434,16 +434,35 @@ fn behind_a_hole_the_retry_of_an_intact_publish_is_still_ignored() {
     assert_eq!(world.drain("q"), [1]);
 }
 
-#[test]
-fn keys_do_not_fall_if_a_start_is_lost() {
+/// Returns the key of the first of two jobs before the loss of their gateway's start, and both keys after the repair.
+fn keys_across_a_lost_start(parts: Vec<&'static str>) -> (MessageKey, [MessageKey; 2]) {
     let mut world = world_with(over("g"));
+    world.write_checkpoint();
     world.pass_ms(60_000);
     let hole = world.log_end();
-    world.restart();
+    world.restart_from_stored_checkpoint();
+    world.pass_ms(1_000);
     world.publish_numbers(0..2, 0);
-    let watermark = world.pull_one("q").key();
-    world.repair(&records([hole])).unwrap();
-    assert!(world.pull("q", 2)[1].key() > watermark);
+    let before = world.pull_one("q").key();
+    let damage = Damage {
+        parts,
+        ..records([hole])
+    };
+    world.repair(&damage).unwrap();
+    let after = [world.pull_one("q").key(), world.pull_one("q").key()];
+    (before, after)
+}
+
+#[test]
+fn a_job_keeps_its_key_if_a_start_is_lost() {
+    let (before, after) = keys_across_a_lost_start(Vec::new());
+    assert_eq!(after[0], before);
+}
+
+#[test]
+fn keys_do_not_fall_if_the_copy_of_a_lost_start_is_lost_too() {
+    let (before, after) = keys_across_a_lost_start(vec!["definitions"]);
+    assert!(after[1] > before);
 }
 
 #[test]
