@@ -14,10 +14,6 @@ use sha2::Sha256;
 /// Minimum length of an access key, in bytes. A key shorter than the SHA-256 output weakens HMAC-SHA256.
 pub const ACCESS_KEY_BYTES_MIN: usize = 32;
 
-/// The access key of `oncewire dev`. It is publicly known, so it is allowed only if the gateway listens on a
-/// loopback address.
-pub const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
-
 /// The keys that sign and verify access tokens. Clones share the keys, even after [`AccessKeys::replace`].
 ///
 /// As in the official server SDKs, the HMAC key is the key's UTF-8 text, even if it looks like base64. Tokens

@@ -30,7 +30,7 @@ pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_auth
 pub use continuation::ContinuationTokens;
 pub use issued_claims::IssuedClaims;
 pub use issued_token::IssuedToken;
-pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, DEVELOPMENT_KEY, KeyName};
+pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, KeyName};
 pub use public_keys::{PublicKey, PublicKeys};
 pub use reconnection::{ReconnectionError, ReconnectionTokens};
 pub use refusals::TokenRefusalReporter;

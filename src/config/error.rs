@@ -127,6 +127,17 @@ pub enum ConfigError {
         /// A change of the configuration with which the history fits.
         remedy: String,
     },
+    /// A secret is one of the publicly known keys of `oncewire dev`, and other machines may reach the gateway.
+    #[error(
+        "{key}: the key of oncewire dev is public, and {reason}: generate your own with openssl rand -base64 48, \
+         and check that no ONCEWIRE_ variable overrides it"
+    )]
+    DevelopmentKey {
+        /// The configuration key of the secret.
+        key: &'static str,
+        /// Why other machines may reach the gateway.
+        reason: &'static str,
+    },
     /// `admin_key` is invalid.
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),

@@ -47,7 +47,7 @@ pub use secrets::{
 };
 pub use validate::{
     AdminKeyError, ClusterConfigError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT,
-    IdentityConfigError,
+    DEVELOPMENT_KEY, IdentityConfigError,
 };
 pub use values::{
     AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPublicUrl,

@@ -17,6 +17,7 @@ use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};
 use url::{Host, Url};
 
+use super::proxy;
 use crate::auth;
 use crate::config::{Config, is_loopback};
 
@@ -52,28 +53,21 @@ pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
 /// Returns true if a request passes the stricter check that applies when the access key is publicly known,
 /// like the default key of `oncewire dev`. Any web page could sign access tokens with such a key.
 ///
-/// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
-/// such a host too, or be in `allowed_origins`.
+/// `Host` must be loopback, which prevents DNS rebinding. Any `Origin` must be loopback too, or be in
+/// `allowed_origins`. Anybody can send such headers to a proxy, so no proxy may report another machine.
 pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
-    let host = headers
-        .get(HOST)
-        .and_then(|host| auth::url_from_authority("http", host.to_str().ok()?));
-    let is_public = |url: &Url| {
-        config
-            .public_urls
-            .iter()
-            .any(|public| public.host() == url.host())
-    };
-    let is_own_host = |url: &Url| is_loopback(url) || is_public(url);
     let is_allowed_origin = |origin: &str| {
         let url = Url::parse(origin)
             .ok()
             .filter(|url| matches!(url.scheme(), "http" | "https"));
-        is_listed(origin, config) || url.is_some_and(|url| is_own_host(&url))
+        is_listed(origin, config) || url.as_ref().is_some_and(is_loopback)
     };
     let mut origins = headers.get_all(ORIGIN).iter();
-    host.is_some_and(|host| is_own_host(&host))
+    requested_url("http", headers)
+        .as_ref()
+        .is_some_and(is_loopback)
         && origins.all(|origin| origin.to_str().is_ok_and(is_allowed_origin))
+        && !proxy::names_remote_client(headers)
 }
 
 /// Returns true if `origin` is that of a public URL, or if it matches the `Host` header and is an IP address
@@ -89,15 +83,22 @@ fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool
         return false;
     };
     // A proxy may have terminated TLS, so assume that the client used the page's scheme.
-    let requested_url = headers
-        .get(HOST)
-        .and_then(|host| auth::url_from_authority(origin_url.scheme(), host.to_str().ok()?));
-    let is_trusted = matches!(
-        origin_url.host(),
-        Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_))
-    );
-    is_trusted
+    let requested_url = requested_url(origin_url.scheme(), headers);
+    has_fixed_address(&origin_url)
         && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
+}
+
+/// Returns the URL that has `scheme` and the host and port of the `Host` header.
+fn requested_url(scheme: &str, headers: &HeaderMap) -> Option<Url> {
+    auth::url_from_authority(scheme, headers.get(HOST)?.to_str().ok()?)
+}
+
+/// Returns true if no DNS server decides where `url` leads.
+fn has_fixed_address(url: &Url) -> bool {
+    matches!(
+        url.host(),
+        Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_))
+    )
 }
 
 #[cfg(test)]
@@ -212,11 +213,7 @@ mod tests {
             );
         }
         assert!(!is_local_request(&HeaderMap::new(), &config(&[], &[])));
-        let listed = config(&["https://app.example"], &["https://chat.example/wps"]);
-        assert!(is_local_request(
-            &headers("chat.example", &["https://chat.example"]),
-            &listed
-        ));
+        let listed = config(&["https://app.example"], &[]);
         assert!(is_local_request(
             &headers("localhost", &["https://app.example"]),
             &listed

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::auth::{AccessKeyError, AccessKeys, DEVELOPMENT_KEY};
+use crate::auth::{AccessKeyError, AccessKeys};
 use crate::config::{
     ActiveConfig, Config, ConfigError, Overrides, ReloadOutcome, Secret, read_secret_file,
 };
@@ -113,7 +113,7 @@ impl ConfigReloader {
             .ok_or(ReloadError::NoAccessKey)?
             .expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
-        if !config.is_key_public && [Some(primary), secondary].contains(&Some(DEVELOPMENT_KEY)) {
+        if !config.is_key_public && config.has_development_key() {
             return Err(ReloadError::DevelopmentKey);
         }
         let access_keys = AccessKeys::new(primary, secondary)?;

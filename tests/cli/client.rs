@@ -48,7 +48,7 @@ impl Dev {
         std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
         let arguments = "serve --config oncewire.toml --data-dir data --listen 127.0.0.1:0";
         let mut command = oncewire_in(directory.path(), &Vec::from_iter(arguments.split(' ')));
-        command.args(["--access-key", oncewire::auth::DEVELOPMENT_KEY]);
+        command.args(["--access-key", oncewire::config::DEVELOPMENT_KEY]);
         let running = RunningProcess::start(&mut command);
         let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
         Self {

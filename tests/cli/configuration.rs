@@ -319,7 +319,7 @@ fn a_file_with_one_mistake_changes_nothing() {
         (
             format!(
                 "{good}secondary_access_key = '{}'",
-                oncewire::auth::DEVELOPMENT_KEY
+                oncewire::config::DEVELOPMENT_KEY
             ),
             "oncewire dev is public",
         ),

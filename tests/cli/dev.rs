@@ -117,14 +117,15 @@ fn a_file_for_production_does_not_open_dev_to_other_machines() {
     let settings = format!(
         "listen = '0.0.0.0:{port}'\nadmin_listen = '[::]:0'\ntls_listen = '0.0.0.0:0'\ntls_self_signed = true\n\
          access_key = '{KEY}'\nadmin_key = '{{env:UNSET}}'\n\
-         public_urls = ['https://chat.example.com']\nallowed_origins = ['*']"
+         public_urls = ['https://chat.example.com']\nallowed_origins = ['*']\n\
+         trusted_proxies = ['127.0.0.1']\nclient_address_from = 'proxy-protocol'"
     );
     std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
     let arguments = ["dev", "--config", "oncewire.toml"];
     let running = RunningProcess::start(&mut oncewire_in(directory.path(), &arguments));
     let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
     assert!(endpoint.starts_with("https://127.0.0.1:"), "{endpoint}");
-    assert_eq!(key, oncewire::auth::DEVELOPMENT_KEY);
+    assert_eq!(key, oncewire::config::DEVELOPMENT_KEY);
 
     for (headers, status) in [
         ("Host: localhost", "200"),
@@ -148,7 +149,14 @@ fn a_file_for_production_does_not_open_dev_to_other_machines() {
             .all(|line| line.contains("address=127.0.0.1:")),
         "{log}"
     );
-    for key in ["access_key", "admin_key", "public_urls", "allowed_origins"] {
+    for key in [
+        "access_key",
+        "admin_key",
+        "public_urls",
+        "allowed_origins",
+        "trusted_proxies",
+        "client_address_from",
+    ] {
         assert!(log.contains(&format!("dev ignores {key}")), "{log}");
     }
     for key in ["listen", "tls_listen", "admin_listen"] {

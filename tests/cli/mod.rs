@@ -5,6 +5,7 @@ mod configuration;
 mod dev;
 mod event_handlers;
 mod first_use;
+mod guessable_keys;
 mod log;
 mod secrets;
 mod streams;

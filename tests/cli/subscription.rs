@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use oncewire::auth::DEVELOPMENT_KEY;
+use oncewire::config::DEVELOPMENT_KEY;
 use serde_json::{Value, json};
 
 use super::client::Dev;

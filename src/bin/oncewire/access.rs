@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, DEVELOPMENT_KEY, KeyName};
+use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, KeyName};
 use oncewire::config::{Config, Scheme, Secret};
 use oncewire::engine;
 use url::Url;
@@ -62,36 +62,6 @@ pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Se
         .access_key
         .as_ref()
         .ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
-}
-
-/// Checks whether the primary or secondary access key is the publicly known key of `oncewire dev`:
-///
-/// - If neither is, returns `config` unchanged.
-/// - If one is, and the HTTP and HTTPS listeners are on loopback only, returns `config` with `is_key_public`
-///   set.
-/// - Otherwise fails, because anyone who can reach the gateway could sign tokens.
-pub fn check_development_key(config: Config) -> Result<Config, Failure> {
-    let is_public = |key: &Option<Secret>| {
-        key.as_ref()
-            .is_some_and(|key| key.expose() == DEVELOPMENT_KEY)
-    };
-    if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {
-        return Ok(config);
-    }
-    let addresses = [config.http_address(), config.https_address()];
-    if addresses
-        .into_iter()
-        .flatten()
-        .any(|address| !address.ip().is_loopback())
-    {
-        return Err(usage_failure(
-            "the key of oncewire dev is public, so serve accepts it only on loopback",
-        ));
-    }
-    Ok(Config {
-        is_key_public: true,
-        ..config
-    })
 }
 
 /// Validates the access keys. If a key is invalid, the error names the environment variable, flag and setting

@@ -389,9 +389,9 @@ config_tables! {
 
         /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
         ///
-        /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and
-        /// browser requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web
-        /// page that the user visits could read and publish messages.
+        /// Requests must then be addressed to a loopback host, and no proxy may have forwarded them from
+        /// another machine. Browser requests must come from a loopback host or from [`Config::allowed_origins`].
+        /// Otherwise any web page that the user visits could read and publish messages.
         #[serde(skip)]
         is_key_public: bool = false;
 

@@ -2,7 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Secret};
+use crate::config::{
+    ClientAddressFrom, Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Secret,
+};
 
 /// The two ways to run `oncewire dev`. Both use publicly known keys, and so serve only this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,15 +16,22 @@ pub enum DevMode {
 }
 
 impl DevMode {
-    /// The keys of a file that have no effect. `public_urls` and `allowed_origins` would let other hosts and
-    /// their pages in.
-    pub const IGNORED_KEYS: [&str; 4] =
-        ["access_key", "admin_key", "public_urls", "allowed_origins"];
+    /// The keys of a file that have no effect. The last four would let other hosts and their pages in.
+    pub const IGNORED_KEYS: [&str; 6] = [
+        "access_key",
+        "admin_key",
+        "public_urls",
+        "allowed_origins",
+        "trusted_proxies",
+        "client_address_from",
+    ];
 
     pub(super) fn apply(self, config: &mut Config) {
         config.admin_key = Some(Secret::new(DEVELOPMENT_ADMIN_KEY));
         config.public_urls.clear();
         config.allowed_origins.clear();
+        config.trusted_proxies.clear();
+        config.client_address_from = ClientAddressFrom::Connection;
         config.is_key_public = true;
         config.demo = true;
         config.all_hubs_have_history_and_presence = self == Self::WithoutFile;

@@ -30,11 +30,6 @@ pub enum AdminKeyError {
         "admin_key is set but admin_listen is not: the admin page needs both (--admin-listen 127.0.0.1:7081)"
     )]
     NoListener,
-    /// The key is [`DEVELOPMENT_ADMIN_KEY`], and the admin listener is not on loopback.
-    #[error(
-        "admin_listen must be a loopback address: the admin key of oncewire dev is publicly known"
-    )]
-    DevelopmentKeyExposed,
 }
 
 impl Config {
@@ -49,9 +44,8 @@ impl Config {
         if access_keys.any(|access_key| access_key.expose() == key) {
             return Err(AdminKeyError::IsAccessKey);
         }
-        let address = self.admin_listen.ok_or(AdminKeyError::NoListener)?;
-        if key == DEVELOPMENT_ADMIN_KEY && !address.ip().is_loopback() {
-            return Err(AdminKeyError::DevelopmentKeyExposed);
+        if self.admin_listen.is_none() {
+            return Err(AdminKeyError::NoListener);
         }
         Ok(())
     }

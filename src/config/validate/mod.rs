@@ -2,6 +2,7 @@
 
 mod admin_key;
 mod cluster;
+mod development_keys;
 mod identity;
 
 use std::net::SocketAddr;
@@ -14,6 +15,7 @@ use super::values::address::is_base_url;
 use super::{ClientAddressFrom, Config, ConfigError, Listener};
 pub use admin_key::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::ClusterConfigError;
+pub use development_keys::DEVELOPMENT_KEY;
 pub use identity::IdentityConfigError;
 
 impl Config {
@@ -45,6 +47,7 @@ impl Config {
         {
             return Err(ConfigError::NoTrustedProxies);
         }
+        self.check_development_keys()?;
         self.check_admin_key()?;
         self.check_cluster()?;
         for hub in self.hubs.keys() {

@@ -42,6 +42,20 @@ pub fn forwarded_client(
     client
 }
 
+/// Returns true if either header names an address that is not loopback, whoever wrote it.
+pub fn names_remote_client(headers: &HeaderMap) -> bool {
+    let sources = [
+        ClientAddressFrom::Forwarded,
+        ClientAddressFrom::XForwardedFor,
+    ];
+    let lists = sources
+        .into_iter()
+        .filter_map(|source| hops(source, headers));
+    lists
+        .flatten()
+        .any(|hop| !hop.ip().to_canonical().is_loopback())
+}
+
 /// Returns the addresses in the header of `source` from last to first, up to an entry that has none. Returns
 /// `None` if `source` is not a header.
 fn hops(

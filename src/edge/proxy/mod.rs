@@ -7,5 +7,5 @@
 mod headers;
 mod proxy_protocol;
 
-pub(super) use headers::forwarded_client;
+pub(super) use headers::{forwarded_client, names_remote_client};
 pub(super) use proxy_protocol::{is_header_required, read_header};

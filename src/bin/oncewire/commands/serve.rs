@@ -10,9 +10,7 @@ use oncewire::gateway::Gateway;
 use oncewire::telemetry;
 
 use super::Cli;
-use crate::access::{
-    check_development_key, connection_string, endpoint, parse_access_keys, require_access_key,
-};
+use crate::access::{connection_string, endpoint, parse_access_keys, require_access_key};
 use crate::args::LoggingArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
@@ -84,11 +82,12 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
 /// Loads and validates the configuration from `file` and from `args`, which takes precedence. Returns the
 /// configuration and its access key.
 pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Secret), Failure> {
-    let config = Config::load(file, args.overrides()).map_err(usage_failure)?;
+    let mut config = Config::load(file, args.overrides()).map_err(usage_failure)?;
     let access_key =
         require_access_key(&config, "to try things out without one, use oncewire dev")?.clone();
     parse_access_keys(&access_key, config.secondary_access_key.as_ref())?;
-    Ok((check_development_key(config)?, access_key))
+    config.is_key_public = config.has_development_key();
+    Ok((config, access_key))
 }
 
 /// Returns the configuration's warnings, plus one for each environment variable that looks misspelt.

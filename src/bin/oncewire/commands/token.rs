@@ -4,8 +4,10 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use oncewire::auth::{ClientGrant, DEVELOPMENT_KEY};
-use oncewire::config::{Config, Overrides, Scheme, Secret, parse_public_url, parse_secret};
+use oncewire::auth::ClientGrant;
+use oncewire::config::{
+    Config, DEVELOPMENT_KEY, Overrides, Scheme, Secret, parse_public_url, parse_secret,
+};
 use oncewire::engine;
 use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::session::Permissions;

@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use oncewire::auth::{AccessKeys, DEVELOPMENT_KEY};
-use oncewire::config::{Secret, is_loopback, parse_listen_address, parse_public_url, parse_secret};
+use oncewire::auth::AccessKeys;
+use oncewire::config::{
+    DEVELOPMENT_KEY, Secret, is_loopback, parse_listen_address, parse_public_url, parse_secret,
+};
 use oncewire_protocol::wire::HubName;
 use url::Url;
 

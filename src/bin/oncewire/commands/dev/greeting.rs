@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use console::style;
-use oncewire::auth::DEVELOPMENT_KEY;
-use oncewire::config::{Config, Durability, Scheme, Secret, Store};
+use oncewire::config::{Config, DEVELOPMENT_KEY, Durability, Scheme, Secret, Store};
 use oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE;
 use url::Url;
 

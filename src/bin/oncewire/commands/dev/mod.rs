@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{
-    Config, ConfigWarning, DefaultArgs, DevMode, FlatConfig, Overrides, RuleArgs, Secret,
-    StorageArgs, Store, parse_listen_address,
+    Config, ConfigWarning, DEVELOPMENT_KEY, DefaultArgs, DevMode, FlatConfig, Overrides, RuleArgs,
+    Secret, StorageArgs, Store, parse_listen_address,
 };
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
@@ -27,7 +26,8 @@ pub const NOTES: &str = "\
 The development key is public, so this gateway listens on loopback only.
 
 Without --config, all groups of every hub have history and presence. With it, the hubs have the
-file's rules, and its access_key, admin_key, public_urls and allowed_origins are ignored.
+file's rules, and its access_key, admin_key, public_urls, allowed_origins, trusted_proxies and
+client_address_from are ignored.
 
 As with `serve`, a hub keeps its earlier rules if the new ones would delete data. To change them
 anyway, run `oncewire rules apply`.";

@@ -1,0 +1,95 @@
+//! Keys that a stranger can guess: those of `oncewire dev`, and the paths of files.
+
+use std::fs;
+
+use oncewire::config::{DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_KEY};
+
+use super::*;
+
+/// The variables of the secrets that let a caller in, and their configuration keys.
+const SECRETS: [(&str, &str); 4] = [
+    ("ONCEWIRE_ACCESS_KEY", "access_key"),
+    ("ONCEWIRE_SECONDARY_KEY", "secondary_access_key"),
+    ("ONCEWIRE_ADMIN_KEY", "admin_key"),
+    ("ONCEWIRE_RECONNECTION_SECRET", "reconnection_secret"),
+];
+
+/// Writes `settings` and an admin listener to `oncewire.toml`, and returns `config check` for that file.
+fn check(directory: &Path, settings: &str) -> Command {
+    let text = format!("admin_listen = '127.0.0.1:0'\n{settings}");
+    fs::write(directory.join("oncewire.toml"), text).unwrap();
+    let mut command = oncewire_in(directory, &["config", "check", "oncewire.toml"]);
+    command.env("ONCEWIRE_ACCESS_KEY", KEY);
+    command
+}
+
+#[test]
+fn no_secret_may_be_a_development_key_with_a_proxy_or_a_public_url() {
+    let directory = tempfile::tempdir().unwrap();
+    for (settings, reason) in [
+        ("public_urls = ['https://chat.example.com']", "public_urls"),
+        ("trusted_proxies = ['127.0.0.1']", "trusted_proxies"),
+    ] {
+        for (variable, key) in SECRETS {
+            for secret in [DEVELOPMENT_KEY, DEVELOPMENT_ADMIN_KEY] {
+                let mut command = check(directory.path(), settings);
+                let message = expect_usage_error(command.env(variable, secret));
+                let expected = format!("{key}: the key of oncewire dev is public, and {reason}");
+                assert!(message.contains(&expected), "{message}");
+            }
+        }
+    }
+    let mut serve = oncewire(&["serve", "--listen", "127.0.0.1:0"]);
+    serve.env("ONCEWIRE_ACCESS_KEY", DEVELOPMENT_KEY);
+    serve.env("ONCEWIRE_PUBLIC_URL", "https://chat.example.com");
+    assert!(expect_usage_error(&mut serve).contains("oncewire dev is public"));
+}
+
+#[test]
+fn no_secret_may_be_a_development_key_if_its_listener_is_not_on_loopback() {
+    let directory = tempfile::tempdir().unwrap();
+    for (variable, key) in SECRETS {
+        let listener = match key {
+            "admin_key" => "ONCEWIRE_ADMIN_LISTEN",
+            _ => "ONCEWIRE_LISTEN",
+        };
+        for secret in [DEVELOPMENT_KEY, DEVELOPMENT_ADMIN_KEY] {
+            let mut command = check(directory.path(), "");
+            let (code, _, stderr) = run_to_completion(command.env(variable, secret));
+            assert_eq!(code, 0, "{stderr}");
+            let message = expect_usage_error(command.env(listener, "0.0.0.0:0"));
+            assert!(message.contains("not on loopback"), "{message}");
+        }
+    }
+}
+
+#[test]
+fn the_development_key_does_not_serve_strangers_behind_a_proxy_that_is_not_configured() {
+    let arguments = [
+        "serve",
+        "--access-key",
+        DEVELOPMENT_KEY,
+        "--listen",
+        "127.0.0.1:0",
+    ];
+    let running = RunningProcess::start(&mut oncewire(&arguments));
+    let line = running.line();
+    let (_, endpoint) = line.split_once("http://").unwrap();
+    let address = endpoint.split(';').next().unwrap();
+    for (header, status) in [
+        ("X-Forwarded-For: ::ffff:127.0.0.1, ::1", "200"),
+        ("X-Forwarded-For: 127.0.0.1, 192.0.2.1", "403"),
+        ("X-Forwarded-For: 192.0.2.1, 127.0.0.1", "403"),
+        ("Forwarded: for=192.0.2.1", "403"),
+    ] {
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(
+            stream,
+            "GET /livez HTTP/1.1\r\nHost: localhost\r\n{header}\r\n\r\n"
+        )
+        .unwrap();
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line).unwrap();
+        assert!(line.contains(status), "{header}: {line}");
+    }
+}
