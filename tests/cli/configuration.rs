@@ -306,6 +306,21 @@ fn a_changed_secret_file_is_used_without_a_signal() {
 }
 
 #[test]
+fn a_reload_does_not_bring_a_guessable_key_behind_a_proxy() {
+    let settings =
+        "access_key = '{file:key}'\ntrusted_proxies = ['127.0.0.1']\nadmin_listen = '127.0.0.1:0'";
+    let gateway = ReloadFixture::start(settings);
+    let admin_key = format!("admin_key = '{}'", oncewire::config::DEVELOPMENT_ADMIN_KEY);
+    // The proxy stays trusted until a restart, even if the new file does not name it.
+    let without_proxy = settings.replace("trusted_proxies = ['127.0.0.1']", &admin_key);
+    gateway.reload(&without_proxy);
+    gateway.wait_for_log(&["the old one stays", "admin_key: the key of oncewire dev"]);
+    gateway.reload(&format!("{settings}\nsecondary_access_key = './key'"));
+    gateway.wait_for_log(&["the old one stays", "the path of a file"]);
+    assert_eq!(gateway.upgrade(KEY), "101");
+}
+
+#[test]
 fn a_file_with_one_mistake_changes_nothing() {
     let gateway = ReloadFixture::start("access_key = '{file:key}'");
     let good = format!("access_key = '{OTHER_KEY}'\nallowed_origins = ['https://b.example']\n");

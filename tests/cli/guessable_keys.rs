@@ -14,6 +14,9 @@ const SECRETS: [(&str, &str); 4] = [
     ("ONCEWIRE_RECONNECTION_SECRET", "reconnection_secret"),
 ];
 
+/// Long enough for a key.
+const FILE_NAME: &str = "a-file-whose-name-is-as-long-as-a-key";
+
 /// Writes `settings` and an admin listener to `oncewire.toml`, and returns `config check` for that file.
 fn check(directory: &Path, settings: &str) -> Command {
     let text = format!("admin_listen = '127.0.0.1:0'\n{settings}");
@@ -91,5 +94,50 @@ fn the_development_key_does_not_serve_strangers_behind_a_proxy_that_is_not_confi
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line).unwrap();
         assert!(line.contains(status), "{header}: {line}");
+    }
+}
+
+#[test]
+fn the_path_of_a_file_is_not_a_secret_and_is_not_shown() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    fs::write(root.join(FILE_NAME), KEY).unwrap();
+    fs::create_dir(root.join(format!("{FILE_NAME}.d"))).unwrap();
+    std::os::unix::fs::symlink("none", root.join(format!("{FILE_NAME}.link"))).unwrap();
+    let absolute = root.join(FILE_NAME).display().to_string();
+    let assert_refused = |command: &mut Command, key: &str| {
+        let message = expect_usage_error(command.env("HOME", root).env("HOLDS_PATH", &absolute));
+        assert!(
+            message.contains(key) && message.contains("{file:PATH}"),
+            "{message}"
+        );
+        assert!(!message.contains(FILE_NAME), "{message}");
+    };
+    for path in [
+        FILE_NAME.to_owned(),
+        format!("./{FILE_NAME}"),
+        format!("~/{FILE_NAME}"),
+        format!("{absolute}.d"),
+        format!("{absolute}.link"),
+        "{env:HOLDS_PATH}".to_owned(),
+        absolute.clone(),
+    ] {
+        for (variable, key) in SECRETS {
+            assert_refused(check(root, "").env(variable, &path), key);
+        }
+        let handler = "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\n";
+        for (section, key) in [
+            ("", "secondary_access_key"),
+            ("", "nats_password"),
+            (handler, "bearer_token"),
+        ] {
+            assert_refused(&mut check(root, &format!("{section}{key} = '{path}'")), key);
+        }
+    }
+    // A key in base64 can start with a slash.
+    for secret in [format!("{absolute}.none"), format!("{FILE_NAME}.d")] {
+        let mut command = check(root, &format!("secondary_access_key = '{secret}'"));
+        let (code, _, stderr) = run_to_completion(&mut command);
+        assert_eq!(code, 0, "{stderr}");
     }
 }

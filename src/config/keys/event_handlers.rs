@@ -415,12 +415,13 @@ mod tests {
         }
         let good = read(&format!(
             "[[hubs.chat.event_handlers]]\nurl_template = \"http://a.example/{{env:CARGO_MANIFEST_DIR}}?c={SECRET}\"\n\
-             bearer_token = \"{{env:CARGO_MANIFEST_DIR}}\""
+             bearer_token = \"{{env:CARGO_PKG_VERSION}}\""
         ))
         .unwrap();
         let shown = format!("{good:?} {:?}", good.warnings());
-        let value = env!("CARGO_MANIFEST_DIR");
-        assert!(!shown.contains(SECRET) && !shown.contains(value), "{shown}");
+        let values = [env!("CARGO_MANIFEST_DIR"), env!("CARGO_PKG_VERSION")];
+        assert!(!shown.contains(SECRET), "{shown}");
+        assert!(!values.iter().any(|value| shown.contains(value)), "{shown}");
     }
 
     #[test]

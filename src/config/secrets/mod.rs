@@ -7,7 +7,8 @@ mod redaction;
 mod reference;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::de::Error;
@@ -51,14 +52,17 @@ impl Secret {
             .and_then(|tail| tail.strip_suffix('}'));
         match inner.and_then(SecretReference::parse) {
             Some(reference) => Self {
-                text: reference.read(),
+                text: reference.read().and_then(refuse_path),
                 source: Some((reference, config_value.to_owned())),
             },
             None if looks_like_reference(config_value) => Self {
                 text: Err(BadSecret::Misspelt),
                 source: None,
             },
-            None => Self::new(config_value),
+            None => Self {
+                text: refuse_path(config_value.to_owned()),
+                source: None,
+            },
         }
     }
 
@@ -77,7 +81,7 @@ impl Secret {
     /// Reads the secret again if it comes from a reference.
     pub fn reload(&mut self) {
         if let Some((reference, _)) = &self.source {
-            self.text = reference.read();
+            self.text = reference.read().and_then(refuse_path);
         }
     }
 
@@ -87,14 +91,30 @@ impl Secret {
     }
 }
 
-/// Returns true if `config_value`, which is not a valid reference, was probably meant to be one: it resembles
-/// a reference, or is the absolute path of an existing file. Without this check,
-/// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
+/// Returns `secret`, unless it is the path of an existing file, which anybody could guess.
+fn refuse_path(secret: String) -> Result<String, BadSecret> {
+    let text = secret.trim();
+    let path = match (text.strip_prefix("~/"), std::env::home_dir()) {
+        (Some(rest), Some(home)) => home.join(rest),
+        _ => PathBuf::from(text),
+    };
+    let is_path = match path.symlink_metadata() {
+        // A container engine mounts a directory in place of a missing file. But a password is not a path
+        // just because the working directory has a folder of that name.
+        Ok(metadata) => !metadata.is_dir() || text.contains('/'),
+        // In a working directory that we may not search, every relative path fails like this.
+        Err(error) => error.kind() == ErrorKind::PermissionDenied && path.is_absolute(),
+    };
+    if is_path {
+        return Err(BadSecret::Path);
+    }
+    Ok(secret)
+}
+
+/// Returns true if `config_value`, which is not a valid reference, was probably meant to be one. Without this
+/// check, `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
 fn looks_like_reference(config_value: &str) -> bool {
     const STARTS: [&str; 4] = ["file:", "env:", "credential:", "${"];
-    if config_value.starts_with('/') && Path::new(config_value).is_file() {
-        return true;
-    }
     if STARTS.iter().any(|start| config_value.starts_with(start)) {
         return true;
     }

@@ -30,6 +30,9 @@ pub enum BadSecret {
         "this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}"
     )]
     Misspelt,
+    /// The secret is the path of an existing file.
+    #[error("this is the path of a file, not a secret: to read the file, write {{file:PATH}}")]
+    Path,
     /// The environment variable with this name is unset, empty or not UTF-8.
     #[error("the environment variable {0} is not set or is empty")]
     NoVariable(String),
