@@ -42,6 +42,25 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     has_token || is_own_origin(origin, headers, &config.public_urls)
 }
 
+/// Returns true if a plain GET may come from a page that has rebound its host name to this gateway.
+///
+/// A browser sends no `Origin` with a GET to the page's own origin, and may send nothing else that tells it
+/// from other clients. So `Host` must be an IP address, `localhost`, or the host of a public URL or of an
+/// allowed origin.
+pub(super) fn may_be_rebound(headers: &HeaderMap, config: &Config) -> bool {
+    if headers.contains_key(ORIGIN) || !headers.contains_key(HOST) {
+        return false;
+    }
+    let is_known = |url: Url| {
+        let mut public_urls = config.public_urls.iter();
+        has_fixed_address(&url)
+            || public_urls.any(|public| public.host() == url.host())
+            || is_listed(&url.origin().ascii_serialization(), config)
+    };
+    let urls = ["http", "https"].map(|scheme| requested_url(scheme, headers));
+    !urls.into_iter().flatten().any(is_known)
+}
+
 /// Returns true if `origin` matches an entry of `allowed_origins`.
 pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
     config

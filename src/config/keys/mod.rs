@@ -157,7 +157,9 @@ config_tables! {
         /// The origins whose web pages may use the gateway, such as `https://app.example.com` or
         /// `capacitor://localhost`. `https://*.example.com` matches all subdomains, `null` matches pages
         /// without an origin, such as local files, and `*` matches everything. All other origins get 403,
-        /// including the gateway's own. Clients other than browsers send no origin and are not affected.
+        /// including the gateway's own. Clients other than browsers send no origin and are not affected,
+        /// but Server-Sent Events without a token need a `Host` that is an IP address, `localhost`, in this
+        /// list or in `public_urls`.
         ///
         /// If the list is empty, any page may connect with an access token, only the gateway's own pages may
         /// connect without one, and pages of other origins cannot read HTTP responses.

@@ -14,10 +14,10 @@ use oncewire_protocol::wire::{GroupName, Subprotocol};
 
 use super::new_session::GroupReader;
 use super::refusal::Refusal;
-use super::request::{SubprotocolSelection, authenticate};
+use super::request::{SubprotocolSelection, access_token, authenticate};
 use super::{AttachedClient, Handshake, describe};
 use crate::edge::admission::PoolHandle;
-use crate::edge::origin::may_upgrade;
+use crate::edge::origin::{may_be_rebound, may_upgrade};
 use crate::edge::query::Query;
 use crate::edge::{Shared, sse};
 use crate::engine;
@@ -69,6 +69,9 @@ async fn accept(
     let now = engine::wall_clock().unix_seconds();
     let params = authenticate(&head, hub, &query, identity, &handshake.config, now);
     let mut params = handshake.with_deadline(params).await?;
+    if access_token(&head, &query).is_none() && may_be_rebound(&head.headers, &handshake.config) {
+        return Err(Refusal::ForeignHost);
+    }
     let group = GroupName::new(group).map_err(|_| Refusal::BadGroupInPath)?;
     if let Some(text) = parameter(&head, "rewind") {
         let rewind = Rewind::parse(&text).map_err(|_| Refusal::BadParameter("rewind"))?;

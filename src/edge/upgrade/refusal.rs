@@ -38,6 +38,8 @@ pub(in crate::edge) enum Refusal {
     Unsupported(UnsupportedProtocol),
     #[error("this origin is not allowed")]
     ForeignOrigin,
+    #[error("without a token, the host must be an IP address, localhost or in public_urls")]
+    ForeignHost,
     #[error("a query parameter is not valid UTF-8")]
     BadQuery,
     #[error("the query has more than {0} parameters")]
@@ -104,7 +106,7 @@ impl Refusal {
             Self::Unsupported(_) => StatusCode::NOT_FOUND,
             Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
             Self::Rewind(_) => StatusCode::BAD_REQUEST,
-            Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => {
+            Self::ForeignOrigin | Self::ForeignHost | Self::BadToken(TokenError::HubNotAllowed) => {
                 StatusCode::FORBIDDEN
             }
             Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
@@ -325,7 +327,7 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
     match refusal {
         Refusal::NotAnUpgrade => UpgradeRefusal::NotAnUpgrade,
         Refusal::Unsupported(_) => UpgradeRefusal::UnsupportedProtocol,
-        Refusal::ForeignOrigin => UpgradeRefusal::Origin,
+        Refusal::ForeignOrigin | Refusal::ForeignHost => UpgradeRefusal::Origin,
         Refusal::NoHub | Refusal::BadHub => UpgradeRefusal::Hub,
         Refusal::NoToken | Refusal::BadToken(_) | Refusal::ForbiddenGroup => UpgradeRefusal::Token,
         Refusal::BadQuery

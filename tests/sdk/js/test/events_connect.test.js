@@ -4,6 +4,7 @@
  */
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
+import http from "node:http";
 import { createRequire } from "node:module";
 import { after, beforeEach, test } from "node:test";
 
@@ -244,6 +245,41 @@ test("a client without a token reaches the handler if the hub allows anonymous c
   assert.equal(client.connections[0].userId, "guest-7");
   const [connect] = await application.seen("open", 1, "connect");
   assert.deepEqual(connect.claims, {});
+});
+
+test("a page that has rebound its host name can't read the events of an anonymous hub", async (t) => {
+  const anonymous = `${application.toml("open")}\n[hubs."open"]\nanonymous = true`;
+  const listed = 'public_urls = ["https://chat.example/wps"]\nallowed_origins = ["https://app.example"]';
+  const strict = await Gateway.start(t, { toml: `${listed}\n${anonymous}` });
+  const status = (via, host, { prefix = "", query = "", ...headers } = {}) => new Promise((resolve, reject) => {
+    const url = `${via.endpoint}${prefix}/client/hubs/open/groups/news/events${query}`;
+    const request = http.get(url, { headers: { host, ...headers }, agent: false }, ({ statusCode }) => {
+      resolve(statusCode);
+      request.destroy();
+    });
+    request.on("error", reject);
+  });
+  application.answer("open", "connect", accept({ groups: ["news"] }));
+  for (const via of [gateway, strict]) {
+    for (const host of ["evil.example", "evil.example:7080", "localhost.evil.example", "127.0.0.1.evil.example", "app.example.evil.example"]) {
+      assert.equal(await status(via, host), 403, host);
+    }
+    assert.equal(await status(via, "evil.example", { authorization: "Basic eDp4", "x-forwarded-host": "localhost" }), 403);
+  }
+  assert.equal(await status(strict, "evil.example", { prefix: "/wps" }), 403);
+
+  const { search } = new URL(await clientUrl("http://inner.example", { hub: "open" }));
+  for (const [via, host, options] of [
+    [gateway, "localhost:7080"],
+    [gateway, "inner.example", { query: search }],
+    [strict, "10.0.0.1"],
+    [strict, "[::1]:7080"],
+    [strict, "Chat.Example:443"],
+    [strict, "app.example"],
+    [strict, "inner.example", { origin: "https://app.example" }],
+  ]) {
+    assert.equal(await status(via, host, options), 200, host);
+  }
 });
 
 test("a slow handler does not delay other clients", async (t) => {
