@@ -36,6 +36,10 @@ use crate::edge::{origin, proxy, sse};
 /// The maximum size of an HTTP request head. A larger one is answered with 431. The limit is generous because
 /// access tokens can list many groups.
 const HTTP_HEAD_BYTES_MAX: usize = 64 * 1024;
+/// The same with `trusted_proxies`. It has room for the headers that proxies add to the largest request.
+const PROXIED_HEAD_BYTES_MAX: usize = HTTP_HEAD_BYTES_MAX + 4 * 1024;
+/// The maximum number of a request's headers with `trusted_proxies`. Otherwise it is hyper's default of 100.
+const PROXIED_HEADERS_MAX: usize = 128;
 /// The default `Retry-After` of a 503 response, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 
@@ -169,6 +173,11 @@ impl Connection {
         builder
             .header_read_timeout(None)
             .max_buf_size(HTTP_HEAD_BYTES_MAX);
+        if !self.listener.config.trusted_proxies.is_empty() {
+            builder
+                .max_buf_size(PROXIED_HEAD_BYTES_MAX)
+                .max_headers(PROXIED_HEADERS_MAX);
+        }
         let mut connection = pin!(
             builder
                 .serve_connection(TokioIo::new(stream), service)
