@@ -37,6 +37,20 @@ const KINDS = {
 
 export const PROXIES = Object.keys(KINDS);
 
+/** All samples, by their path in deploy. `change` makes one serve a single gateway, in the place of those in deploy/proxies. */
+export const SAMPLES = [
+  ...PROXIES.map((name) => ({ name, path: `proxies/${KINDS[name].sample}` })),
+  { name: "nginx", path: "sets/nginx.conf", change: (text) => text.replace("ow-1:", "127.0.0.1:").replace(/(ow|games)-\d:7080/g, "127.0.0.2:1 down") },
+  {
+    name: "haproxy",
+    path: "cluster/haproxy.cfg",
+    change: (text) => `# client_address_from = "x-forwarded-for"\n${text}`
+      .replace("0.0.0.0:7080", ":443")
+      .replace("gw-1:", "127.0.0.1:")
+      .replace(/^ *(server gw-[23]|maxconn) .*/gm, ""),
+  },
+];
+
 /** Writes `fullchain.pem`, `privkey.pem` and `combined.pem` for a name such as `DNS:example.com`. */
 export async function makeCertificate(folder, name) {
   const script = `cd "$0" && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test \
@@ -45,11 +59,11 @@ export async function makeCertificate(folder, name) {
 }
 
 export class SampleProxy {
-  /** Reads the sample of program `name`. `change` may edit its text. */
-  static async create(t, name, change = (text) => text) {
-    const text = change(await readFile(repositoryFile(`deploy/proxies/${KINDS[name].sample}`), "utf8"));
+  /** Reads the sample of program `name`, or the one at `path` in deploy. `change` may edit its text. */
+  static async create(t, name, change = (text) => text, path = `proxies/${KINDS[name].sample}`) {
+    const text = change(await readFile(repositoryFile(`deploy/${path}`), "utf8"));
     const address = ownAddress();
-    const endpoint = `https://${address}:8443`;
+    const endpoint = `${text.includes("/etc/ssl/") ? "https" : "http"}://${address}:8443`;
     return Object.assign(new SampleProxy(), { t, name, text, address, endpoint, folder: await temporaryFolder(t) });
   }
 

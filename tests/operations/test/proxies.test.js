@@ -2,20 +2,23 @@
  * The proxy samples of deploy, with the real proxies.
  */
 import assert from "node:assert/strict";
+import http from "node:http";
 import https from "node:https";
 import { describe, test } from "node:test";
 
+import { Application } from "../../sdk/js/support/application.js";
 import { clientUrl } from "../../sdk/js/support/client.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { defer, needs, ownAddress } from "../support/programs.js";
-import { PROXIES, SampleProxy } from "../support/proxies.js";
+import { PROXIES, SAMPLES, SampleProxy } from "../support/proxies.js";
 
 /** Opens a WebSocket from `localAddress` that claims to come from somewhere else. Returns the status. */
-async function upgrade(t, proxy, localAddress) {
-  const url = (await clientUrl(proxy.endpoint)).replace("wss:", "https:");
+async function upgrade(t, proxy, localAddress, moreHeaders = {}) {
+  const url = (await clientUrl(proxy.endpoint)).replace("ws", "http");
+  const { get } = url.startsWith("https") ? https : http;
   const headers = {
     connection: "upgrade",
     upgrade: "websocket",
@@ -23,19 +26,20 @@ async function upgrade(t, proxy, localAddress) {
     "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
     "x-forwarded-for": "192.0.2.66",
     forwarded: "for=192.0.2.66",
+    ...moreHeaders,
   };
   return new Promise((resolve) => {
     const answered = ({ statusCode }) => resolve(statusCode);
-    const request = https.get(url, { headers, localAddress, agent: false }, answered).on("error", ({ code }) => resolve(code));
+    const request = get(url, { headers, localAddress, agent: false }, answered).on("error", ({ code }) => resolve(code));
     request.on("upgrade", answered).on("socket", (socket) => socket.on("error", () => {}));
     defer(t, () => request.socket.destroy());
   });
 }
 
-const withForwarded = (text) => text.replace('"x-forwarded-for"', '"forwarded"').replace(/X-Forwarded-For .*/, `Forwarded 'for="$remote_addr"';`);
+const withForwarded = (element) => (text) => text.replace('"x-forwarded-for"', '"forwarded"').replace('Forwarded "";', `Forwarded '${element}';`);
 const VARIANTS = [
   ...PROXIES.map((name) => [name, "as in its sample"]),
-  ["nginx", "with Forwarded", withForwarded],
+  ["nginx", "with Forwarded", withForwarded('for="$remote_addr"')],
   ["haproxy", "with PROXY protocol 1", (text) => text.replace("send-proxy-v2", "send-proxy")],
 ];
 
@@ -61,6 +65,35 @@ describe("behind a proxy", { concurrency: true }, () => {
       assert.doesNotMatch(await proxy.log(), /access_token/);
     });
   }
+
+  for (const { name, path, change } of SAMPLES) {
+    test(`${path} passes on no address that the client claims`, needs(name), async (t) => {
+      const application = await Application.start("chat");
+      defer(t, () => application.stop());
+      const proxy = await SampleProxy.create(t, name, change, path);
+      const gateway = await GatewayContainer.configured(t, proxy.gatewayToml + application.toml("chat").replace("127.0.0.1", "localhost"));
+      await gateway.start().ready();
+      await proxy.start([gateway]);
+      assert.equal(await upgrade(t, proxy, ownAddress()), 101);
+      const [{ headers }] = await application.seen("chat", 1, "connect");
+      assert.match(JSON.stringify(headers), /websocket/);
+      assert.doesNotMatch(JSON.stringify(headers), /192\.0\.2\.66/);
+      await gateway.daemon.stop("SIGKILL");
+    });
+  }
+
+  test("nginx that copies Host into Forwarded: a client can't choose its address", needs("nginx"), async (t) => {
+    const proxy = await SampleProxy.create(t, "nginx", withForwarded("for=$remote_addr;host=$http_host"));
+    const gateway = await GatewayContainer.configured(t, `${proxy.gatewayToml}connections_per_address_max = 1`);
+    await gateway.start().ready();
+    await proxy.start([gateway]);
+    const victim = ownAddress();
+    for (const host of [`a;for=${victim}`, `a,for=${victim}`]) {
+      assert.equal(await upgrade(t, proxy, ownAddress(), { host }), 101, host);
+    }
+    assert.equal(await upgrade(t, proxy, victim), 101);
+    assert.equal(await upgrade(t, proxy, victim), 429);
+  });
 
   for (const name of PROXIES) {
     test(`${name}: a rolling restart of two gateways loses nothing`, needs(name), async (t) => {

@@ -88,12 +88,11 @@ async function assertMisdirected(gateway, hub, set) {
 }
 
 test("nginx brings every spelling of a hub to its one set, also for a resume", needs("nginx"), async (t) => {
-  const text = await sample("nginx.conf");
-  const proxy = await SampleProxy.create(t, "nginx", () => text);
+  const proxy = await SampleProxy.create(t, "nginx", undefined, "sets/nginx.conf");
   const start = await startNats(t, proxy.gatewayToml);
   const gateways = {};
   await Promise.all(["ow-1", "games-1", "games-2"].map(async (name) => (gateways[name] = await start(name.split("-")[0], name))));
-  proxy.text = text.replace(/server (\w+-\d)(:.*)/g, (_, name, rest) => (name in gateways ? `server ${gateways[name].address}${rest}` : ""));
+  proxy.text = proxy.text.replace(/server (\w+-\d)(:.*)/g, (_, name, rest) => (name in gateways ? `server ${gateways[name].address}${rest}` : ""));
   await proxy.start([]);
 
   const { origin, search } = new URL(await clientUrl(proxy.endpoint, { hub: "game_1", groups: ["room"] }));
