@@ -11,6 +11,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpos
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use url::{Host, Url};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::TlsError;
 use super::certificate::{self, PemFiles};
@@ -30,7 +31,8 @@ const VALIDITY_LEFT_MIN: Duration = Duration::from_secs(30 * DAY.as_secs());
 /// Certificates are backdated by this much, because client clocks may be slow.
 const BACKDATE: Duration = DAY;
 
-/// The prefixes of the two metadata lines at the top of `KEY_AND_CERTIFICATE_FILE`.
+/// The prefixes of the metadata lines at the top of `KEY_AND_CERTIFICATE_FILE`. The checksum covers all later lines.
+const CHECKSUM_PREFIX: &str = "checksum: ";
 const NAMES_PREFIX: &str = "names: ";
 const EXPIRY_PREFIX: &str = "good until (Unix seconds): ";
 
@@ -63,6 +65,7 @@ pub(super) fn load_or_generate(
         )?);
     };
     let path = directory.join(KEY_AND_CERTIFICATE_FILE);
+    let certificate_path = directory.join(CERTIFICATE_FILE);
     let stored = fs::read_to_string(&path)
         .ok()
         .filter(|pem| is_reusable(pem, &names, now));
@@ -70,12 +73,18 @@ pub(super) fn load_or_generate(
     let (certified_key, pem) = match stored {
         Some(stored) => stored,
         None => {
+            if path.exists() || certificate_path.exists() {
+                tracing::warn!(
+                    path = %path.display(),
+                    "the self-signed certificate is damaged, missing, about to expire or for other hosts. It is \
+                     replaced, and clients must trust the new one"
+                );
+            }
             let pem = generate(&names, now)?;
             write_atomically(&path, &pem, 0o600)?;
             (parse(&pem, &path)?, pem)
         }
     };
-    let certificate_path = directory.join(CERTIFICATE_FILE);
     let certificate = &pem[pem.find(CERTIFICATE_BEGIN).unwrap_or(pem.len())..];
     if fs::read_to_string(&certificate_path).ok().as_deref() != Some(certificate) {
         write_atomically(&certificate_path, certificate, 0o644)?;
@@ -120,19 +129,28 @@ fn generate(names: &[String], now: SystemTime) -> Result<String, TlsError> {
     params.not_before = (now - BACKDATE).into();
     params.not_after = expires_at.into();
     let certificate = params.self_signed(&key).map_err(TlsError::SelfSigned)?;
-    Ok(format!(
+    let content = format!(
         "{NAMES_PREFIX}{}\n{EXPIRY_PREFIX}{}\n{}{}",
         names.join(" "),
         unix_seconds(expires_at),
         key.serialize_pem(),
         certificate.pem()
-    ))
+    );
+    Ok(format!("{}\n{content}", checksum_line(&content)))
 }
 
-/// Returns true if the metadata lines of `pem` say that it is for exactly these names and is valid for more
-/// than `VALIDITY_LEFT_MIN`.
+fn checksum_line(content: &str) -> String {
+    format!("{CHECKSUM_PREFIX}{:016x}", xxh3_64(content.as_bytes()))
+}
+
+/// Returns true if the metadata lines of `pem` say that it is intact, is for exactly these names, and is valid for
+/// more than `VALIDITY_LEFT_MIN`.
 fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
-    let mut lines = pem.lines();
+    let (first_line, content) = pem.split_once('\n').unwrap_or_default();
+    if first_line != checksum_line(content) {
+        return false;
+    }
+    let mut lines = content.lines();
     let has_same_names = lines
         .next()
         .and_then(|line| line.strip_prefix(NAMES_PREFIX))
@@ -289,9 +307,17 @@ mod tests {
         let fixture = Fixture::new();
         let first = fixture.certificate_after(&[], 0);
         let pem = fs::read_to_string(fixture.path(KEY_AND_CERTIFICATE_FILE)).unwrap();
-        for damaged in ["", &pem[..pem.len() / 2], &pem.replace("MI", "IM")] {
+        // The certificate still parses if only its signature is changed.
+        let mut bad_signature = pem.clone();
+        let at = pem.rfind("\n-----END").unwrap() - 10;
+        let at = at - usize::from(&pem[at..=at] == "\n");
+        bad_signature.replace_range(at..=at, if &pem[at..=at] == "A" { "B" } else { "A" });
+        let swapped = pem.replace("MI", "IM");
+        for damaged in ["", &pem[..pem.len() / 2], &swapped, &bad_signature] {
             fs::write(fixture.path(KEY_AND_CERTIFICATE_FILE), damaged).unwrap();
             assert_ne!(fixture.certificate_after(&[], 0), first);
+            let stored = fs::read_to_string(fixture.path(KEY_AND_CERTIFICATE_FILE)).unwrap();
+            assert_ne!(stored, damaged);
         }
         let nowhere = fixture.path("nowhere");
         let refused = load_or_generate(Some(&nowhere), &[], fixture.now, &ring::default_provider())
