@@ -14,7 +14,8 @@ use super::directory::{DataDirectory, segment_bases};
 use super::disk::SystemDisk;
 use super::journal::{OverlayDisk, StoredJournal};
 use super::log::stored_log::{
-    LastSegment, StoredLog, check_has_meta, has_lost_cache, reached_offset, read_mark,
+    LastSegment, StoredLog, check_has_meta, expected_bases, has_lost_cache, reached_offset,
+    read_mark,
 };
 use super::meta::{META_FILE, State, StoredMeta, WriteCache};
 use super::offline_log::OfflineLog;
@@ -260,7 +261,10 @@ impl OfflineStore {
             report.pages += 1;
             report.page_bytes += file_bytes(&pages.path(id));
         }
-        let bases = segment_bases(&path)?;
+        let state = meta
+            .as_ref()
+            .map_or_else(State::new, |meta| meta.state.clone());
+        let bases = expected_bases(&path, read_mark(&self.directory, hub, &state)?)?;
         let list = SegmentList::new(Arc::clone(disk), &path, bases.iter().copied());
         for &base in &bases {
             let next_base = bases.range(base..).nth(1).copied();

@@ -122,22 +122,27 @@ impl OfflineStore {
             self.keep_aside(&pages.path(id), aside)?;
         }
         self.keep_aside(&path.join(META_FILE), aside)?;
-        for segment in &report.segments {
-            sync_file(disk, &segment.file)?;
-        }
+        let bases = report.segments.iter().map(|segment| segment.first);
+        let segments = SegmentList::new(Arc::clone(self.directory.disk()), path, bases);
+        segments.sync_all()?;
         let mut state = State::new();
         state.epoch = repaired.epoch.0;
         state.set_backup(Some(report.end));
         Meta::create(disk, path, &state, &repaired.checkpoint)?;
         pages.delete(repaired.damaged_pages.clone())?;
-        self.replace_segments(path, report, aside)
+        self.replace_segments(path, &segments, report, aside)
     }
 
     /// Makes the segments in `directory` whole, up to the offset `report.end`.
-    fn replace_segments(&self, directory: &Path, report: &HubReport, aside: &Path) -> Result<()> {
+    fn replace_segments(
+        &self,
+        directory: &Path,
+        list: &SegmentList,
+        report: &HubReport,
+        aside: &Path,
+    ) -> Result<()> {
         let disk = self.directory.disk();
         let bases = Vec::from_iter(report.segments.iter().map(|segment| segment.first));
-        let list = SegmentList::new(Arc::clone(disk), directory, bases.iter().copied());
         let create = |base: Offset, until: Offset| {
             let fill = |writer: &mut FrameWriter| list.copy_to(writer, until, || Ok(()));
             FrameWriter::create(

@@ -380,7 +380,8 @@ impl SegmentList {
     }
 
     /// Removes the sealed segments that lie entirely before `before`. Does nothing while a `PinGuard` exists.
-    pub fn trim(&self, before: Offset) -> Result<()> {
+    /// Before each removal, calls `announce` with the log's new first offset.
+    pub fn trim(&self, before: Offset, announce: impl Fn(Offset)) -> Result<()> {
         loop {
             // Hold this lock during the removal, so that no segment disappears after `pin` has returned.
             let pin_count = self.pin_count.lock();
@@ -390,6 +391,7 @@ impl SegmentList {
             let Some((base, segment)) = self.segments.lock().pop_first() else {
                 return Ok(());
             };
+            announce(self.first());
             let path = path(&self.directory, base);
             // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
             if let Err(error) = remove_if_present(&*self.disk, &path)
@@ -403,10 +405,13 @@ impl SegmentList {
         }
     }
 
-    /// Syncs all segments to disk.
+    /// Syncs all segments to disk, except those that are missing.
     pub fn sync_all(&self) -> Result<()> {
         for base in self.bases() {
-            sync_file(&*self.disk, &path(&self.directory, base))?;
+            let path = path(&self.directory, base);
+            if path.exists() {
+                sync_file(&*self.disk, &path)?;
+            }
         }
         Ok(())
     }

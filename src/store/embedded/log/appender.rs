@@ -255,7 +255,7 @@ impl Appender {
         let log = Arc::clone(self);
         let _ = self.commands.send(move || {
             let trim_offset = log.state.lock().trim_offset;
-            if let Err(error) = log.files.segments.trim(trim_offset) {
+            if let Err(error) = log.files.trim(trim_offset) {
                 tracing::warn!(%error, "trimmed segments of the log could not be removed");
             }
             if let Err(error) = log.files.pages.delete(Vec::new()) {

@@ -105,6 +105,7 @@ impl LogFiles {
                 Some(_) | None => EMPTY_SEGMENT,
             },
             meta: meta.version(),
+            first: segments.first(),
         };
         let pages = Arc::new(directory.pages(hub));
         if let Err(error) = pages.remove_temp_files() {
@@ -156,6 +157,12 @@ impl LogFiles {
             Err(_) => {}
         }
         self.compact_meta().map_err(in_doubt).and(outcome)
+    }
+
+    /// Removes the sealed segments that lie entirely before `before`, unless a backup is running.
+    pub fn trim(&self, before: Offset) -> Result<()> {
+        self.segments
+            .trim(before, |first| self.high_water.trim(first))
     }
 
     fn compact_meta(&self) -> Result<()> {

@@ -1,10 +1,10 @@
-//! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
+//! The high-water mark of a hub's log, which detects that the log has lost its newest or oldest records, or was
 //! replaced. In this module, "mark" always means the high-water mark.
 //!
 //! A damaged last batch looks like a torn one, which is cut off, and a deleted or replaced file leaves no trace
 //! in the others. So the end of the log is also kept in a file outside the hub's directory. That file is
-//! overwritten after each commit, before any ack or delivery. It is synced only when a segment starts, so a
-//! mark may be behind its log.
+//! overwritten after each commit, before any ack or delivery. It is synced only when a segment starts or is removed,
+//! so a mark may be behind its log.
 //! A mark is ahead of its log only if the log has lost records or checkpoints. A mark that is missing or damaged
 //! proves nothing, and is written again.
 //!
@@ -14,7 +14,8 @@
 //! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if a new segment starts after it
 //! byte 32..40   the number of writes to the hub's `meta`, u64 LE
 //! byte 40..48   the digest of the entries in `meta`, u64 LE
-//! byte 48..56   the XXH3 hash of bytes 0..48, u64 LE
+//! byte 48..56   the first offset of the oldest segment, u64 LE
+//! byte 56..64   the XXH3 hash of bytes 0..56, u64 LE
 //! ```
 
 use std::io;
@@ -36,7 +37,7 @@ use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-const MARK_BYTES: usize = 56;
+const MARK_BYTES: usize = 64;
 /// The `last_batch_checksum` of a log whose newest segment is empty.
 pub const EMPTY_SEGMENT: u64 = 0;
 
@@ -51,6 +52,8 @@ pub struct HighWaterMark {
     pub last_batch_checksum: u64,
     /// The version of the hub's `meta`.
     pub meta: MetaVersion,
+    /// The first offset that has not been trimmed.
+    pub first: Offset,
 }
 
 impl HighWaterMark {
@@ -86,6 +89,7 @@ impl HighWaterMark {
         cursor.put_u64_le(self.last_batch_checksum);
         cursor.put_u64_le(self.meta.writes);
         cursor.put_u64_le(self.meta.digest);
+        cursor.put_u64_le(self.first.0);
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
     }
@@ -104,6 +108,7 @@ impl HighWaterMark {
                 writes: content.get_u64_le(),
                 digest: content.get_u64_le(),
             },
+            first: Offset(content.get_u64_le()),
         })
     }
 }
@@ -167,6 +172,16 @@ impl HighWaterWriter {
     /// after a power failure that this segment is missing.
     pub fn start_segment(&self, base: Offset) {
         self.advance(base, EMPTY_SEGMENT);
+        self.sync();
+    }
+
+    /// Writes and syncs the mark of a log whose segments before `first` are about to be removed.
+    pub fn trim(&self, first: Offset) {
+        self.update(|mark| mark.first = first);
+        self.sync();
+    }
+
+    fn sync(&self) {
         let file = self.state.lock().file.clone();
         if let Some(Err(error)) = file.map(|file| file.sync()) {
             self.warn(&io_error(&self.path, &error));
@@ -258,6 +273,7 @@ mod tests {
                 writes: 10,
                 digest: 11,
             },
+            first: Offset(12),
         };
         let encoded = mark.encode();
         assert_eq!(
@@ -267,9 +283,10 @@ mod tests {
                 encoded[24],
                 encoded[32],
                 encoded[40],
+                encoded[48],
                 HighWaterMark::decode(&encoded)
             ),
-            (7, 8, 9, 10, 11, Some(mark))
+            (7, 8, 9, 10, 11, 12, Some(mark))
         );
         for bit in 0..MARK_BYTES * 8 {
             let mut damaged = encoded;

@@ -216,7 +216,7 @@ impl Log for EmbeddedLog {
         if !self.files().segments.has_segment_before(before) {
             return ready(Ok(())).boxed();
         }
-        self.run_command(move |files| files.segments.trim(before))
+        self.run_command(move |files| files.trim(before))
     }
 
     fn checkpoint(

@@ -3,6 +3,7 @@
 //! The fold needs the records after the checkpoint's hub part. Damage to earlier records, or to entries of `meta` that
 //! have been replaced, is only added to the findings. Any other loss keeps the hub closed until it is repaired.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -102,7 +103,7 @@ impl StoredLog {
                 return lost("`meta` lacks its newest writes");
             }
         }
-        let segments = Arc::new(SegmentList::new(disk, path, segment_bases(path)?));
+        let segments = Arc::new(SegmentList::new(disk, path, expected_bases(path, mark)?));
         let last = LastSegment::read(&segments, mark)?;
         let mut log = Self {
             end: last.scan.end,
@@ -116,6 +117,13 @@ impl StoredLog {
         let findings = &log.segments.findings;
         for damage in log.meta.damage.iter().chain(&log.last.scan.damage) {
             findings.add(damage.clone());
+        }
+        if let Some(&first) = log.segments.bases().first()
+            && !segments::path(path, first).exists()
+        {
+            for damage in log.segments.scan(first, drop)?.damage {
+                findings.add(damage);
+            }
         }
         if is_meta_behind {
             findings.add(damaged(
@@ -197,6 +205,18 @@ pub fn read_mark(
         return Ok(None);
     }
     HighWaterMark::read(directory, hub)
+}
+
+/// Returns the bases of the segments in the directory `path`. If the oldest are missing although they were not trimmed,
+/// one more base stands for them, so that they are a hole.
+pub fn expected_bases(path: &Path, mark: Option<HighWaterMark>) -> Result<BTreeSet<Offset>> {
+    let mut bases = segment_bases(path)?;
+    if let Some(mark) = mark
+        && bases.first().is_some_and(|first| mark.first < *first)
+    {
+        bases.insert(mark.first);
+    }
+    Ok(bases)
 }
 
 /// Returns an offset that the log is known to have reached.

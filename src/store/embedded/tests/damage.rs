@@ -207,6 +207,31 @@ async fn a_newest_segment_that_is_missing_after_a_power_failure_is_reported() {
 }
 
 #[tokio::test]
+async fn an_oldest_segment_that_is_missing_but_was_not_trimmed_is_a_hole() {
+    let mut harness = Harness::new();
+    harness.environment.limits.bytes_max = 1_000;
+    let opened = harness.open().await.unwrap();
+    for number in 0..4 {
+        opened.append(number..number + 1, 2_000).await.unwrap();
+    }
+    opened.log.trim(Offset(1)).await.unwrap();
+    opened.close().await;
+    let scan = || {
+        let store = OfflineStore::open(harness.path()).unwrap();
+        store.scan(&chat(), |_| {})
+    };
+    assert_eq!((scan().first(), scan().problems), (Offset(1), Vec::new()));
+
+    fs::remove_file(&harness.segments()[0]).unwrap();
+    assert_eq!((scan().lost_records(), scan().problems.len()), (1, 1));
+    let opened = harness.open().await.unwrap();
+    assert_eq!(opened.log.damage().borrow().len(), 1);
+    opened.log.trim(Offset(2)).await.unwrap();
+    opened.close().await;
+    assert_eq!(scan().problems, []);
+}
+
+#[tokio::test]
 async fn a_message_that_imitates_a_frame_is_not_taken_for_one_when_the_header_is_lost() {
     let other = with_checkpoint(1).await;
     let mut forged = publish_record(0, 10);
