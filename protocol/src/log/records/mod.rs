@@ -245,8 +245,9 @@ impl<'a> BodyInfo<'a> {
 pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
-    /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
-    /// worker. Without these records, a backlog that fills the store could never shrink.
+    /// May use half of the reserve. Such a record delivers or settles a subscription's messages, adds a
+    /// worker, or opens a session that has a worker's role. Without these records, a backlog that fills the store
+    /// could never shrink.
     Worker,
     /// May use all of the reserve. Such a record does one of the following:
     ///

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use minicbor::{Decode, Encode};
 
-use super::ReserveClass::{Essential, Ordinary};
+use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
 use super::{BodyInfo, HandlerState, RewindPlan, SessionIdentity};
 use crate::cbor;
@@ -109,7 +109,8 @@ impl SessionRecord {
     pub(super) fn info(&self) -> BodyInfo<'_> {
         match self {
             Self::Opened(opened) => {
-                BodyInfo::new("sessions opened", Ordinary).of(&opened.identity.connection_id)
+                let class = if opened.may_work() { Worker } else { Ordinary };
+                BodyInfo::new("sessions opened", class).of(&opened.identity.connection_id)
             }
             Self::Joined { connection_id, .. } => {
                 BodyInfo::new("joins", Ordinary).of(connection_id)
@@ -260,6 +261,17 @@ pub enum EndReason {
 }
 
 impl Opened {
+    /// The role that lets a session work for all subscriptions. Followed by `.NAME`, it does so for one.
+    pub const WORKER_ROLE: &str = "oncewire.subscribe";
+
+    /// Returns true if the session has a worker's role.
+    fn may_work(&self) -> bool {
+        self.roles.iter().any(|role| {
+            role.strip_prefix(Self::WORKER_ROLE)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        })
+    }
+
     /// Returns the size of the record's variable-length fields.
     pub(super) fn size(&self) -> Size {
         let SessionIdentity {

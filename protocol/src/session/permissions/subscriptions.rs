@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::log::Opened;
 use crate::wire::limits::PERMISSION_LITERALS_MAX;
 use crate::wire::{SubscriptionName, allocation_bytes};
 
-const ROLE: &str = "oncewire.subscribe";
+const ROLE: &str = Opened::WORKER_ROLE;
 
 /// The subscriptions whose messages a session may receive and settle.
 #[derive(Debug)]
