@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    Action, CommandId, Hub, Input, PullRequest, PullResult, SubscriptionStatus,
+    Action, CommandId, Hub, Input, PullRequest, PullResult, StoreSpace, SubscriptionStatus,
 };
 use oncewire_protocol::log::{
     DeliveryId, LogEpoch, ProducerEpoch, Settlement, SubscriptionError, Time,
@@ -138,6 +138,20 @@ impl Engine {
                 Err(CommandError::Unavailable)
             }
         }
+    }
+
+    /// Returns a quarter of the space that a hub's backlogs could use now, in bytes. It is less than what
+    /// [`Engine::prepare_backlog`] returns if other data shares the store.
+    pub fn backlog_share_bytes(&self, hub: &HubHandle) -> u64 {
+        let backlog_bytes = self.0.stored_backlogs.used() as u64;
+        let usable_bytes = self.space_of(&*hub.0.log).usable_bytes(backlog_bytes);
+        (usable_bytes / 4).max(1)
+    }
+
+    /// Returns the free space of the store that has `log`. For a log in memory, it has no limit.
+    pub(super) fn space_of(&self, log: &dyn Log) -> Arc<StoreSpace> {
+        let space = self.0.store.space().filter(|_| log.is_persistent());
+        space.unwrap_or_default()
     }
 
     /// Returns the size of the store that has `log`, in bytes. For a log in memory, it is the memory budget.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::hub::{StoragePressure, StoreSpace};
 use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -114,6 +114,10 @@ impl Store for FaultyStore {
 
     fn message_bytes_max(&self, hub: &HubName) -> usize {
         self.inner.message_bytes_max(hub)
+    }
+
+    fn space(&self) -> Option<Arc<StoreSpace>> {
+        self.inner.space()
     }
 
     fn capacity_bytes(&self) -> u64 {

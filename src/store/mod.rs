@@ -42,7 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::BoxStream;
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::hub::{StoragePressure, StoreSpace};
 use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
@@ -104,6 +104,12 @@ pub trait Store: Send + Sync + 'static {
     /// limit.
     fn capacity_bytes(&self) -> u64 {
         u64::MAX
+    }
+
+    /// Returns the account of free space that the persistent logs share, or `None` if the store keeps none. The
+    /// store reports its free space there, and refuses publishes that would take what is owed to pages.
+    fn space(&self) -> Option<Arc<StoreSpace>> {
+        None
     }
 
     /// Returns the size of the largest message of a client or the application that a hub can store now, in

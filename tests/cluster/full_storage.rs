@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use oncewire_test_nats::Nats;
 
 use super::nodes::*;
+use crate::gateway::full_store::Queues;
 use crate::support::*;
 
 const FULL: &str = r#"{"status":"full"}"#;
@@ -150,4 +151,78 @@ async fn an_account_filled_by_another_application_is_reported_as_full_and_keeps_
 
     request("$JS.API.STREAM.DELETE.OTHER", "");
     wait_until(async || ann.request_ack(publish_no_echo(1, "later")).await == success(1)).await;
+}
+
+/// Starts a server whose `max_file_store` is 48 MiB, and so has a reserve of 16 MiB.
+fn small_cluster() -> Cluster {
+    let limit = "jetstream { sync_interval: always, max_file_store: 48MB }";
+    Cluster::on(Nats::start_with(1, limit).unwrap(), "")
+}
+
+/// Starts a gateway whose checkpoints of `HUB` follow each other three times as fast as usual.
+async fn hasty_node(cluster: &Cluster) -> Node {
+    Node::start(cluster.serve("a").env("ONCEWIRE_TEST_TRIMMED_HUB", HUB)).await
+}
+
+/// Writes to another application's stream until the server has less than `free_mib` left of its 48 MiB.
+fn leave_free(cluster: &Cluster, free_mib: u64) {
+    let request = |subject: &str, body: &str| cluster.nats.request(subject, body).unwrap();
+    request(
+        "$JS.API.STREAM.CREATE.OTHER",
+        r#"{"name":"OTHER","subjects":["other"]}"#,
+    );
+    while request("$JS.API.INFO", "")["storage"].as_u64().unwrap() < (48 - free_mib) << 20 {
+        assert!(request("other", &"x".repeat(250_000))["error"].is_null());
+    }
+}
+
+/// Waits until the hub's log has been trimmed to little.
+async fn wait_for_trim(cluster: &Cluster) {
+    wait_until(async || {
+        let info = cluster.nats.request("$JS.API.STREAM.INFO.OW_H_chat", "");
+        info.unwrap()["state"]["bytes"].as_u64().unwrap() < 50_000
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn workers_drain_ten_subscriptions_that_have_filled_a_shared_server_after_a_restart() {
+    let cluster = small_cluster();
+    leave_free(&cluster, 22);
+    let node = hasty_node(&cluster).await;
+    let mut queues = Queues::create(node.address, &[HUB], 10, 20_000).await;
+    queues.fill(30).await;
+    node.stop().await;
+
+    let node = hasty_node(&cluster).await;
+    queues.address = node.address;
+    queues.drain().await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn workers_drain_their_backlogs_after_another_application_has_taken_half_of_the_reserve() {
+    let cluster = small_cluster();
+    leave_free(&cluster, 30);
+    let node = hasty_node(&cluster).await;
+    let mut queues = Queues::create(node.address, &[HUB], 3, 50_000).await;
+    queues.fill(1).await;
+    wait_for_trim(&cluster).await;
+    leave_free(&cluster, 7);
+    node.wait_for_line("/api/health", FULL).await;
+    queues.complete_all().await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_message_is_refused_unless_its_pages_fit_into_their_stream() {
+    let accounts = "accounts { A { jetstream { max_bytes_required: true, max_file: 1024MB, \
+                    disk_max_stream_bytes: 8MB }, users: [{ user: ann }] } }\nno_auth_user: ann";
+    let cluster = Cluster::on(Nats::start_with(1, accounts).unwrap(), "");
+    let node = cluster.node("a").await;
+    let mut queues = Queues::create(node.address, &[HUB], 30, 500_000).await;
+    assert!(!queues.send(0).await);
+    queues.job_bytes = 1_000;
+    assert!(queues.send(0).await);
 }

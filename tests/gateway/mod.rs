@@ -25,6 +25,7 @@ mod faults;
 mod floods;
 #[cfg(target_os = "linux")]
 mod full_disk;
+pub mod full_store;
 mod handshake;
 mod hubs;
 mod limits;

@@ -80,11 +80,20 @@ impl GatewayProcess {
 
     /// Starts it with the in-memory store and these extra environment variables.
     pub async fn start_with_env(variables: &[(&str, &str)], arguments: &[&str]) -> Self {
+        Self::start_on_with_env("memory", variables, arguments).await
+    }
+
+    /// Like `start_with_env`, with the given store.
+    pub async fn start_on_with_env(
+        store: &str,
+        variables: &[(&str, &str)],
+        arguments: &[&str],
+    ) -> Self {
         let exports: String = variables
             .iter()
             .map(|(name, value)| format!("export {name}='{value}' && "))
             .collect();
-        Self::start_limited(&exports, "memory", arguments).await
+        Self::start_limited(&exports, store, arguments).await
     }
 
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::hub::StoreSpace;
 use crate::session::{OutboxLimits, Pool, RequestLimits};
 
 /// The configuration of a hub. A record's effect on shared state never depends on it: the values that the
@@ -32,8 +33,10 @@ pub struct HubConfig {
     /// The bytes of the subscriptions' backlogs, in all hubs that share this hub's store.
     pub backlogs: Arc<Pool>,
     /// The size at which `backlogs` is full, in bytes. It replaces the pool's own capacity, because the size of
-    /// a store can change.
+    /// a store can change. The pool is also full once it has half of [`StoreSpace::usable_bytes`].
     pub backlogs_bytes_max: u64,
+    /// The free space of this hub's store.
+    pub space: Arc<StoreSpace>,
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
@@ -67,6 +70,7 @@ impl Default for HubConfig {
             is_log_in_memory: false,
             backlogs: Pool::new(usize::MAX),
             backlogs_bytes_max: u64::MAX,
+            space: Arc::default(),
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,
         }

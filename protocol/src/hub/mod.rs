@@ -83,6 +83,9 @@ pub use features::subscriptions::read::{BacklogRead, Source};
 pub use features::subscriptions::settings::{
     DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
 };
+pub use features::subscriptions::space::{
+    FreeSpace, PAGE_OVERHEAD_BYTES, SpaceReport, SpaceUse, StoreSpace,
+};
 pub use features::subscriptions::state::SUBSCRIPTIONS_MAX;
 pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
 pub use features::subscriptions::sweep::Sweep;
@@ -349,7 +352,8 @@ impl Hub {
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::FlushAckFloors => features.flush(ctx),
             Input::AppendFailed { append, certainty } => {
-                dispatcher.on_append_failed(append, certainty)
+                dispatcher.on_append_failed(append, certainty);
+                self.backpressure.update_charge(&self.state, &self.proposer);
             }
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
             Input::SetIsolated(is_isolated) => {
@@ -456,7 +460,7 @@ impl Hub {
         self.effects.deliver_burst(&self.sessions);
         if has_applied {
             self.state_charge.set(self.state.application_bytes());
-            self.backpressure.update_charge(&self.state);
+            self.backpressure.update_charge(&self.state, &self.proposer);
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
         }

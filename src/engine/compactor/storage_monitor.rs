@@ -168,12 +168,14 @@ impl Engine {
     }
 
     /// Checks the store's free space periodically, and sets the hubs' storage pressure. The store also counts
-    /// as full while a hub has no space to start. While it is full, and for a short time afterwards, closed
-    /// hubs are reopened, so that they trim their logs. Never returns.
+    /// as full while a hub has no space to start, or for pages. While it is full, and for a short time
+    /// afterwards, closed hubs are reopened, so that they trim their logs. Never returns.
     pub async fn monitor_storage(self) {
         loop {
             let measured = self.0.store.check_space().await;
-            let measured = if self.has_hub_waiting_for_space() {
+            let space = self.0.store.space();
+            let has_refused = space.is_some_and(|space| space.take_refusal());
+            let measured = if has_refused || self.has_hub_waiting_for_space() {
                 StoragePressure::Full
             } else {
                 measured

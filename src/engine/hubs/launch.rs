@@ -125,6 +125,7 @@ impl Engine {
             is_log_in_memory: !log.is_persistent(),
             backlogs: Arc::clone(backlogs),
             backlogs_bytes_max: self.store_bytes(&**log) / 2,
+            space: self.space_of(&**log),
             ..hub_config(&self.0.config, name)
         };
         let restored = restore(log, &config, boot, &budget, limits, &self.0.restore_pool).await?;

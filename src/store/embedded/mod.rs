@@ -16,7 +16,7 @@
 //!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
 //!   reconnection-secret           32 random bytes, readable only by the file's owner
 //!   reconnection-secret.sha256    the secret's digest, 32 bytes
-//!   ballast                       zeros; deleted when the volume is full, see `space.rs`
+//!   ballast                       zeros; shrinks when the volume is full, see `space.rs`
 //!   journal-0, journal-1          copies of recent batches whose segments may be unsynced; see `journal/mod.rs`
 //!   damaged/TIME/                 the files that a repair has replaced; see `repair.rs`
 //!   high-water/HUB.mark           the end of the hub's log; the layout is in `log/high_water.rs`
@@ -80,7 +80,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::hub::{StoragePressure, StoreSpace};
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -444,6 +444,10 @@ impl Store for EmbeddedStore {
             pressure
         }
         .boxed()
+    }
+
+    fn space(&self) -> Option<Arc<StoreSpace>> {
+        Some(self.space.account())
     }
 
     fn capacity_bytes(&self) -> u64 {

@@ -5,7 +5,8 @@
 //! only after its sequence ack or the end of its session is recorded. So every write claims (reserves) its
 //! space first, and must leave an amount free that depends on its [`Priority`]. Essential writes, which
 //! free space or keep a hub running, may use all free space. The reserve is a quarter of the space that the
-//! store can use (the free space plus the size of its own files), but between 1 and 256 MiB:
+//! store can use (the free space plus the size of its own files), but between 1 and 256 MiB, plus a
+//! margin of up to 4 MiB:
 //!
 //! | Free space below | Effect |
 //! |---|---|
@@ -13,14 +14,15 @@
 //! | 1 reserve | Publishes and other ordinary records are refused. |
 //! | 1/2 reserve | The workers of subscriptions can no longer get or settle messages. |
 //! | 1/4 reserve | Messages can no longer be copied from the log into pages or checkpoints. |
-//! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
+//! | 1/4 margin | Checkpoints are refused. Only essential writes continue. |
 //!
 //! Compacting a hub's checkpoint file needs room for a copy. So all but checkpoints and essential writes also
-//! leave as much free as the largest checkpoint takes.
+//! leave as much free as the largest checkpoint takes. Publishes also leave the space that is owed to pages. The
+//! hubs decide how workers and pages share that: see [`StoreSpace`].
 //!
-//! Another process may take all free space. For that case a ballast file occupies some space in advance,
-//! and is deleted when a checkpoint or an essential record needs it. Publishes, pages, workers and message
-//! copies never get that space.
+//! Another process may take all free space. So a ballast file occupies what publishes must leave. It counts as
+//! free space, and shrinks as other writes need it. A volume that others have filled then looks just like one
+//! that publishes have filled.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -31,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::hub::{FreeSpace, SpaceReport, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
@@ -47,13 +49,13 @@ const MIB: u64 = 1024 * 1024;
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MIN: u64 = MIB;
 const RESERVE_BYTES_MAX: u64 = 256 * MIB;
-/// The ballast's size is the volume's size divided by this, up to `BALLAST_BYTES_MAX`.
-const BALLAST_DIVISOR: u64 = 16;
-const BALLAST_BYTES_MAX: u64 = 4 * MIB;
+/// The margin is the volume's size divided by this, up to `MARGIN_BYTES_MAX`.
+const MARGIN_DIVISOR: u64 = 16;
+const MARGIN_BYTES_MAX: u64 = 4 * MIB;
+/// Between two checks, a publish grows the ballast only if that lacks more than its size divided by this.
+const BALLAST_STEP_DIVISOR: u64 = 16;
 /// The bytes added to each claim for headers, partly used blocks and the space that a small file reserves.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
-/// A page's file is assumed to take up to this many bytes more than its content: one block of the file system.
-pub const PAGE_OVERHEAD_BYTES: u64 = 4096;
 /// The free space is measured again after at most this many bytes have been claimed, so most writes need no
 /// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
@@ -92,6 +94,8 @@ pub struct SpaceTracker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     state: Mutex<State>,
+    /// The same as in `state`, without the lock.
+    account: Arc<StoreSpace>,
     is_low: AtomicBool,
     /// The size of the reserve at the last measurement.
     reserve_bytes: AtomicU64,
@@ -103,6 +107,10 @@ struct State {
     volume: Volume,
     /// The space that the store can use: the free space plus the size of its own files, in bytes.
     capacity: u64,
+    /// The size of the store's own files without the ballast, when that was last measured.
+    scanned_bytes: u64,
+    /// The bytes that have been written since.
+    unscanned_bytes: u64,
     /// The last time that the size of the store's own files was measured.
     scanned_at: Option<Instant>,
     /// The claimed bytes that the last measurement may not show: those of the writes that were in flight
@@ -114,11 +122,12 @@ struct State {
     ballast_bytes: u64,
     /// The last time that a write found no space.
     write_failed_at: Option<Instant>,
-    /// The last time that the ballast was deleted or could not be created.
+    /// The last time that the ballast could not grow, or a write found no space.
     ballast_lost_at: Option<Instant>,
     /// The size and the id of each [`CompactionRoom`].
     rooms: BTreeSet<(u64, u64)>,
     next_room_id: u64,
+    account: Arc<StoreSpace>,
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
@@ -168,33 +177,36 @@ impl Drop for CompactionRoom {
 
 impl SpaceTracker {
     pub fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
+        let account = Arc::<StoreSpace>::default();
         let state = State {
             volume: Volume::UNLIMITED,
             capacity: 0,
+            scanned_bytes: 0,
+            unscanned_bytes: 0,
             scanned_at: None,
             unmeasured_bytes: 0,
             in_flight_bytes: 0,
-            ballast_bytes: fs::metadata(path.join(BALLAST_FILE))
-                .map_or(0, |metadata| metadata.len().min(allocated_bytes(&metadata))),
+            ballast_bytes: reserved_bytes(&path.join(BALLAST_FILE)),
             write_failed_at: None,
             ballast_lost_at: None,
             rooms: BTreeSet::new(),
             next_room_id: 0,
+            account: Arc::clone(&account),
         };
         let space = Self {
             disk,
             path: path.to_owned(),
             state: Mutex::new(state),
+            account,
             is_low: AtomicBool::default(),
             reserve_bytes: AtomicU64::default(),
         };
-        space.measure_capacity();
+        space.measure_capacity(false);
         space
     }
 
     /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would
-    /// be left, unless the write is essential. Deletes the ballast if a checkpoint or an essential write
-    /// needs its space.
+    /// be left, unless the write is essential. Shrinks the ballast if the write needs its space.
     pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
         let bytes = match priority {
             Priority::Page => data_bytes,
@@ -202,33 +214,43 @@ impl SpaceTracker {
         };
         let mut state = self.state.lock();
         if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX
-            || !state.fits(Priority::Publish, bytes)
+            || !state.fits(Priority::Publish, bytes + state.reserve_bytes())
+            || bytes > state.spare_bytes()
         {
             self.measure(&mut state);
         }
-        if priority >= Priority::Checkpoint && !state.fits(Priority::Checkpoint, bytes) {
-            self.release_ballast(&mut state);
-        }
         if priority != Priority::Essential && !state.fits(priority, bytes) {
             let path = self.path.display();
-            let free = state.volume.available;
+            let free = state.free_bytes();
             let detail = format!("{path}: only {free} bytes are free, and they are reserved");
             return Err(definite(StoreErrorCause::Full(detail)));
         }
         state.unmeasured_bytes += bytes;
         state.in_flight_bytes += bytes;
+        state.unscanned_bytes += data_bytes;
+        self.make_room(&mut state);
+        if priority == Priority::Publish && state.has_outgrown_ballast() {
+            self.grow_ballast(&mut state);
+        }
+        state.report();
         Ok(Claim { space: self, bytes })
     }
 
-    /// Records a failed write. If it failed for lack of space, deletes the ballast and makes space count as
+    /// Records a failed write. If it failed for lack of space, shrinks the ballast and makes space count as
     /// low for `LOW_SPACE_PERIOD`. Other errors are ignored.
     pub fn record_write_failure(&self, error: &StoreError) {
         if error.is_full() {
             let mut state = self.state.lock();
             state.write_failed_at = Some(Instant::now());
-            self.release_ballast(&mut state);
-            self.measure(&mut state);
+            state.ballast_lost_at = state.write_failed_at;
+            let bytes = state.ballast_bytes.saturating_sub(state.margin_bytes());
+            self.resize_ballast(&mut state, bytes);
         }
+    }
+
+    /// Returns the account that the store shares with its hubs.
+    pub fn account(&self) -> Arc<StoreSpace> {
+        Arc::clone(&self.account)
     }
 
     /// Returns the size of the volume, in bytes.
@@ -248,19 +270,17 @@ impl SpaceTracker {
         self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Measures the volume, creates the ballast if it is missing and there is space, and returns how scarce
-    /// space is. A ballast that was deleted or could not be created is not created again within
-    /// `LOW_SPACE_PERIOD`. This call blocks.
+    /// Measures the volume, adjusts the ballast, and returns how scarce space is. This call blocks.
     pub fn check(&self) -> StoragePressure {
-        self.measure_capacity();
+        self.measure_capacity(true);
         let mut state = self.state.lock();
-        let has_space = state.fits(Priority::Publish, COMMIT_OVERHEAD_BYTES);
-        if has_space
-            && state.missing_ballast_bytes() > 0
-            && !is_within(state.ballast_lost_at, LOW_SPACE_PERIOD)
-        {
-            self.create_ballast(&mut state);
+        let target_bytes = state.target_ballast_bytes();
+        // While space is low, others might take what is given back.
+        if !self.is_low() && state.ballast_bytes > 2 * target_bytes {
+            self.resize_ballast(&mut state, target_bytes);
         }
+        self.grow_ballast(&mut state);
+        let has_space = state.fits(Priority::Publish, COMMIT_OVERHEAD_BYTES);
         match (has_space, self.is_low()) {
             (false, _) => StoragePressure::Full,
             (true, true) => StoragePressure::Low,
@@ -270,92 +290,182 @@ impl SpaceTracker {
 
     /// Measures the free space, and updates `capacity`, from which the reserve is computed. That needs the
     /// size of the store's own files, which is slow to measure. So they are measured at most once per
-    /// `SCAN_INTERVAL`, and not at all while so much space is free that the reserve is at its maximum anyway.
-    fn measure_capacity(&self) {
+    /// `SCAN_INTERVAL`. While so much space is free that the reserve is at its maximum anyway, only the ballast
+    /// depends on them. They are then measured only `for_ballast`, and if they may have grown by a quarter.
+    fn measure_capacity(&self, for_ballast: bool) {
         let mut state = self.state.lock();
         self.measure(&mut state);
-        if state.volume.available < RESERVE_DIVISOR * RESERVE_BYTES_MAX
-            && !is_within(state.scanned_at, SCAN_INTERVAL)
-        {
-            drop(state);
-            let used_bytes = disk_usage(&self.path);
-            state = self.state.lock();
-            state.capacity = state.volume.available + used_bytes;
-            state.scanned_at = Some(Instant::now());
-            self.measure(&mut state);
+        let is_short = state.free_bytes() < RESERVE_DIVISOR * RESERVE_BYTES_MAX;
+        let has_grown = state.unscanned_bytes >= state.scanned_bytes / 4;
+        if is_within(state.scanned_at, SCAN_INTERVAL) || !(is_short || for_ballast && has_grown) {
+            return;
         }
+        state.unscanned_bytes = 0;
+        let ballast_bytes = state.ballast_bytes;
+        drop(state);
+        let used_bytes = disk_usage(&self.path);
+        state = self.state.lock();
+        state.scanned_bytes = used_bytes.saturating_sub(ballast_bytes);
+        state.capacity = state.free_bytes().saturating_add(state.scanned_bytes);
+        state.scanned_at = Some(Instant::now());
+        self.measure(&mut state);
     }
 
     /// Reads the volume's free space and updates `is_low` and `reserve_bytes`.
     fn measure(&self, state: &mut State) {
         state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
+        #[cfg(debug_assertions)]
+        if let Some(volume) = simulated_volume(&self.path) {
+            state.volume = volume;
+        }
         state.unmeasured_bytes = state.in_flight_bytes;
-        state.capacity = state.capacity.max(state.volume.available);
+        state.capacity = state.capacity.max(state.free_bytes());
         let is_low = !state.fits(Priority::Publish, 2 * state.reserve_bytes())
             || is_within(state.write_failed_at, LOW_SPACE_PERIOD);
         self.is_low.store(is_low, Ordering::Relaxed);
         self.reserve_bytes
             .store(state.reserve_bytes(), Ordering::Relaxed);
+        state.report();
     }
 
-    fn create_ballast(&self, state: &mut State) {
+    /// Shrinks the ballast, if the volume lacks space for the claims.
+    fn make_room(&self, state: &mut State) {
+        if state.ballast_bytes > 0 && state.spare_bytes() == 0 {
+            let wanted = state.unmeasured_bytes + state.margin_bytes() / 2;
+            let missing = wanted.saturating_sub(state.volume.available);
+            self.resize_ballast(state, state.ballast_bytes.saturating_sub(missing));
+        }
+    }
+
+    /// Grows the ballast if it is below its target, as far as the volume allows. After a failure, this does
+    /// nothing for `LOW_SPACE_PERIOD`.
+    fn grow_ballast(&self, state: &mut State) {
+        let target_bytes = state.target_ballast_bytes();
+        if state.ballast_bytes >= target_bytes || is_within(state.ballast_lost_at, LOW_SPACE_PERIOD)
+        {
+            return;
+        }
+        let wanted = target_bytes - state.ballast_bytes;
+        // Leave more than `make_room` does, so that the two don't alternate with every write.
+        let growth = wanted.min(state.spare_bytes().saturating_sub(state.margin_bytes() / 2));
+        if growth > 0 {
+            self.resize_ballast(state, state.ballast_bytes + growth);
+        }
+    }
+
+    fn resize_ballast(&self, state: &mut State, bytes: u64) {
         let path = self.path.join(BALLAST_FILE);
-        let bytes = state.target_ballast_bytes();
-        let result = File::create(&path).and_then(|file| {
-            rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from)
-        });
-        match result {
-            Ok(()) => state.ballast_bytes = bytes,
-            Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "the ballast file could not be created");
+        if let Err(error) = resize_file(&path, state.ballast_bytes, bytes) {
+            tracing::debug!(path = %path.display(), %error, "the ballast file could not be resized");
+            state.ballast_lost_at = Some(Instant::now());
+            // A failed growth may have allocated a part.
+            let kept_bytes = state.ballast_bytes.min(bytes);
+            if resize_file(&path, kept_bytes, kept_bytes).is_err() {
+                // A file system that copies on write may need space to truncate a file.
                 let _ = fs::remove_file(&path);
-                state.ballast_bytes = 0;
-                state.ballast_lost_at = Some(Instant::now());
             }
         }
+        state.ballast_bytes = reserved_bytes(&path);
         self.measure(state);
-    }
-
-    /// Deletes the ballast file, if there is one, to free its space.
-    fn release_ballast(&self, state: &mut State) {
-        if state.ballast_bytes > 0 {
-            // This fails only if the file is already gone or the volume is read-only.
-            let _ = fs::remove_file(self.path.join(BALLAST_FILE));
-            state.ballast_bytes = 0;
-            state.ballast_lost_at = Some(Instant::now());
-            self.measure(state);
-        }
     }
 }
 
 impl State {
-    /// Returns true if a write of `bytes` leaves as much space free as its priority requires. Priorities
-    /// below `Checkpoint` must also leave the space to recreate a missing ballast, and to compact a checkpoint.
+    /// Returns true if a write of `bytes` leaves as much space free as its priority requires.
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
-        let room_bytes = self.rooms.last().map_or(0, |(bytes, _)| *bytes);
-        let set_aside = self.missing_ballast_bytes() + room_bytes;
+        let reserve = self.reserve_bytes() + self.margin_bytes();
+        let room = self.compaction_bytes();
         let min_free = match priority {
-            Priority::Publish => self.reserve_bytes() + set_aside,
-            Priority::Worker => self.reserve_bytes() / 2 + set_aside,
-            Priority::Page | Priority::MessageCopy => self.reserve_bytes() / 4 + set_aside,
-            Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
+            Priority::Publish => reserve + room + self.account.owed_bytes(),
+            Priority::Worker => reserve / 2 + room,
+            Priority::Page | Priority::MessageCopy => reserve / 4 + room,
+            Priority::Checkpoint => self.margin_bytes().min(self.reserve_bytes() / 2) / 4,
             Priority::Essential => 0,
         };
-        self.unmeasured_bytes + bytes + min_free <= self.volume.available
+        self.unmeasured_bytes + bytes + min_free <= self.free_bytes()
     }
 
+    /// Tells the hubs how much space is free.
+    fn report(&self) {
+        let taken_bytes = self.unmeasured_bytes + self.compaction_bytes();
+        let shared = FreeSpace {
+            bytes: self.free_bytes().saturating_sub(taken_bytes),
+            reserve_bytes: self.reserve_bytes() + self.margin_bytes(),
+        };
+        self.account.set_report(SpaceReport {
+            shared,
+            ..SpaceReport::default()
+        });
+    }
+
+    /// Returns the free space at the last measurement, including the ballast.
+    fn free_bytes(&self) -> u64 {
+        self.volume.available.saturating_add(self.ballast_bytes)
+    }
+
+    /// Returns the free space outside the ballast that is not claimed. A part of the margin stays free for the
+    /// small writes that claim nothing.
+    fn spare_bytes(&self) -> u64 {
+        let taken_bytes = self.unmeasured_bytes + self.margin_bytes() / 4;
+        self.volume.available.saturating_sub(taken_bytes)
+    }
+
+    /// Returns the reserve without the margin.
     fn reserve_bytes(&self) -> u64 {
         (self.capacity / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
-    fn target_ballast_bytes(&self) -> u64 {
-        (self.volume.size / BALLAST_DIVISOR).min(BALLAST_BYTES_MAX)
+    fn margin_bytes(&self) -> u64 {
+        (self.volume.size / MARGIN_DIVISOR).min(MARGIN_BYTES_MAX)
     }
 
-    fn missing_ballast_bytes(&self) -> u64 {
-        self.target_ballast_bytes()
-            .saturating_sub(self.ballast_bytes)
+    fn compaction_bytes(&self) -> u64 {
+        self.rooms.last().map_or(0, |(bytes, _)| *bytes)
     }
+
+    /// Returns true if there is a ballast, and it should grow without waiting for the next check.
+    fn has_outgrown_ballast(&self) -> bool {
+        let step = self.ballast_bytes / BALLAST_STEP_DIVISOR;
+        step > 0 && self.ballast_bytes + step < self.target_ballast_bytes()
+    }
+
+    /// Returns the space that publishes would have to leave if the ballast were all the free space. The capacity,
+    /// and so the reserve, would then be smaller. So a small store has a small ballast.
+    fn target_ballast_bytes(&self) -> u64 {
+        let set_aside = self.margin_bytes() + self.compaction_bytes() + self.account.owed_bytes();
+        let other_bytes = self.scanned_bytes + self.unscanned_bytes + set_aside;
+        let reserve = other_bytes / (RESERVE_DIVISOR - 1);
+        set_aside + reserve.clamp(RESERVE_BYTES_MIN, self.reserve_bytes())
+    }
+}
+
+/// Sets the size of a file that has `old_bytes`, and allocates what that adds. Creates the file if it is missing.
+fn resize_file(path: &Path, old_bytes: u64, bytes: u64) -> io::Result<()> {
+    let file = File::options().append(true).create(true).open(path)?;
+    file.set_len(bytes.min(old_bytes))?;
+    if bytes > old_bytes {
+        rustix::fs::fallocate(file, FallocateFlags::empty(), old_bytes, bytes - old_bytes)?;
+    }
+    Ok(())
+}
+
+/// Returns the space that truncating a file would free.
+fn reserved_bytes(path: &Path) -> u64 {
+    let metadata = fs::metadata(path).ok();
+    // A copy of the data directory may have made the file sparse.
+    let allocated = metadata.filter(|metadata| allocated_bytes(metadata) >= metadata.len());
+    allocated.map_or(0, |metadata| metadata.len())
+}
+
+/// For tests that can't mount a small file system: takes the parent of the data directory for a volume whose
+/// size is in `ONCEWIRE_TEST_VOLUME_BYTES`.
+#[cfg(debug_assertions)]
+fn simulated_volume(data_dir: &Path) -> Option<Volume> {
+    let text = std::env::var("ONCEWIRE_TEST_VOLUME_BYTES").ok()?;
+    let size: u64 = text.parse().ok()?;
+    let used = allocated_bytes_under(data_dir.parent()?, DEPTH_MAX + 1);
+    let available = size.saturating_sub(used);
+    Some(Volume { size, available })
 }
 
 /// Returns true if `time` is less than `period` ago.

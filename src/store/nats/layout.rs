@@ -125,7 +125,7 @@ impl StreamKind {
             Self::Hub(hub) => settings.hub_stream(hub),
             Self::Heartbeats => settings.stream("CLUSTER"),
             Self::Checkpoints => settings.checkpoint_stream(),
-            Self::Pages => settings.stream("PAGES"),
+            Self::Pages => settings.page_stream(),
             Self::Keys => key_stream_of(&settings.prefix),
         }
     }

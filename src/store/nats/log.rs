@@ -274,7 +274,7 @@ impl Log for NatsLog {
 
     fn prepare_pages(&self) -> BoxFuture<'static, Result<u64>> {
         let pages = Arc::clone(&self.pages);
-        async move { Ok(pages.ensure_stream().await?.bytes_max()) }.boxed()
+        async move { pages.prepare().await }.boxed()
     }
 
     fn write_pages(&self, written: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {

@@ -37,7 +37,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, join_all};
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::hub::{StoragePressure, StoreSpace};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -403,9 +403,19 @@ impl Store for NatsStore {
         let space = &self.connection.space;
         async move {
             space.measure().await;
+            let logs = self.logs.lock().clone().unwrap_or_default();
+            let mut log_bytes = 0;
+            for log in logs.values() {
+                log_bytes += log.fetcher.state.lock().stream_bytes;
+            }
+            space.set_log_bytes(log_bytes);
             space.pressure()
         }
         .boxed()
+    }
+
+    fn space(&self) -> Option<Arc<StoreSpace>> {
+        Some(self.connection.space.account())
     }
 
     fn capacity_bytes(&self) -> u64 {

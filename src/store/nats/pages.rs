@@ -66,6 +66,16 @@ impl Pages {
         }
     }
 
+    /// Creates the stream if it does not exist, and returns its size limit in bytes.
+    pub async fn prepare(&self) -> Result<u64> {
+        let bytes_max = self.ensure_stream().await?.bytes_max();
+        if bytes_max < u64::MAX {
+            // The stream may be new, and its limit applies from the first publish on.
+            self.stream.connection.space.measure_all().await;
+        }
+        Ok(bytes_max)
+    }
+
     /// Creates the stream if it does not exist, and returns its state.
     pub async fn ensure_stream(&self) -> Result<StreamInfo> {
         let connection = &self.stream.connection;

@@ -86,6 +86,10 @@ impl NatsSettings {
         format!("{}_{suffix}", self.prefix.to_ascii_uppercase())
     }
 
+    pub(super) fn page_stream(&self) -> String {
+        self.stream("PAGES")
+    }
+
     pub(super) fn checkpoint_stream(&self) -> String {
         self.stream("CHECKPOINTS")
     }

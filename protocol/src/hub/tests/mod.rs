@@ -44,6 +44,7 @@ mod scheduler;
 mod session_ends;
 mod shared_checkpoints;
 mod sockets;
+mod space;
 mod store;
 mod streams;
 mod subscriptions;

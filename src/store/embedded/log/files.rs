@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use oncewire_protocol::hub::PAGE_OVERHEAD_BYTES;
 use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
@@ -18,7 +19,7 @@ use crate::store::embedded::findings::Findings;
 use crate::store::embedded::meta::{META_FILE, Meta, State, StoredMeta, WriteCache};
 use crate::store::embedded::pages::PageFiles;
 use crate::store::embedded::segments::{self, ActiveSegment, SegmentList};
-use crate::store::embedded::space::{PAGE_OVERHEAD_BYTES, Priority, SpaceTracker};
+use crate::store::embedded::space::{Priority, SpaceTracker};
 use crate::store::error::{Result, in_doubt};
 
 /// Options for opening a log's files.

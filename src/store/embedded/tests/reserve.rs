@@ -180,5 +180,6 @@ async fn small_logs_that_were_trimmed_earlier_are_released_when_space_runs_short
         log.trim(Offset(20)).await.unwrap();
     }
     wait_until_normal(&store).await;
-    assert!(disk_usage(harness.path()) < VOLUME_BYTES / 3);
+    let ballast = harness.path().join(BALLAST_FILE).metadata().unwrap();
+    assert!(disk_usage(harness.path()) - ballast.len() < VOLUME_BYTES / 4);
 }

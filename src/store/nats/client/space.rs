@@ -4,7 +4,7 @@
 //! purges that would free space. A NATS account at its storage limit rejects the checkpoint that would allow
 //! a log to be trimmed. So the last part of each limit is a reserve, and a write's [`Priority`] decides how
 //! much of it the write may use. Heartbeats, and the records of a gateway's start or end, are never refused
-//! here.
+//! here. Publishes also leave the space that is owed to pages: see [`StoreSpace`].
 //!
 //! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
 //! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too. Each query of
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use async_nats::connection::State as ConnectionState;
 use async_nats::jetstream::account::{Account, Limits};
-use futures_util::future::{join_all, join3};
-use oncewire_protocol::hub::StoragePressure;
+use futures_util::future::{join_all, join4};
+use oncewire_protocol::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -32,6 +32,8 @@ use crate::store::{StoreError, StoreErrorCause};
 
 /// A limit's reserve is a third of the limit, but at most this many bytes.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// If others have used a part of the reserve, it shrinks, but at most by this factor.
+const RESERVE_SHRINK_MAX: u64 = 4;
 /// The approximate number of bytes that NATS stores in addition to each message's payload: the subject, a
 /// header and a checksum.
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
@@ -51,10 +53,11 @@ const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
 /// The assumed number of gateways that write at once. To allow for the writes that it can't see, a gateway
-/// assumes that each of the others writes as much as it does. So it multiplies two amounts by this number:
+/// assumes that each of the others writes as much as it does. So it multiplies three amounts by this number:
 ///
 /// * Its bytes in flight, when it checks if a `Publish`, `Page`, `Worker` or `MessageCopy` write fits.
 /// * Its stored `Page` and `MessageCopy` writes, when it estimates the account's usage.
+/// * The pages that it owes, when it admits more messages to subscriptions.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused as space runs out. `Publish` is refused first.
@@ -62,10 +65,10 @@ const CONCURRENT_GATEWAYS: u64 = 4;
 pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
-    /// A subscription's messages that are copied from the log into pages, so that the log can be trimmed.
-    Page,
     /// The records with which workers process a subscription's messages, and so reduce its backlog.
     Worker,
+    /// A subscription's messages that are copied from the log into pages, so that the log can be trimmed.
+    Page,
     /// A checkpoint write that contains many bytes of sessions' unacknowledged messages. They are copied from
     /// the log into the checkpoint, so that the log can be trimmed (R13).
     MessageCopy,
@@ -94,6 +97,8 @@ pub struct SpaceTracker {
     replicas: u8,
     /// The name of the stream that stores the checkpoints.
     checkpoint_stream: String,
+    page_stream: String,
+    account: Arc<StoreSpace>,
     state: Mutex<State>,
     /// Held by the task that waits for a measurement in `measure_if_due`, so that other tasks share that
     /// measurement instead of starting their own.
@@ -103,6 +108,8 @@ pub struct SpaceTracker {
 #[derive(Default)]
 struct State {
     limits: BTreeMap<Scope, Limit>,
+    /// The limit of the stream of pages, if it has one. It concerns no other write.
+    pages: Option<Usage>,
     /// The account's limits for streams with the configured number of replicas.
     account_limits: Limits,
     /// The total size of the existing `Claim`s, that is, of this gateway's writes in flight.
@@ -146,6 +153,8 @@ struct Limit {
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
+    /// The free space if this gateway's logs were empty. See [`SpaceTracker::set_log_bytes`].
+    trimmed_free: u64,
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
@@ -162,6 +171,8 @@ impl SpaceTracker {
             monitor_urls: settings.monitor_urls.clone(),
             replicas: settings.replicas,
             checkpoint_stream: settings.checkpoint_stream(),
+            page_stream: settings.page_stream(),
+            account: Arc::default(),
             state: Mutex::default(),
             measure_lock: tokio::sync::Mutex::default(),
         }
@@ -183,15 +194,13 @@ impl SpaceTracker {
     pub async fn measure_all(&self) {
         self.state.lock().unmeasured_bytes = 0;
         let checkpoints = async {
-            let subject = format!("$JS.API.STREAM.INFO.{}", self.checkpoint_stream);
-            if self.stream_budget().is_some()
-                && let Some(info) = query::<Value>(&self.requester, subject, MEASURE_TIMEOUT).await
-            {
-                let usage = info["state"]["bytes"]
-                    .as_u64()
-                    .zip(info["config"]["max_bytes"].as_u64());
-                let usage = usage.map(|(used, capacity)| Usage { used, capacity });
+            if let Some(usage) = self.measure_stream(&self.checkpoint_stream).await {
                 self.record(Scope::Checkpoints(self.checkpoint_stream.clone()), usage);
+            }
+        };
+        let pages = async {
+            if let Some(usage) = self.measure_stream(&self.page_stream).await {
+                self.state.lock().pages = usage;
             }
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
@@ -205,11 +214,29 @@ impl SpaceTracker {
                 .unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
         });
-        join3(self.measure_account(), checkpoints, join_all(servers)).await;
-        self.state
-            .lock()
+        join4(
+            self.measure_account(),
+            checkpoints,
+            pages,
+            join_all(servers),
+        )
+        .await;
+        let mut state = self.state.lock();
+        state
             .limits
             .retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
+        self.account.set_report(state.report());
+    }
+
+    /// Asks NATS for a stream's size and `max_bytes`, if the account requires that limit. Returns `None` without
+    /// a response, and `Some(None)` if the stream has no limit.
+    async fn measure_stream(&self, name: &str) -> Option<Option<Usage>> {
+        self.stream_budget()?;
+        let subject = format!("$JS.API.STREAM.INFO.{name}");
+        let info = query::<Value>(&self.requester, subject, MEASURE_TIMEOUT).await?;
+        let used = info["state"]["bytes"].as_u64();
+        let usage = used.zip(info["config"]["max_bytes"].as_u64());
+        Some(usage.map(|(used, capacity)| Usage { used, capacity }))
     }
 
     /// Asks NATS for the account's limits, and waits for the response or its timeout.
@@ -241,7 +268,11 @@ impl SpaceTracker {
             if priority == Priority::Page && matches!(scope, Scope::Checkpoints(_)) {
                 continue;
             }
-            if !limit.admits(priority, bytes as u64, state.in_flight_bytes) {
+            let owed_bytes = match scope {
+                Scope::Account | Scope::Server(_) => self.account.owed_bytes(),
+                Scope::Checkpoints(_) => 0,
+            };
+            if !limit.admits(priority, bytes as u64, state.in_flight_bytes, owed_bytes) {
                 return Err(definite(StoreErrorCause::Full(describe(scope, limit))));
             }
         }
@@ -262,7 +293,13 @@ impl SpaceTracker {
     /// Adds a write that NATS has stored to the estimated usage of each limit. The write may be another
     /// gateway's. The limit of the checkpoint stream counts only checkpoint writes.
     pub fn record_stored(&self, priority: Priority, bytes: usize) {
-        for (scope, limit) in &mut self.state.lock().limits {
+        let mut state = self.state.lock();
+        if let Some(pages) = &mut state.pages
+            && priority == Priority::Page
+        {
+            pages.used += bytes as u64 + MESSAGE_OVERHEAD_BYTES;
+        }
+        for (scope, limit) in &mut state.limits {
             if matches!(scope, Scope::Checkpoints(_))
                 && !matches!(priority, Priority::MessageCopy | Priority::Checkpoint)
             {
@@ -279,6 +316,24 @@ impl SpaceTracker {
             };
             limit.add((bytes as u64 + MESSAGE_OVERHEAD_BYTES) * weight);
         }
+        self.account.set_report(state.report());
+    }
+
+    /// Sets the size of the logs that this gateway has open, in bytes. If even trimming them would not free the
+    /// whole reserve, others have taken a part. Workers, pages and checkpoints then divide the rest.
+    pub fn set_log_bytes(&self, bytes: u64) {
+        let mut state = self.state.lock();
+        for (scope, limit) in &mut state.limits {
+            if !matches!(scope, Scope::Checkpoints(_)) {
+                limit.trimmed_free = limit.free().saturating_add(bytes);
+            }
+        }
+        self.account.set_report(state.report());
+    }
+
+    /// Returns the account that the store shares with its hubs.
+    pub fn account(&self) -> Arc<StoreSpace> {
+        Arc::clone(&self.account)
     }
 
     /// Records the outcome of the latest write. `is_rejecting` is true if NATS rejected it for lack of space,
@@ -398,6 +453,27 @@ impl SpaceTracker {
 }
 
 impl State {
+    /// Returns the free space under the tightest limit, for the hubs.
+    fn report(&self) -> SpaceReport {
+        let mut report = SpaceReport::default();
+        for (scope, limit) in &self.limits {
+            let free = limit.to_free_space();
+            if !matches!(scope, Scope::Checkpoints(_))
+                && free.room(SpaceUse::Delivery) <= report.shared.room(SpaceUse::Delivery)
+            {
+                report.shared = free;
+            }
+        }
+        if let Some(Usage { used, capacity }) = self.pages {
+            report.pages = FreeSpace {
+                bytes: capacity.saturating_sub(used),
+                reserve_bytes: capacity / 4,
+            };
+        }
+        report.gateways = CONCURRENT_GATEWAYS;
+        report
+    }
+
     fn is_measurement_due(&self) -> bool {
         self.limits.values().any(|limit| {
             self.unmeasured_bytes > limit.free().max(limit.reserve()) / MEASURE_DIVISOR
@@ -413,6 +489,7 @@ impl Limit {
             unreported_bytes: 0,
             recent_bytes: [0; 2],
             rotated_at: now,
+            trimmed_free: u64::MAX,
         }
     }
 
@@ -451,10 +528,36 @@ impl Limit {
         RESERVE_BYTES_MAX.min(self.reported_usage.capacity / 3)
     }
 
-    /// Returns true if a write of `bytes` leaves as much of the reserve free as its priority requires.
-    /// `in_flight_bytes` is the size of this gateway's writes in flight, which also need space.
-    fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
+    /// Returns the part of the reserve that others have left to this gateway, in bytes.
+    fn remaining_reserve(&self) -> u64 {
         let reserve = self.reserve();
+        self.trimmed_free
+            .clamp(reserve / RESERVE_SHRINK_MAX, reserve)
+    }
+
+    /// Leaves out a third of the reserve. A quarter of the rest then ends where pages are refused.
+    fn to_free_space(&self) -> FreeSpace {
+        let third = self.remaining_reserve() / 3;
+        FreeSpace {
+            bytes: self.free().saturating_sub(third),
+            reserve_bytes: 2 * third,
+        }
+    }
+
+    /// Returns true if a write of `bytes` leaves as much of the reserve free as its priority requires.
+    /// `in_flight_bytes` is the size of this gateway's writes in flight, which also need space. A publish must
+    /// also leave the `owed_bytes` of pages.
+    fn admits(
+        &self,
+        priority: Priority,
+        bytes: u64,
+        in_flight_bytes: u64,
+        owed_bytes: u64,
+    ) -> bool {
+        let reserve = match priority {
+            Priority::Publish => self.reserve(),
+            _ => self.remaining_reserve(),
+        };
         let required_bytes = match priority {
             // A publish needs the whole reserve to be free before it is written, and half of the reserve
             // afterwards. If it needed the whole reserve afterwards too, large publishes would be refused
@@ -462,15 +565,18 @@ impl Limit {
             // then stay refused for long, because a hub's log is trimmed immediately only when `Full` is
             // reported.
             Priority::Publish => {
-                CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2)
+                CONCURRENT_GATEWAYS * in_flight_bytes
+                    + owed_bytes
+                    + reserve.max(bytes + reserve / 2)
             }
-            Priority::Page => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 4 * 3,
-            // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
-            // messages, because the log can't be trimmed without those copies.
+            // Refuse the records of subscription workers a little earlier than pages and a checkpoint's copies
+            // of messages, because the log can't be trimmed without those copies.
             Priority::Worker => {
                 CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2 + reserve / 16
             }
-            Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
+            Priority::Page | Priority::MessageCopy => {
+                CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2
+            }
             Priority::Session => in_flight_bytes + bytes + reserve / 4,
             Priority::Checkpoint => in_flight_bytes + bytes + reserve / 8,
         };
@@ -621,17 +727,18 @@ mod tests {
             };
             for (write, free) in [
                 (Priority::Publish, reserve),
-                (Priority::Page, reserve / 4 * 3 + 10),
+                (Priority::Page, reserve / 2 + 10),
                 (Priority::Worker, reserve / 2 + reserve / 16 + 10),
                 (Priority::MessageCopy, reserve / 2 + 10),
                 (Priority::Session, reserve / 4 + 10),
                 (Priority::Checkpoint, reserve / 8 + 10),
             ] {
-                assert!(with_free(free).admits(write, 10, 0), "{write:?}");
-                assert!(!with_free(free - 1).admits(write, 10, 0), "{write:?}");
-                assert!(!with_free(free).admits(write, 10, 1), "{write:?}");
+                assert!(with_free(free).admits(write, 10, 0, 0), "{write:?}");
+                assert!(!with_free(free - 1).admits(write, 10, 0, 0), "{write:?}");
+                assert!(!with_free(free).admits(write, 10, 1, 0), "{write:?}");
             }
-            assert!(!with_free(reserve).admits(Priority::Publish, reserve / 2 + 1, 0));
+            assert!(!with_free(reserve).admits(Priority::Publish, reserve / 2 + 1, 0, 0));
+            assert!(!with_free(reserve).admits(Priority::Publish, 10, 0, 1));
         }
     }
 

@@ -232,7 +232,7 @@ async fn a_page_that_only_the_leader_has_lost_is_read_from_the_next_leader() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn pages_are_refused_after_publishes_and_before_the_records_of_workers() {
+async fn pages_are_refused_after_publishes_and_before_checkpoints() {
     let limit = "jetstream { sync_interval: always, max_file_store: 6MB }";
     let nats = Nats::start_with(1, limit).unwrap();
     let store = connect(NatsSettings {
@@ -249,7 +249,7 @@ async fn pages_are_refused_after_publishes_and_before_the_records_of_workers() {
     );
     assert!(log.append(records(0..1)).await.unwrap_err().is_full());
     let space = &store.connection.space;
-    assert_eq!(space.check(Priority::Worker, 200_000), Ok(()));
+    assert_eq!(space.check(Priority::Checkpoint, 200_000), Ok(()));
 
     log.delete_pages(Vec::from_iter((0..count).map(id)))
         .await

@@ -18,6 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::space::page_bytes;
 use crate::log::{BacklogCheckpoint, Extent, ExtentId, MessageRef, Offset, PageId, Time};
 
 /// The size at which an extent takes no further item, in bytes. A read of one message costs up to this much.
@@ -39,6 +40,8 @@ pub struct Backlog {
     waiting: u64,
     /// The sum of the extents' `needed_bytes`.
     bytes: u64,
+    /// The part of `bytes` that is in pages.
+    paged_bytes: u64,
     /// The number of pages that have gone out of use since the last call of `take_freed_pages`.
     freed_pages: u64,
 }
@@ -91,6 +94,11 @@ impl Backlog {
     /// Returns the size of all items that are needed, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the space that the extents in the log will need as pages, in bytes.
+    pub fn owed_bytes(&self) -> u64 {
+        page_bytes(self.bytes - self.paged_bytes, self.in_log.len())
     }
 
     /// Returns the time at which the first waiting message was published, or an earlier one.
@@ -255,6 +263,9 @@ impl Backlog {
         let bytes = extent.open_bytes.min(bytes.into());
         extent.open_bytes -= bytes;
         self.bytes -= bytes;
+        if extent.id.page.is_some() {
+            self.paged_bytes -= bytes;
+        }
         if extent.waiting == 0 && extent.open_bytes == 0 {
             self.remove(first);
         }
@@ -266,6 +277,9 @@ impl Backlog {
         let mut unneeded = Vec::new();
         for (&first, extent) in &mut self.extents {
             self.bytes -= extent.waiting_bytes;
+            if extent.id.page.is_some() {
+                self.paged_bytes -= extent.waiting_bytes;
+            }
             extent.waiting = 0;
             extent.waiting_bytes = 0;
             if extent.open_bytes == 0 {
@@ -351,6 +365,8 @@ impl Backlog {
         self.bytes += extent.needed_bytes();
         if extent.id.page.is_none() {
             self.in_log.insert(first);
+        } else {
+            self.paged_bytes += extent.needed_bytes();
         }
         self.extents.insert(first, extent);
     }
@@ -362,7 +378,10 @@ impl Backlog {
         self.lost.remove(&first);
         self.waiting -= extent.waiting;
         self.bytes -= extent.needed_bytes();
-        self.freed_pages += u64::from(extent.id.page.is_some());
+        if extent.id.page.is_some() {
+            self.paged_bytes -= extent.needed_bytes();
+            self.freed_pages += 1;
+        }
         Some(extent)
     }
 }

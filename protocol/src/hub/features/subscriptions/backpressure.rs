@@ -5,6 +5,7 @@
 //! | `backlog_max` | waiting, leased and delayed messages | publishes whose sender can be told |
 //! | `backlog_bytes_max` | the size of all messages, dead letters included | all publishes |
 //! | `HubConfig::backlogs_bytes_max` | the same, for all hubs together | those to the larger backlogs of the largest hubs |
+//! | `HubConfig::space` | the pages that the messages in the logs will need | all publishes |
 //!
 //! The limits are checked only before the append (R4). A gateway counts its own appends in flight, but can't
 //! see those of other gateways, so a backlog may exceed its limits.
@@ -12,14 +13,15 @@
 //! A publish is refused rather than delayed, because a delayed publish would block the settlements that its
 //! session sends after it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::queue::Subscription;
 use super::read::queued_bytes;
+use super::space::{OwedPages, SpaceUse, page_bytes};
 use super::state::Subscriptions;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HubConfig, HubState};
-use crate::log::{Body, MessageRecord, Offset, Proposer};
+use crate::log::{Body, MessageRecord, Offset, Proposer, ReserveClass};
 use crate::session::{Account, Charge};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
@@ -39,7 +41,7 @@ pub enum BacklogLimit {
     Messages,
     /// The size of the messages, `backlog_bytes_max`.
     Bytes,
-    /// The size of all backlogs in the store, `HubConfig::backlogs_bytes_max`.
+    /// The size of all backlogs in the store, `HubConfig::backlogs_bytes_max`, or the store's room for pages.
     Store,
 }
 
@@ -67,6 +69,8 @@ impl BacklogLimit {
 pub struct Backpressure {
     /// The hub's part of `HubConfig::backlogs`.
     charge: Charge,
+    /// The pages that the hub's messages will need, including those in flight.
+    owed: OwedPages,
     /// The messages that have passed `Admission::admit` and are being appended, oldest first. The fold may
     /// not count them yet. Each comes with the number of the last record in its append (`AppendKey::counter`).
     in_flight: VecDeque<(u64, Admitted)>,
@@ -103,19 +107,28 @@ impl Backpressure {
     pub fn new(config: &HubConfig, account: Account) -> Self {
         Self {
             charge: config.backlogs.charge(account, 0),
+            owed: OwedPages::new(&config.space),
             in_flight: VecDeque::new(),
             admitted: Vec::new(),
             totals: BTreeMap::new(),
         }
     }
 
-    /// Charges the present size of the hub's backlogs. Call it after records have been applied.
+    /// Charges the present size of the hub's backlogs. Call it after records have been applied, and after an
+    /// append has failed.
     #[inline]
-    pub fn update_charge(&mut self, state: &HubState) {
+    pub fn update_charge(&mut self, state: &HubState, proposer: &Proposer) {
+        if !state.subscriptions.is_used() {
+            return;
+        }
         let bytes = state
             .subscriptions()
             .map_or(0, Subscriptions::backlog_bytes);
         self.charge.set(bytes as usize);
+        self.forget_resolved(proposer);
+        let in_flight_bytes = self.totals.values().map(|total| total.bytes).sum();
+        let in_flight = page_bytes(in_flight_bytes, self.totals.len());
+        self.owed.set(state.subscriptions.owed_bytes() + in_flight);
     }
 
     /// Starts checking the records of an append. Returns `None` if the hub has no subscriptions. Call
@@ -150,13 +163,36 @@ impl Backpressure {
 
     /// If the pool refuses the hub, returns an equal share of what the hub holds, for each subscription.
     fn store_share_bytes(&self, subscriptions: &Subscriptions, config: &HubConfig) -> Option<u64> {
-        let capacity = usize::try_from(config.backlogs_bytes_max).unwrap_or(usize::MAX);
+        let usable_bytes = config.space.usable_bytes(config.backlogs.used() as u64);
+        let bytes_max = config.backlogs_bytes_max.min(usable_bytes / 2);
+        let capacity = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let account = self.charge.account();
         if config.backlogs.admits_within(capacity, account, 1) {
             return None;
         }
-        let hub_bytes = subscriptions.backlog_bytes().min(config.backlogs_bytes_max);
+        let hub_bytes = subscriptions.backlog_bytes().min(bytes_max);
         hub_bytes.checked_div(subscriptions.len() as u64)
+    }
+
+    /// Sets aside the pages for the messages of `body`, which are those of `admitted` from the index `first` on.
+    /// Returns false if they don't fit.
+    fn reserve_pages(&mut self, body: &Body, first: usize) -> bool {
+        let purpose = match body.info().class {
+            ReserveClass::Ordinary => SpaceUse::Publish,
+            ReserveClass::Worker | ReserveClass::Essential | ReserveClass::Unconditional => {
+                SpaceUse::Output
+            }
+        };
+        let mut bytes = 0;
+        let mut subscriptions = BTreeSet::new();
+        for admitted in &self.admitted[first..] {
+            bytes += admitted.bytes;
+            if !self.totals.contains_key(&admitted.subscription) {
+                subscriptions.insert(admitted.subscription);
+            }
+        }
+        self.owed
+            .try_add(purpose, page_bytes(bytes, subscriptions.len()))
     }
 
     fn forget_resolved(&mut self, proposer: &Proposer) {
@@ -184,7 +220,8 @@ impl<'a> Admission<'a, '_> {
     /// * If `has_ack_id` is false, `backlog_max` does not apply, because the sender would not learn of the
     ///   refusal.
     /// * A transaction is exempt from the limits of each subscription in which it completes a delivery.
-    ///   Otherwise a worker that queues follow-up work could never finish.
+    ///   Otherwise a worker that queues follow-up work could never finish. Its pages must still fit, but
+    ///   may use a part of the reserve.
     pub fn admit(
         &mut self,
         body: &Body,
@@ -194,6 +231,7 @@ impl<'a> Admission<'a, '_> {
             return Ok(());
         };
         let earlier_count = self.backpressure.admitted.len();
+        let mut last_subscription = None;
         for (part, group) in source.queued_parts() {
             for subscription in self.subscriptions.matching(group) {
                 if let Some(limit) = self.reached_limit(subscription, has_ack_id)
@@ -206,7 +244,14 @@ impl<'a> Admission<'a, '_> {
                     subscription: subscription.created(),
                     bytes: queued_bytes(source, part).into(),
                 });
+                last_subscription = Some(subscription);
             }
+        }
+        if let Some(subscription) = last_subscription
+            && !self.backpressure.reserve_pages(body, earlier_count)
+        {
+            self.backpressure.admitted.truncate(earlier_count);
+            return Err((subscription, BacklogLimit::Store));
         }
         for admitted in &self.backpressure.admitted[earlier_count..] {
             let total = self

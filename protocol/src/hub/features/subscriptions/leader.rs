@@ -488,6 +488,14 @@ impl Leader {
         if let Some(record) = report.or(plan.record.take()) {
             let body = Body::Subscription(record);
             let bytes = body.encoded_bytes();
+            let total_bytes = (self.appending_bytes + bytes) as u64;
+            if matches!(body, Body::Subscription(SubscriptionRecord::Assigned(_)))
+                && !self.paging.admits_deliveries(ctx, total_bytes)
+            {
+                let retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
+                entry.paused_until = retry_at;
+                return ctx.timers.set_earlier(&mut entry.deadline, retry_at, timer);
+            }
             self.appending.insert(id, bytes);
             self.appending_bytes += bytes;
             ctx.propose(body, Purpose::Feature(FeaturePurpose::Subscription(id)));

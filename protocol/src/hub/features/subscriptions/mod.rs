@@ -21,7 +21,7 @@
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`sockets`]: removes a session's workers when its socket ends.
-//! * [`backpressure`]: refuses publishes while a backlog is full.
+//! * [`backpressure`]: refuses publishes while a backlog is full. [`space`] keeps room in the store for pages.
 //! * [`status`] and [`listing`]: answer queries.
 //!
 //! [`rebuild`] is for a repair, while no gateway runs.
@@ -42,6 +42,7 @@ pub mod read;
 pub mod rebuild;
 pub mod settings;
 pub mod sockets;
+pub mod space;
 pub mod state;
 pub mod status;
 pub mod sweep;

@@ -10,11 +10,15 @@
 //!
 //! A page counts only once its `Paged` record has taken effect, so a crash leaves an orphan at worst. A copy
 //! also rewrites the pages that are mostly unneeded, and merges small pages into their new neighbours.
+//!
+//! A copy frees nothing until all subscriptions have left the same part of the log. So none starts unless all
+//! of the hub's pages fit, and deliveries wait while they would take that space.
 
 use super::backlog::EXTENT_BYTES;
 use super::plan::record_bytes_max;
 use super::queue::Subscription;
 use super::read::{BacklogRead, Waiting, messages_of};
+use super::space::SpaceUse;
 use super::sweep::Sweep;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::timer::FeatureTimer;
@@ -38,6 +42,9 @@ const SWEEP_PAGES: u64 = 32;
 const SWEEP_DELAY_MS: u64 = 1_000;
 /// The pause after a job has failed, in milliseconds.
 const RETRY_MS: u64 = 1_000;
+/// The time for which deliveries wait for space while no page is written, in milliseconds. It covers the two
+/// checkpoints that precede a copy. After it, the pages are not coming, and workers get what space there is.
+const SHORTAGE_WAIT_MS: u64 = 45_000;
 
 /// The state of the leader's work on pages.
 #[derive(Debug)]
@@ -66,6 +73,16 @@ pub struct Paging {
     paused_until: Time,
     /// The deadline of the timer, if it is set.
     deadline: Option<Time>,
+    shortage: Option<Shortage>,
+}
+
+/// A lack of space for deliveries.
+#[derive(Debug)]
+struct Shortage {
+    /// The room that ends it, in bytes.
+    bytes: u64,
+    /// The time until which deliveries wait.
+    wait_until: Time,
 }
 
 #[derive(Debug)]
@@ -115,6 +132,7 @@ impl Paging {
             page_count: 0,
             paused_until: Time(0),
             deadline: None,
+            shortage: None,
         }
     }
 
@@ -138,8 +156,21 @@ impl Paging {
         );
     }
 
+    /// Returns true if `bytes` of deliveries may be appended now.
+    pub fn admits_deliveries(&mut self, ctx: &LiveContext, bytes: u64) -> bool {
+        if bytes <= ctx.config.space.delivery_room() {
+            return true;
+        }
+        ctx.config.space.on_refused();
+        let wait_until = ctx.now.plus_ms(SHORTAGE_WAIT_MS);
+        let shortage = self.shortage.get_or_insert(Shortage { bytes, wait_until });
+        shortage.wait_until <= ctx.now
+    }
+
     /// Starts the job that is due, if there is one and no other is in flight.
     pub fn run(&mut self, ctx: &mut LiveContext) {
+        self.shortage
+            .take_if(|shortage| shortage.bytes <= ctx.config.space.delivery_room());
         if self.job.is_some() {
             return;
         }
@@ -233,12 +264,18 @@ impl Paging {
         true
     }
 
-    /// Starts to read the oldest runs. Returns false if there is none.
+    /// Starts to read the oldest runs, or waits for space. Returns false if there is none.
     fn start_copy(&mut self, ctx: &mut LiveContext) -> bool {
         let subscriptions = &ctx.state.subscriptions;
         let mut runs = Vec::new();
         for subscription in subscriptions.iter() {
             self.find_runs(subscription, subscriptions.sealed_at(), &mut runs);
+        }
+        let log_bytes = ctx.state.readable_log().map_or(0, |log| log.bytes());
+        let space = &ctx.config.space;
+        if !runs.is_empty() && !space.can_finish_copy(subscriptions.owed_bytes(), log_bytes) {
+            self.wait_for_space(ctx);
+            return true;
         }
         runs.sort_by_key(|run| run.extents[0].id.first);
         let count_max = JOB_PAGES_MAX.min(record_bytes_max(ctx.config) / ENCODED_EXTENT_BYTES);
@@ -265,6 +302,13 @@ impl Paging {
         read.sort_by_source();
         self.start_read(ctx, read, Task::Copy(runs));
         true
+    }
+
+    fn wait_for_space(&mut self, ctx: &mut LiveContext) {
+        ctx.config.space.on_refused();
+        self.paused_until = ctx.now.plus_ms(RETRY_MS);
+        ctx.timers
+            .set_earlier(&mut self.deadline, self.paused_until, TIMER);
     }
 
     /// Adds a subscription's runs to `runs`. Each has an extent that must be copied. An older page joins a run
@@ -303,7 +347,8 @@ impl Paging {
         }
     }
 
-    /// Starts to read the next part of the import that is furthest behind. Returns false if there is none.
+    /// Starts to read the next part of the import that is furthest behind, or waits for space. Returns false if
+    /// there is none.
     fn start_import(&mut self, ctx: &mut LiveContext) -> bool {
         let imports = ctx.state.subscriptions.iter().filter_map(|subscription| {
             let extent = subscription.backlog.import()?;
@@ -312,6 +357,11 @@ impl Paging {
         let Some((subscription, extent)) = imports.min_by_key(|(_, extent)| extent.first) else {
             return false;
         };
+        let room = ctx.config.space.page_room(SpaceUse::Output);
+        if room == 0 {
+            self.wait_for_space(ctx);
+            return true;
+        }
         let log = ctx.state.readable_log();
         let end = log.and_then(|log| log.offset_after(extent.first.offset));
         let last = end.map_or(extent.last, |end| extent.last.min(MessageRef::before(end)));
@@ -320,7 +370,8 @@ impl Paging {
             to: last,
             count: None,
         };
-        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, self.job_bytes as usize);
+        let bytes_max = self.job_bytes.min(room) as usize;
+        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
         read.add(ctx.state, subscription, extent, Some(waiting), &[]);
         let task = Task::Import {
             subscription: subscription.created(),
@@ -383,6 +434,11 @@ impl Paging {
             return self.on_failure(ctx.now);
         }
         self.job_bytes = (self.job_bytes * 2).clamp(EXTENT_BYTES, JOB_BYTES_MAX);
+        if let Some(shortage) = &mut self.shortage
+            && ctx.now < shortage.wait_until
+        {
+            shortage.wait_until = ctx.now.plus_ms(SHORTAGE_WAIT_MS);
+        }
         self.append(ctx, SubscriptionRecord::Paged(Box::new(paged)));
     }
 

@@ -42,6 +42,8 @@ pub struct Subscriptions {
     memory_bytes: usize,
     /// The sum of the sizes of their backlogs.
     backlog_bytes: u64,
+    /// The sum of their backlogs' `owed_bytes`.
+    owed_bytes: u64,
     /// The number of pages that have gone out of use since this state was created or restored.
     freed_pages: u64,
     last_record: RecordEffects,
@@ -283,6 +285,10 @@ impl Subscriptions {
 
     pub fn backlog_bytes(&self) -> u64 {
         self.backlog_bytes
+    }
+
+    pub fn owed_bytes(&self) -> u64 {
+        self.owed_bytes
     }
 
     pub fn freed_pages(&self) -> u64 {
@@ -550,6 +556,7 @@ impl Subscriptions {
         self.index.insert(id, &subscription.settings().groups);
         self.memory_bytes += subscription.memory_bytes();
         self.backlog_bytes += subscription.backlog.bytes();
+        self.owed_bytes += subscription.backlog.owed_bytes();
         self.ids.insert(subscription.name().clone(), id);
         self.by_id.insert(id, subscription);
         self.last_record.changed.push(id);
@@ -564,6 +571,7 @@ impl Subscriptions {
         self.index.remove(id, &subscription.settings().groups);
         self.memory_bytes -= subscription.memory_bytes();
         self.backlog_bytes -= subscription.backlog.bytes();
+        self.owed_bytes -= subscription.backlog.owed_bytes();
         self.freed_pages += subscription.backlog.page_count() as u64;
         self.last_record.changed.push(id);
         for delivery in subscription.leases.keys() {
@@ -594,9 +602,11 @@ impl Subscriptions {
         let subscription = self.by_id.get_mut(&id)?;
         self.memory_bytes -= subscription.memory_bytes();
         self.backlog_bytes -= subscription.backlog.bytes();
+        self.owed_bytes -= subscription.backlog.owed_bytes();
         let result = update(subscription);
         self.memory_bytes += subscription.memory_bytes();
         self.backlog_bytes += subscription.backlog.bytes();
+        self.owed_bytes += subscription.backlog.owed_bytes();
         self.freed_pages += subscription.backlog.take_freed_pages();
         self.last_record.changed.push(id);
         let name = subscription.name().clone();
