@@ -40,7 +40,9 @@
 //! * An append is resolved once its outcome is known: its records were read back, or were definitely not
 //!   stored.
 //! * A boot is one run of a gateway process. In a cluster, several gateways write one shared log. A boot
-//!   is gone once that log records its end. The leader is the live boot that joined the log first.
+//!   is gone once that log records its end. The leader is the live boot that joined the log first, unless a
+//!   leader has resigned and the successor that it named is live. A term lasts until its leader resigns or is
+//!   gone, and is named by the offset at which it began.
 //! * A session's holder is the gateway that has its socket, or waits for its client to resume. Its owner
 //!   is the gateway that may append its requests. The two differ only while the session moves between
 //!   gateways. A session whose holder is gone is an orphan.
@@ -76,7 +78,7 @@
 //! * It presents a producer epoch that is not the current one.
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
-//! * In a shared log, the gateway that wrote it is gone.
+//! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
 //!   that a worker settles or writes a stream under, or that the messages to replay are dead.
 //! * It leases a message while the stream of an earlier attempt is open.
@@ -127,7 +129,8 @@
 //! the second copy.
 //!
 //! The leader's duties, such as assigning a subscription's messages, are derived from the fold. So a new
-//! leader needs no handover.
+//! leader needs no handover. A record that only the leader may write has the term in its key, so it takes
+//! effect only within that term, even if the same boot leads again.
 //!
 //! A gateway never skips a record whose version it does not know. It refuses to serve the hub.
 //!
@@ -203,7 +206,7 @@
 //! Each of the leader's records that leases or expires a subscription's messages names the one before it, or the
 //! last purge, in this way. So the subscription's cursor skips and repeats nothing, whichever appends fail. A
 //! record that commits pages names the offset at which they were planned, and is ignored if other pages have
-//! been committed since, lost messages have been given up, or a boot has ended.
+//! been committed since, lost messages have been given up, a boot has ended, or a leader has resigned.
 //!
 //! A client's stored position is its ack floor: the sequence id up to which the log records that it has
 //! acknowledged everything. An ack floor is appended at most one second after the sequence ack, or

@@ -113,7 +113,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
     let options = RecordOptions {
         request: idempotency_key,
         producer,
-        sequence_ack: None,
+        ..RecordOptions::default()
     };
     ctx.propose_with(
         body,

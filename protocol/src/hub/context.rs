@@ -244,8 +244,8 @@ pub enum Change {
         visited: usize,
         is_by_client: bool,
     },
-    /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes
-    /// to the affected sessions.
+    /// A boot has started, a boot is gone, a new boot has replaced an old one, or the leader has resigned.
+    /// Reported after the changes to the affected sessions.
     BootsChanged { gone_boot: Option<BootId> },
 }
 
@@ -413,6 +413,8 @@ pub struct RecordOptions {
     pub producer: Option<ProducerEpoch>,
     /// A new ack floor for the record's session.
     pub sequence_ack: Option<SequenceId>,
+    /// True if only the leader may write the record. It is then ignored if this boot resigns first.
+    pub is_from_leader: bool,
 }
 
 impl<'a> LiveContext<'a> {
@@ -431,16 +433,31 @@ impl<'a> LiveContext<'a> {
         self.propose_with(body, RecordOptions::default(), purpose);
     }
 
+    /// Like `propose`, for a record that only the leader may write.
+    pub fn propose_as_leader(&mut self, body: Body, purpose: Purpose) {
+        let options = RecordOptions {
+            is_from_leader: true,
+            ..RecordOptions::default()
+        };
+        self.propose_with(body, options, purpose);
+    }
+
     /// Like `propose`, for a record that has optional fields.
     pub fn propose_with(&mut self, body: Body, options: RecordOptions, purpose: Purpose) {
         let RecordOptions {
             request,
             producer,
             sequence_ack,
+            is_from_leader,
         } = options;
+        let term = (is_from_leader && self.state.is_shared()).then(|| self.role.term());
         let (key, time) = self.proposer.next_key(self.now, None);
         let record = Arc::new(Record {
-            key: Key { request, ..key },
+            key: Key {
+                request,
+                term,
+                ..key
+            },
             time,
             sequence_ack,
             producer,

@@ -46,7 +46,7 @@ impl Dispatcher<'_> {
     /// * If the record shows that another gateway has executed a request of a session, closes that session's
     ///   unconfirmed socket on this gateway. The requests that wait on the socket may be older, and must not
     ///   be executed after the newer one.
-    /// * Notes whether this boot has now started, become the leader or been declared gone.
+    /// * Notes whether this boot has now started, become the leader, resigned or been declared gone.
     /// * Passes the record to the features.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;

@@ -108,6 +108,9 @@ pub enum Input {
     /// Append a record that declares a boot gone: the boot of another gateway that seems to have failed, or
     /// this boot when it stops. Ignored if the boot is already gone or such a record is in flight.
     DeclareGone(BootId),
+    /// Append a record that makes this other boot the leader. Ignored if this boot does not lead, the other is
+    /// not live, or such a record is in flight.
+    Resign(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
     /// clients may be unable to resume. Afterwards every session's retention period restarts.
     SetIsolated(bool),

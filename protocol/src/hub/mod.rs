@@ -356,6 +356,7 @@ impl Hub {
                 self.backpressure.update_charge(&self.state, &self.proposer);
             }
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
+            Input::Resign(successor) => handoff::resign(ctx, successor),
             Input::SetIsolated(is_isolated) => {
                 expiry.set_isolated(ctx, is_isolated);
                 features.set_isolated(ctx, is_isolated);

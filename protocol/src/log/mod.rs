@@ -51,10 +51,10 @@ pub use checkpoint::{
     HubCheckpoint, Lease, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
     OffsetRange, OpenMessage, PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
     ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
-    RequestRange, RequestsCheckpoint, RetainedLogCheckpoint, RulesCheckpoint, SequenceIdGenerator,
-    SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition,
-    SubscriptionsCheckpoint, Worker, chunk_of, decode_history_page, decode_requests,
-    encode_history_page, encode_requests,
+    RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint, RulesCheckpoint,
+    SequenceIdGenerator, SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts,
+    SubscriptionDefinition, SubscriptionsCheckpoint, Worker, chunk_of, decode_history_page,
+    decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;

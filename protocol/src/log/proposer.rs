@@ -35,6 +35,7 @@ impl Proposer {
             },
             ack: None,
             request: None,
+            term: None,
         }
     }
 
@@ -65,6 +66,7 @@ impl Proposer {
                 append,
                 ack,
                 request: None,
+                term: None,
             },
             self.last_time,
         )

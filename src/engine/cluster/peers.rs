@@ -24,9 +24,9 @@ const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A snapshot of a hub's gateways.
 struct Peers {
-    /// The gateways that the hub's log has not declared gone, including this one, in start order. The first
-    /// is the leader.
+    /// The gateways that the hub's log has not declared gone, including this one, in start order.
     live_nodes: Vec<NodeCheckpoint>,
+    leader: Option<BootId>,
     /// The gateway that this one has waited for longest to release a session (R7), and the offset at which
     /// that wait started.
     awaited_release: Option<(BootId, Offset)>,
@@ -52,6 +52,7 @@ impl Engine {
             let Ok(peers) = hub.peers().await else { return };
             let Peers {
                 live_nodes,
+                leader,
                 awaited_release,
                 ownership,
             } = peers;
@@ -76,7 +77,7 @@ impl Engine {
             } = *hub.0.log.health().borrow();
             hub.0.counts.set_cluster_counts(HubClusterCounts {
                 nodes: boots.len(),
-                is_leader: boots.first() == Some(&self.0.boot),
+                is_leader: leader == Some(self.0.boot),
                 silent_nodes: silent_peers.map(|peer| peer.name).collect(),
                 ownership,
                 lag_records,
@@ -153,6 +154,7 @@ impl Peers {
         live_nodes.sort_unstable_by_key(|node| node.joined_offset);
         Self {
             live_nodes,
+            leader: hub.leader(),
             awaited_release: hub.oldest_awaited_release(),
             ownership: hub.holder_counts(),
         }

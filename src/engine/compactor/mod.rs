@@ -169,11 +169,10 @@ impl Compactor {
         }
     }
 
-    /// Writes the checkpoint changes that `step` produced into the set of checkpoints of `term`. The outcome
-    /// must be passed to `on_checkpoint_written`.
+    /// Writes the checkpoint changes that `step` produced. The outcome must be passed to
+    /// `on_checkpoint_written`.
     pub(super) fn write_checkpoint(
         &self,
-        term: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
         let ends_round = changes.iter().any(|change| {
@@ -189,6 +188,8 @@ impl Compactor {
             .into_iter()
             .map(CheckpointChange::with_string_key)
             .collect();
+        let checkpointer = self.checkpointer.as_ref();
+        let term = checkpointer.map_or(Offset(0), Checkpointer::term);
         let log = Arc::clone(&self.log);
         let counters = Arc::clone(&self.counters);
         Box::pin(async move {
@@ -215,7 +216,6 @@ impl Compactor {
     pub(super) fn on_checkpoint_written(
         &mut self,
         now: Time,
-        term: Offset,
         outcome: Result<(), StoreError>,
     ) -> Option<Offset> {
         if let Err(error) = &outcome {
@@ -225,12 +225,10 @@ impl Compactor {
             }
             self.fatal_errors.report_if_fatal(error);
         }
-        let before = self
-            .checkpointer
-            .as_mut()?
-            .on_write_done(now, outcome.is_ok())?;
+        let checkpointer = self.checkpointer.as_mut()?;
+        let before = checkpointer.on_write_done(now, outcome.is_ok())?;
         self.checkpointed_before = Some(before);
-        self.term = term;
+        self.term = checkpointer.term();
         Some(before)
     }
 

@@ -490,17 +490,15 @@ impl HubTask {
     fn step_checkpoint(&mut self) {
         let step = |hub: &Hub| self.compactor.step(&self.clock, hub);
         if let Some(changes) = self.driver.checkpoint_step(step) {
-            let term = self.driver.hub().term();
-            self.checkpoint_write = Some(self.compactor.write_checkpoint(term, changes));
+            self.checkpoint_write = Some(self.compactor.write_checkpoint(changes));
         }
     }
 
     fn on_checkpoint_written(&mut self, outcome: Result<(), StoreError>) {
         self.checkpoint_write = None;
-        let term = self.driver.hub().term();
         let trimmable = self
             .compactor
-            .on_checkpoint_written(self.clock.now(), term, outcome);
+            .on_checkpoint_written(self.clock.now(), outcome);
         self.driver.on_checkpoint_written();
         if let Some(before) = trimmable {
             self.handle(Input::SetTrimmable(before));

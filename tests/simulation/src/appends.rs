@@ -309,6 +309,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Command(CommandRecord::StreamsCancelled { .. }) => "cancelled",
             Body::Cluster(ClusterRecord::NodeStarted(_)) => "started",
             Body::Cluster(ClusterRecord::NodeGone(_)) => "gone",
+            Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned",
             Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat",
             Body::Cluster(ClusterRecord::Attached { .. }) => "attached",
             Body::Cluster(ClusterRecord::Released { .. }) => "released",

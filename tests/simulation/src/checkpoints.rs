@@ -80,7 +80,8 @@ impl World {
         else {
             return;
         };
-        let term = node.task().hub().term();
+        let term = node.task().checkpointer.term();
+        let has_resigned = term != node.task().hub().term();
         let boot = node.boot();
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
@@ -93,9 +94,13 @@ impl World {
             self.cover(Path::LogTrimmed);
             let task = self.nodes[at].task_mut();
             task.trimmable = before;
+            task.trimmable_term = term;
             task.driver.handle(now, Input::SetTrimmable(before));
             self.trim_log(at);
             self.hubs[at.hub].log.remove_sets_before(term);
+        }
+        if has_resigned {
+            self.cover(Path::ResignedLeaderWrote);
         }
         if self.is_gone(at.hub, boot) {
             self.cover(Path::FormerLeaderWrote);
@@ -135,7 +140,7 @@ impl World {
             return;
         };
         self.cover(Path::CrashWithCheckpoint);
-        let term = self.nodes[at].task().hub().term();
+        let term = self.nodes[at].task().checkpointer.term();
         let stored_permille = self.random.pick(&[0, 1000, 500]);
         changes.retain(|_| self.random.permille(stored_permille));
         self.hubs[at.hub].log.change_checkpoints(term, changes);

@@ -108,7 +108,8 @@ impl World {
     }
 
     /// Runs a gateway's failure detection. It suspects dead peers, often stalled ones, and sometimes healthy
-    /// ones. A gateway is isolated while it can't read the log.
+    /// ones. A gateway is isolated while it can't read the log. A leader resigns at random, in favour of any
+    /// boot, even one that is gone.
     pub(crate) fn check_peers(&mut self, at: HubLocation) {
         let own = self.nodes[at].boot();
         for other in self.nodes[at].task().hub().nodes() {
@@ -125,6 +126,9 @@ impl World {
             if other.is_live && other.boot != own && self.random.permille(often) {
                 self.send(at, Input::DeclareGone(other.boot), None);
             }
+            if !self.profile.is_healed && self.random.permille(self.profile.resignation) {
+                self.send(at, Input::Resign(other.boot), None);
+            }
         }
         let is_isolated = self.nodes[at.node].reads_blocked_until > self.now_us;
         self.send(at, Input::SetIsolated(is_isolated), None);
@@ -137,6 +141,12 @@ impl World {
             .observer
             .as_ref()
             .is_some_and(|observer| !observer.is_live(boot))
+    }
+
+    /// Returns true if the cluster's log says that a boot does not lead. The boot may not have read that yet.
+    pub(crate) fn is_follower(&self, hub: usize, boot: BootId) -> bool {
+        let observer = self.hubs[hub].observer.as_ref();
+        observer.is_some_and(|observer| observer.fold.leader() != Some(boot))
     }
 
     /// Returns true if a hub in a cluster has not applied all records of the log.

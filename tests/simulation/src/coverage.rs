@@ -161,6 +161,10 @@ paths! {
     GoneBootIgnored = "record of a gone boot ignored",
     LandedAfterDeath = "append in flight when its gateway died",
     LeaderChanged = "leader changed",
+    LeaderResigned = "leader resigned",
+    ResignedLeaderIgnored = "record of a leader ignored: it has resigned",
+    EarlierTermIgnored = "record of a leader ignored: it has resigned, and leads again",
+    ResignedLeaderWrote = "checkpoints written by a leader that has resigned",
     Released = "session released to another gateway",
     ReleaseAwaited = "session waited for its release",
     ResumedWhileLagging = "session resumed at a gateway that lags",
@@ -309,6 +313,7 @@ paths! {
     CrashWithPages = "crash with pages being written or deleted",
     OrphanStored = "page stored after its writer had given up or was gone",
     FormerLeaderSwept = "pages swept by a leader that is gone",
+    ResignedLeaderSwept = "pages swept by a leader that has resigned",
     PageDeleted = "page deleted",
     // The delivery audit.
     AuditCompared = "audit equal to the oracle's exact count",

@@ -102,6 +102,8 @@ pub struct FaultProfile {
     pub nodes: usize,
     /// The probability that a peer check suspects a healthy gateway.
     pub false_suspicion: u64,
+    /// The chance that a leader resigns in favour of a given gateway, at each check of its peers.
+    pub resignation: u64,
     /// The probability that a gateway starts with a random name.
     pub name_change: u64,
     /// The enabled faults, with their mean intervals.
@@ -208,6 +210,7 @@ impl FaultProfile {
             is_cluster: false,
             nodes: 1,
             false_suspicion: 0,
+            resignation: 0,
             name_change: 0,
             faults,
             fault_phase_ms: random.within((8_000, 25_000)),
@@ -349,6 +352,7 @@ impl FaultProfile {
         }
         self.false_suspicion = random.pick(&[0, 0, 30]);
         self.name_change = random.pick(&[0, 300]);
+        self.resignation = random.pick(&[0, 0, 100, 700]);
     }
 
     /// Returns true if every sufficiently old sequence ack must be in the log.

@@ -17,7 +17,7 @@ use crate::world::{Event, HubEvent, World};
 #[derive(Debug, Default)]
 pub struct PageStore {
     pages: BTreeMap<PageId, Bytes>,
-    /// The pages that were stored after their writer had given up or was gone, and that no leader has listed
+    /// The pages that were stored after their writer had given up or ceased to lead, and that no leader has listed
     /// since. Nothing tells the leader of them, so they may stay until its next sweep.
     unnoticed: BTreeSet<PageId>,
 }
@@ -161,6 +161,8 @@ impl World {
         let boot = self.nodes[at].boot();
         if self.is_gone(at.hub, boot) {
             self.cover(Path::FormerLeaderSwept);
+        } else if self.is_follower(at.hub, boot) {
+            self.cover(Path::ResignedLeaderSwept);
         } else {
             self.hubs[at.hub].pages.unnoticed.clear();
         }
@@ -203,7 +205,7 @@ impl World {
                 .retain(|_| self.random.permille(stored_permille));
             change.success = None;
         }
-        let is_unnoticed = change.success.is_none() || self.is_gone(at.hub, change.boot);
+        let is_unnoticed = change.success.is_none() || self.is_follower(at.hub, change.boot);
         for (id, bytes) in change.writes {
             if is_unnoticed {
                 self.cover(Path::OrphanStored);
@@ -245,7 +247,8 @@ impl World {
                 }
             }
             if let Some(needed) = subscriptions.first_needed() {
-                if needed < self.nodes[at].task.as_ref()?.trimmable {
+                let task = self.nodes[at].task.as_ref()?;
+                if needed < task.trimmable && task.trimmable_term == task.hub().term() {
                     return Some(format!("{at}: {needed:?} keeps the log from being trimmed"));
                 }
             } else if let Some(paged) = subscriptions.first_stored()

@@ -45,6 +45,8 @@ pub struct HubTask {
     pub(crate) write: Option<CheckpointWrite>,
     /// The offset before which this boot's checkpoints allow the log to be trimmed.
     pub(crate) trimmable: Offset,
+    /// The term of those checkpoints.
+    pub(crate) trimmable_term: Offset,
     is_drained: bool,
 }
 
@@ -87,6 +89,7 @@ impl HubTask {
             timer: None,
             write: None,
             trimmable: Offset(0),
+            trimmable_term: Offset(0),
             is_drained: false,
         }
     }

@@ -63,6 +63,7 @@ pub fn apply_cluster_record(ctx: &mut ApplyContext, record: &ClusterRecord) {
             apply_boots_changed(ctx, started.notify_disconnected)
         }
         ClusterRecord::NodeGone(gone) => apply_boots_changed(ctx, gone.notify_disconnected),
+        ClusterRecord::Resigned { .. } => ctx.report(Change::BootsChanged { gone_boot: None }),
         ClusterRecord::Attached { .. } => apply_attached(ctx),
         ClusterRecord::Released { releases } => apply_released(ctx, releases),
         // A heartbeat is never in a hub's log.

@@ -27,7 +27,7 @@ impl LogState {
             applied,
             applied_bytes: 0,
             time: stored.time,
-            nodes: Nodes::restore(&stored.nodes),
+            nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
         }
     }
@@ -35,6 +35,7 @@ impl LogState {
     pub fn save(&self, checkpoint: &mut HubCheckpoint) {
         checkpoint.time = self.time;
         checkpoint.nodes = self.nodes.to_checkpoint();
+        checkpoint.resignation = self.nodes.resignation();
         checkpoint.proposers = self.appends.to_checkpoint();
     }
 
@@ -54,8 +55,8 @@ impl LogState {
     /// Moves on to the next record, and remembers its append, even if a feature ignores the record later.
     /// `gone_boot` is the result of `boot_ended_by`.
     ///
-    /// Fails if the record's boot may not write the log, if the record is a second copy, or if it starts
-    /// or ends a boot too late.
+    /// Fails if the record's boot may not write the log, if the record is a second copy, if it is from a
+    /// leader that has resigned since, or if it starts, ends or appoints a boot too late.
     #[inline]
     pub fn advance(
         &mut self,
@@ -76,6 +77,16 @@ impl LogState {
         self.time = self.time.max(record.time);
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);
+        }
+        if let Some(term) = record.key.term
+            && self.nodes.has_resigned_since(term)
+        {
+            return Err(IgnoreReason::ConditionFailed);
+        }
+        if let Body::Cluster(ClusterRecord::Resigned { successor }) = record.body
+            && !self.nodes.resign(offset, boot, successor)
+        {
+            return Err(IgnoreReason::ConditionFailed);
         }
         if let Body::Cluster(ClusterRecord::NodeGone(gone)) = &record.body
             && !self.nodes.end(offset, gone.boot)

@@ -64,6 +64,10 @@
 //! leader's term. It trims only records that it has applied, so it can't trim any that the new set needs. It
 //! also writes only into its own set. Trimming therefore needs no coordination through the log.
 //!
+//! A leader that has resigned keeps folding, but gives up its round as soon as it reads its resignation. A write
+//! that is in flight then, and the trim that it allows, concern only offsets and a set from before that record.
+//! If the boot leads again, it starts a new set.
+//!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
 //! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
 //! retried without a new pause.
@@ -103,6 +107,8 @@ pub enum CheckpointStep {
 pub struct Checkpointer {
     config: CheckpointConfig,
     schedule: Schedule,
+    /// The term whose set `stored` lists, if this boot leads a shared log.
+    term: Option<Offset>,
     stored: Inventory,
     /// The offset of the hub part of the last completed round. Until a new leader completes a round, this is
     /// its term.
@@ -128,6 +134,7 @@ impl Checkpointer {
         Self {
             config,
             schedule: Schedule::new(config, applied.is_some(), stored.chunk_bytes()),
+            term: None,
             stored,
             last_offset: applied,
             round: None,
@@ -160,15 +167,13 @@ impl Checkpointer {
     /// limits, except that a single chunk, message or page is never split.
     pub fn step(&mut self, now: Time, hub: &Hub) -> CheckpointStep {
         self.schedule.on_step(now);
-        if let Some(term) = hub.role.leader_since()
-            && !self.schedule.is_leader()
-        {
-            // Earlier leaders may still trim everything before the term. Treating it as the offset of the last
-            // round makes the first round copy the older messages that sessions need.
-            self.last_offset = Some(term);
-            self.schedule.on_became_leader(now);
+        if self.write_in_flight.is_some() {
+            return CheckpointStep::Idle;
         }
-        if !hub.can_checkpoint() || self.write_in_flight.is_some() {
+        if hub.role.leader_since() != self.term {
+            self.start_term(now, hub.role.leader_since());
+        }
+        if !hub.can_checkpoint() {
             return CheckpointStep::Idle;
         }
         let Some(applied) = hub.applied_offset() else {
@@ -211,6 +216,23 @@ impl Checkpointer {
         self.schedule.on_round_started(hub.applied_bytes());
         let copy_up_to = self.last_offset.max(self.rescue_offset);
         self.round = Some(Round::new(hub, applied, copy_up_to));
+    }
+
+    /// Gives up the set of the previous term. `term` is `None` if this boot has resigned.
+    fn start_term(&mut self, now: Time, term: Option<Offset>) {
+        self.term = term;
+        self.round = None;
+        self.stored = Inventory::default();
+        // Earlier leaders may still trim everything before the term. Treating it as the offset of the last
+        // round makes the first round copy the older messages that sessions need.
+        self.last_offset = term;
+        self.schedule.on_became_leader(now);
+    }
+
+    /// Returns the term whose set the latest write belongs to, or 0 if the log is not shared. It does not change
+    /// until the step after that write's result, even if the hub's leader does.
+    pub fn term(&self) -> Offset {
+        self.term.unwrap_or(Offset(0))
     }
 
     /// Reports the result of a write. A failed write aborts the round. If the write completes a round that

@@ -114,10 +114,10 @@ impl Hub {
         self.role.leads(&self.state) && self.is_at_single_offset()
     }
 
-    /// Returns the term under which this boot stores checkpoints: the offset at which it became leader, or 0
-    /// if the log is not shared or this boot is not its leader.
+    /// Returns the offset at which this boot became the leader, or 0 if the log is not shared or this boot is
+    /// not its leader.
     pub fn term(&self) -> Offset {
-        self.role.leader_since().unwrap_or(Offset(0))
+        self.role.term()
     }
 
     /// Returns true if the hub's whole state reflects the same offset. That is not so in these cases:

@@ -55,11 +55,6 @@ impl Schedule {
         self.idle_since.get_or_insert(now);
     }
 
-    /// Returns true once `on_became_leader` has been called.
-    pub fn is_leader(&self) -> bool {
-        self.paused_at.is_some()
-    }
-
     /// Starts the pause before the first round in a shared log.
     pub fn on_became_leader(&mut self, now: Time) {
         self.paused_at = Some(now);
@@ -82,7 +77,7 @@ impl Schedule {
         self.failed_at = None;
         self.idle_since = Some(now);
         self.has_old_log = false;
-        if self.is_leader() {
+        if self.paused_at.is_some() {
             self.paused_at = Some(now);
         }
     }

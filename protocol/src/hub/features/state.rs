@@ -306,6 +306,7 @@ mod tests {
                 append: boot,
                 ack: None,
                 request,
+                term: None,
             },
             time: Time(time),
             sequence_ack: None,

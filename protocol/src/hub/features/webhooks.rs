@@ -158,11 +158,11 @@ pub struct Notifications {
 struct PendingNotification {
     disconnected: Disconnected,
     /// The boot that sends the notification. If it is `None`, this boot sends the notification once it is the
-    /// hub's leader. It is `None` in two cases:
+    /// hub's oldest. It is `None` in two cases:
     ///
     /// * The session ended without a holder, and the hub had no leader.
     /// * The notification was restored from a checkpoint, which does not store the notifier. The original
-    ///   notifier is older than this boot, so it is gone by the time this boot leads.
+    ///   notifier is older than this boot, so it is gone by then.
     notifier: Option<BootId>,
 }
 
@@ -256,9 +256,9 @@ impl Notifications {
     }
 
     /// Takes over and sends the notifications whose notifier is gone, or unknown after a restore. Does
-    /// nothing unless this boot is the hub's leader.
+    /// nothing unless this boot is the hub's oldest.
     fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
-        if !ctx.role.leads(ctx.state) {
+        if !ctx.role.is_oldest(ctx.state) {
             return;
         }
         for notification in self.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {

@@ -333,8 +333,7 @@ impl Hub {
         self.state.is_shared()
     }
 
-    /// Returns the leader: the oldest boot that is not gone. `None` if there is none, as in a single
-    /// gateway's log.
+    /// Returns the leader, or `None` if there is none, as in a single gateway's log.
     pub fn leader(&self) -> Option<BootId> {
         self.state.nodes().leader()
     }

@@ -1,5 +1,5 @@
-//! The live side's reactions when a session changes its holder or owner. Also proposes the `NodeGone` and
-//! `Released` records that cause such changes.
+//! The live side's reactions when a session changes its holder or owner. Also proposes the `NodeGone`,
+//! `Resigned` and `Released` records that cause such changes.
 //!
 //! After a move, the outbox runs a resume check: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
@@ -33,6 +33,24 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
             Purpose::Background,
         );
     }
+}
+
+/// Proposes a `Resigned` record. Does nothing unless this boot leads, `successor` is another live boot, and no
+/// such record is in flight.
+///
+/// The leader goes on with its duties until it reads the record back. It does not wait for its checkpoint, trim
+/// or sweep to end, which may take longest when it lags. Those are as harmless as a gone leader's.
+pub fn resign(ctx: &mut LiveContext, successor: BootId) {
+    let can_succeed = successor != ctx.boot && ctx.state.nodes().is_live(successor);
+    if !ctx.role.leads(ctx.state) || !can_succeed {
+        return;
+    }
+    let mut proposed_bodies = ctx.proposals.values().map(|proposal| &proposal.record.body);
+    if proposed_bodies.any(|body| matches!(body, Body::Cluster(ClusterRecord::Resigned { .. }))) {
+        return;
+    }
+    let record = ClusterRecord::Resigned { successor };
+    ctx.propose_as_leader(Body::Cluster(record), Purpose::Background);
 }
 
 /// Reacts to an applied `Attached` record, which has made its author the session's holder. `previous_holder`

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::log::{BootId, NodeCheckpoint, NodeName, NodeStarted, Offset};
+use crate::log::{BootId, NodeCheckpoint, NodeName, NodeStarted, Offset, Resignation};
 
 /// The number of gateway names above which the gateway that has been gone longest is forgotten. A live
 /// gateway is never forgotten, so the number may be exceeded.
@@ -15,13 +15,14 @@ const NODES_MAX: usize = 1_000;
 #[derive(Debug, Default)]
 pub struct Nodes {
     by_name: BTreeMap<NodeName, NodeCheckpoint>,
-    /// Live boots by the offset at which they joined. The first is the leader.
+    /// Live boots by the offset at which they joined.
     live: BTreeMap<Offset, BootId>,
+    resignation: Option<Resignation>,
 }
 
 impl Nodes {
     /// Restores the membership from a checkpoint.
-    pub fn restore(stored: &[NodeCheckpoint]) -> Self {
+    pub fn restore(stored: &[NodeCheckpoint], resignation: Option<Resignation>) -> Self {
         let by_name = stored.iter().map(|node| (node.name.clone(), node.clone()));
         let live = stored
             .iter()
@@ -30,6 +31,7 @@ impl Nodes {
         Self {
             live: live.collect(),
             by_name: by_name.collect(),
+            resignation,
         }
     }
 
@@ -48,9 +50,37 @@ impl Nodes {
         self.live.values().any(|live| *live == boot)
     }
 
-    /// Returns the leader: the live boot that joined first.
-    pub fn leader(&self) -> Option<BootId> {
+    /// Returns the live boot that joined first.
+    pub fn oldest(&self) -> Option<BootId> {
         self.live.values().next().copied()
+    }
+
+    /// Returns the leader: the successor of the last one that resigned if it is live, or else the oldest boot.
+    pub fn leader(&self) -> Option<BootId> {
+        match self.resignation {
+            Some(Resignation { successor, .. }) if self.is_live(successor) => Some(successor),
+            Some(_) | None => self.oldest(),
+        }
+    }
+
+    /// Returns the last resignation of a leader.
+    pub fn resignation(&self) -> Option<Resignation> {
+        self.resignation
+    }
+
+    /// Returns true if the boot that became the leader at `term` has resigned since, even if it leads again.
+    pub fn has_resigned_since(&self, term: Offset) -> bool {
+        self.resignation.is_some_and(|last| term < last.offset)
+    }
+
+    /// Applies the `Resigned` record of `boot` at `offset`. Returns false, and changes nothing, unless `boot`
+    /// is the leader and `successor` is another live boot.
+    pub fn resign(&mut self, offset: Offset, boot: BootId, successor: BootId) -> bool {
+        if self.leader() != Some(boot) || successor == boot || !self.is_live(successor) {
+            return false;
+        }
+        self.resignation = Some(Resignation { offset, successor });
+        true
     }
 
     /// Returns the live boot of the gateway with this name.
@@ -151,7 +181,7 @@ mod tests {
         assert_eq!(nodes.leader(), Some(BootId(2)));
         assert!(nodes.end(Offset(3), BootId(2)) && !nodes.end(Offset(4), BootId(2)));
         assert_eq!(nodes.leader(), Some(BootId(3)));
-        let restored = Nodes::restore(&nodes.to_checkpoint());
+        let restored = Nodes::restore(&nodes.to_checkpoint(), None);
         assert_eq!(restored.to_checkpoint(), nodes.to_checkpoint());
         assert_eq!(
             (restored.leader(), restored.is_live(BootId(2))),

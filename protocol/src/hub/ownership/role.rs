@@ -13,7 +13,7 @@ pub struct Role {
     is_live: bool,
     /// True once this boot has joined a shared log. It stays true after the boot is gone.
     has_joined: bool,
-    /// The offset at which this boot became the leader, if it has.
+    /// The offset at which this boot became the leader, unless it has resigned since.
     leader_since: Option<Offset>,
     /// The boots that have appended to a shared log while this boot was live, and are not gone.
     concurrent_boots: BTreeSet<BootId>,
@@ -42,9 +42,19 @@ impl Role {
     }
 
     /// Returns the offset at which this boot became the leader of a shared log. Returns `None` if it never
-    /// did. A leader leads until it is gone, but the offset is still returned after that.
+    /// did, or has resigned since. The offset is still returned once the boot is gone.
     pub fn leader_since(&self) -> Option<Offset> {
         self.leader_since
+    }
+
+    /// Returns `leader_since`, or else 0, which is before every resignation.
+    pub fn term(&self) -> Offset {
+        self.leader_since.unwrap_or(Offset(0))
+    }
+
+    /// Returns true if this boot is live, and no live boot has joined the log before it.
+    pub fn is_oldest(&self, state: &HubState) -> bool {
+        self.is_live && (state.nodes().oldest() == Some(self.boot) || !state.is_shared())
     }
 
     /// Returns true if this boot is live, and is either the leader or the log's only gateway.
@@ -81,8 +91,8 @@ impl Role {
     /// * `StartRecordStale` if this boot has not joined yet, and its start record was ignored.
     /// * `DeclaredGone` if the record declares this boot gone. This boot is then not live.
     ///
-    /// A boot that becomes the leader is responsible for the orphans from then on. They are queued in
-    /// `handoffs`, so that their limits and retention get enforced.
+    /// A boot that becomes the leader is responsible for the orphans until it resigns. At either
+    /// change they are queued in `handoffs`, so that the right boot enforces their limits and retention.
     pub fn update(
         &mut self,
         validated: &ValidatedRecord,
@@ -124,8 +134,9 @@ impl Role {
             self.is_live = false;
             outputs.push_back(Output::DeclaredGone);
         }
-        if self.leader_since.is_none() && state.nodes().leader() == Some(self.boot) {
-            self.leader_since = Some(validated.offset);
+        let is_leader = state.nodes().leader() == Some(self.boot);
+        if self.is_live && is_leader != self.leader_since.is_some() {
+            self.leader_since = is_leader.then_some(validated.offset);
             for key in orphans() {
                 handoffs.mark_changed(key);
             }

@@ -90,6 +90,8 @@ pub fn propose_end(
     purpose: Purpose,
 ) {
     let should_notify = ctx.should_notify(ctx.budget.account(ctx.sessions[key].principal()));
+    let is_from_leader =
+        ctx.sessions[key].ownership.holder.is_none() && ctx.is_responsible_for(key);
     let Session {
         identity,
         ownership,
@@ -123,14 +125,15 @@ pub fn propose_end(
         body,
         RecordOptions {
             sequence_ack,
+            is_from_leader,
             ..RecordOptions::default()
         },
         purpose,
     );
 }
 
-/// Revives an ending session whose `Ended` record was ignored, because its client's resume reached the log
-/// first. The session has no socket here afterwards.
+/// Revives an ending session whose `Ended` record was ignored, because its client's resume, or this boot's
+/// resignation, reached the log first. The session has no socket here afterwards.
 pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;

@@ -165,6 +165,14 @@ impl Cluster {
         self[by].handle(Input::DeclareGone(boot));
     }
 
+    /// Makes `leader` resign, and stores that record before the node's other pending appends. No node reads it.
+    pub fn resign(&mut self, leader: usize, successor: usize) {
+        let boot = self[successor].boot_id();
+        self[leader].handle(Input::Resign(boot));
+        self[leader].appends.rotate_right(1);
+        assert_eq!(self.store_next_append(leader), ["resigned"]);
+    }
+
     /// Opens a reliable session in group `g` on a node.
     pub fn open(&mut self, node: usize, id: &str) -> Client {
         self.open_with(

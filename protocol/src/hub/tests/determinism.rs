@@ -583,6 +583,7 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Cluster(
                 ClusterRecord::NodeStarted(_)
                 | ClusterRecord::NodeGone(_)
+                | ClusterRecord::Resigned { .. }
                 | ClusterRecord::Heartbeat(_)
                 | ClusterRecord::Attached { .. }
                 | ClusterRecord::Released { .. },

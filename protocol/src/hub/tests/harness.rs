@@ -966,6 +966,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Cluster(ClusterRecord::NodeStarted(started)) => format!("started {}", started.node),
         Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat".to_owned(),
         Body::Cluster(ClusterRecord::NodeGone(gone)) => format!("gone {}", gone.boot.0),
+        Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned".to_owned(),
         Body::Cluster(ClusterRecord::Attached { .. }) => "attached".to_owned(),
         Body::Cluster(ClusterRecord::Released { releases }) => {
             format!("released {}", releases[0].connection_id)

@@ -324,6 +324,52 @@ fn unreliable_sessions_end_with_their_gateway_and_queue_nothing_on_others() {
 }
 
 #[test]
+fn a_leader_resigns_to_a_live_boot_and_the_oldest_leads_when_that_is_gone() {
+    let mut cluster = Cluster::new(3);
+    let leader = |cluster: &Cluster| cluster[B].hub.leader().unwrap();
+    let [a, b, c] = [A, B, C].map(|node| cluster[node].boot_id());
+    cluster[A].handle(Input::Resign(a));
+    cluster[B].handle(Input::Resign(c));
+    assert!(cluster[A].appends.is_empty() && cluster[B].appends.is_empty());
+    cluster.resign(A, C);
+    cluster[A].handle(Input::Resign(b));
+    assert!(cluster[A].appends.is_empty(), "one is in flight");
+    cluster.commit_all();
+    assert_eq!(leader(&cluster), c);
+    cluster.declare_gone(B, C);
+    cluster.commit_all();
+    assert_eq!(leader(&cluster), a);
+
+    cluster.start(C);
+    cluster.commit_all();
+    cluster.declare_gone(B, C);
+    cluster.store_next_append(B);
+    cluster.resign(A, C);
+    cluster.commit_all();
+    assert_eq!(leader(&cluster), a, "the successor was gone first");
+}
+
+#[test]
+fn a_leader_that_has_resigned_expires_no_orphan() {
+    let mut cluster = Cluster::new(3);
+    cluster.open(C, "alice");
+    cluster.declare_gone(A, C);
+    cluster.commit_all();
+    cluster.resign(A, B);
+    cluster[A].wait_ms(RETENTION_MS);
+    assert_eq!(
+        cluster.store_next_append(A),
+        [ended_summary("alice", EndReason::Expired)]
+    );
+    cluster.commit_all();
+    assert_eq!(cluster[B].hub.session_count(), 1);
+    cluster.wait_ms(2 * RETENTION_MS);
+    assert_eq!([A, B].map(|node| cluster[node].appends.len()), [0, 1]);
+    cluster.commit_all();
+    assert_eq!(cluster[A].hub.session_count(), 0);
+}
+
+#[test]
 fn the_leader_expires_orphans_and_its_successor_takes_over() {
     let mut cluster = Cluster::new(3);
     let alice = cluster.open(C, "alice");

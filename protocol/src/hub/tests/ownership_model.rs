@@ -398,6 +398,7 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
             append: boot,
             ack: None,
             request: None,
+            term: None,
         },
         time: Time(0),
         sequence_ack: None,

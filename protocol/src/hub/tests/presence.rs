@@ -317,6 +317,27 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
 }
 
 #[test]
+fn a_late_record_of_a_leader_that_has_resigned_is_ignored_even_if_it_leads_again() {
+    let mut cluster = Cluster::new(2).with_rules(presence_rules(10));
+    let watcher = cluster.open_with(B, session_in("w", "g!"));
+    let alice = cluster.open(B, "alice");
+    cluster[B].send(&alice, [leave(1, "g")]);
+    cluster.store_next_append(B);
+    cluster.catch_up_all();
+    cluster.resign(A, B);
+    cluster.catch_up_all();
+    assert_eq!(cluster.store_next_append(B), ["presence 1"]);
+    cluster.resign(B, A);
+    assert_eq!(cluster.store_next_append(A), ["presence 1"]);
+    cluster.commit_all();
+    cluster.open(B, "bob");
+    assert_eq!(
+        read(&cluster[B], &watcher),
+        ["joined alice 1", "left alice 0", "joined bob 1"]
+    );
+}
+
+#[test]
 fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_below_it() {
     let (mut world, watcher) = watched_world(2);
     let [a, b, c, _] = ["a", "b", "c", "d"].map(|id| world.open_in(id, &["g"]));

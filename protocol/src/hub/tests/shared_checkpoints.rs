@@ -95,6 +95,34 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
 }
 
 #[test]
+fn a_write_stays_in_its_term_and_a_leader_that_returns_writes_a_whole_new_set() {
+    let mut cluster = Cluster::new(2);
+    let mut checkpoints = checkpointer();
+    let alice = cluster.open(B, "alice");
+    let mut set = CheckpointSet::new();
+    run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut set);
+    let first_term = checkpoints.term();
+    cluster[B].send(&alice, [publish(1, "g", "unacknowledged")]);
+    cluster.commit_all();
+    cluster[A].wait_ms(PAUSE_MS);
+    let mut step = |node: &World| checkpoints.step(node.now, &node.hub);
+    while !matches!(step(&cluster[A]), CheckpointStep::Write(_)) {}
+    for (leader, successor) in [(A, B), (B, A)] {
+        cluster.resign(leader, successor);
+        cluster.commit_all();
+        assert_eq!(step(&cluster[A]), CheckpointStep::Idle);
+    }
+    checkpoints.on_write_done(cluster[A].now, true);
+    assert_eq!(checkpoints.term(), first_term);
+
+    set.clear();
+    let trim = run_steps_after(PAUSE_MS, &mut cluster[A], &mut checkpoints, &mut set);
+    assert_eq!(checkpoints.term(), cluster[A].hub.term());
+    assert_eq!(trim, Some(Offset(checkpoints.term().0 + 1)));
+    assert_eq!(first_needed(&cluster[A], &set), Ok(None));
+}
+
+#[test]
 fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_accepted() {
     let mut cluster = Cluster::new(1);
     let mut checkpoints = checkpointer();

@@ -72,6 +72,9 @@ pub struct HubCheckpoint {
     /// The application's streams that have ended and are remembered, oldest first.
     #[n(15)]
     pub stream_ends: Vec<RememberedStream>,
+    /// The last resignation of a leader, if there has been one.
+    #[n(16)]
+    pub resignation: Option<Resignation>,
 }
 
 impl HubCheckpoint {
@@ -131,6 +134,17 @@ pub struct NodeCheckpoint {
     /// The highest record version that the gateway can read.
     #[cbor(n(5), decode_with = "decode_record_version")]
     pub record_version: u8,
+}
+
+/// A `Resigned` record that has taken effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Resignation {
+    /// The record's offset, at which all earlier terms are over.
+    #[n(0)]
+    pub offset: Offset,
+    /// The boot that leads from then on, for as long as it is live.
+    #[n(1)]
+    pub successor: BootId,
 }
 
 /// A hub's rules, and what it remembers of earlier ones.

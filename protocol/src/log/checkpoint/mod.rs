@@ -42,7 +42,7 @@ pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
 };
-pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, RulesCheckpoint};
+pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, Resignation, RulesCheckpoint};
 pub use message::MessageCheckpoint;
 pub use receipts::{Receipt, ReceiptsCheckpoint};
 pub use requests::{

@@ -75,6 +75,13 @@ pub enum ClusterRecord {
         #[cbor(n(0), decode_with = "decode_releases")]
         releases: Vec<Release>,
     },
+    /// The leader resigns, and stays in the log as an ordinary gateway.
+    #[n(6)]
+    Resigned {
+        /// The next leader. The record is ignored unless that boot is live.
+        #[n(0)]
+        successor: BootId,
+    },
 }
 
 impl ClusterRecord {
@@ -89,12 +96,13 @@ impl ClusterRecord {
                 BodyInfo::new("sessions attached", Essential).of(connection_id)
             }
             Self::Released { .. } => BodyInfo::new("sessions released", Essential),
+            Self::Resigned { .. } => BodyInfo::new("leaders resigned", Unconditional),
         }
     }
 
     pub(super) fn size(&self) -> Size {
         match self {
-            Self::Booted { .. } | Self::NodeGone(_) => Size::default(),
+            Self::Booted { .. } | Self::NodeGone(_) | Self::Resigned { .. } => Size::default(),
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Attached { connection_id, .. } => Size::of(connection_id.as_str()),

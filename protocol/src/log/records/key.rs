@@ -4,10 +4,10 @@ use minicbor::{Decode, Encode};
 
 use super::{Fingerprint, IdempotencyKey};
 use crate::cbor;
-use crate::log::BootId;
+use crate::log::{BootId, Offset};
 use crate::wire::AckId;
 
-/// Identifies a record, so that the fold can ignore duplicates.
+/// Identifies a record, so that the fold can ignore duplicates and the late records of a former leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Key {
     /// Identifies the record among those of the boot that appended it. It stays the same when the append is
@@ -20,6 +20,10 @@ pub struct Key {
     /// Identifies the application's request, if it had an id. A retried request has the same value.
     #[n(2)]
     pub request: Option<IdempotencyKey>,
+    /// Set if the boot proposed the record as the leader of a shared log: the offset at which it had become
+    /// the leader. The record is ignored if it has resigned since.
+    #[n(3)]
+    pub term: Option<Offset>,
 }
 
 /// Identifies a client request with an ack id. Unique within the record's session.

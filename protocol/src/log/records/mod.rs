@@ -182,7 +182,7 @@ pub enum Body {
     /// The application changes the sessions that it selects, or is refused.
     #[n(2)]
     Command(#[n(0)] CommandRecord),
-    /// A boot starts or ends, or sessions move between boots.
+    /// A boot starts, ends or resigns, or sessions move between boots.
     #[n(3)]
     Cluster(#[n(0)] ClusterRecord),
     /// A call of an event handler has been completed.
@@ -257,8 +257,8 @@ pub enum ReserveClass {
     /// * It reports the requests whose acks have reached their clients.
     /// * It frees space, as an ack floor, a new log start, a commit of pages or a purge does.
     Essential,
-    /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
-    /// hub might never again get a leader to trim the log.
+    /// Exempt from the log's size limit. Such a record changes which gateways share or lead the log. Without
+    /// it, the hub might never again get a leader to trim the log.
     Unconditional,
 }
 

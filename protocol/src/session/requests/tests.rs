@@ -250,6 +250,7 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests
                 append: boot,
                 ack,
                 request: None,
+                term: None,
             },
             time: Time(0),
             sequence_ack: None,

@@ -4,7 +4,8 @@
 //! must receive. It also checks the invariants that need no client.
 
 pub mod history;
-pub mod message_ids;
+pub mod leaders;
+mod message_ids;
 pub mod presence;
 pub mod streams;
 pub mod subscriptions;
@@ -27,6 +28,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::coverage::Path;
 use history::{Entry, EntryState, History, Rewound};
+use leaders::Leaders;
 use message_ids::MessageIds;
 use presence::Presence;
 use streams::Streams;
@@ -56,6 +58,7 @@ pub struct Oracle {
     pub last_offset: Offset,
     pub time: Time,
     gateways: BTreeMap<NodeName, Gateway>,
+    leaders: Leaders,
     /// The applied counters of each boot, and the counter below which all appends are resolved.
     appends: BTreeMap<BootId, (BTreeSet<u64>, u64)>,
     request_ids: BTreeSet<u128>,
@@ -384,6 +387,7 @@ impl Oracle {
                 .into_iter()
                 .for_each(|(boot, _)| self.end_boot(boot, offset));
             let boot = key.boot;
+            self.leaders.join(boot);
             self.gateways.insert(
                 started.node.clone(),
                 Gateway {
@@ -406,6 +410,7 @@ impl Oracle {
             return Err(None);
         }
         *resolved_below = key.resolved_below.max(*resolved_below);
+        self.leaders.admit(offset, record)?;
         if let Some(request) = record.key.request {
             let forgotten = self
                 .repeatable_requests
@@ -634,6 +639,10 @@ impl Oracle {
                 }
             }
             (Body::Cluster(ClusterRecord::NodeGone(gone)), _) => self.end_boot(gone.boot, offset),
+            (Body::Cluster(ClusterRecord::Resigned { .. }), _) => {
+                self.subscriptions.outdate_pages(offset);
+                return Ok(Some(Path::LeaderResigned));
+            }
             (Body::Configured(Configured { previous, .. }), _)
                 if *previous != self.configured_at =>
             {
@@ -662,6 +671,7 @@ impl Oracle {
     }
 
     fn end_boot(&mut self, boot: BootId, offset: Offset) {
+        self.leaders.leave(boot);
         for gateway in self
             .gateways
             .values_mut()

@@ -141,5 +141,9 @@ fn propose(ctx: &mut LiveContext, key: SessionKey, is_away: bool) {
         is_away,
         attach_offset: session.ownership.attach_offset,
     };
-    ctx.propose(Body::Session(record), Purpose::Background);
+    if session.ownership.holder.is_some() {
+        ctx.propose(Body::Session(record), Purpose::Background);
+    } else {
+        ctx.propose_as_leader(Body::Session(record), Purpose::Background);
+    }
 }

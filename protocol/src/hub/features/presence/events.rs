@@ -63,7 +63,7 @@ impl EventSender {
                 removed_for_handlers,
                 ..NotificationsSent::default()
             };
-            ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
+            ctx.propose_as_leader(Body::NotificationsSent(sent), Purpose::Background);
         }
     }
 
@@ -85,6 +85,13 @@ impl EventSender {
     /// Notes that this sender's `NotificationsSent` record has been read back, so the next may be proposed.
     pub fn on_resolved(&mut self) {
         self.is_appending = false;
+    }
+
+    /// Forgets the events that have been started, so that `send` begins with the oldest notification.
+    pub fn restart(&mut self) {
+        self.next_number = 0;
+        self.in_flight.clear();
+        self.done.clear();
     }
 
     fn start(&mut self, ctx: &mut LiveContext, entry: &Entry) {

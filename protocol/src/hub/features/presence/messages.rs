@@ -78,8 +78,8 @@ impl MessageSender {
         }
     }
 
-    /// Drops the lists of members, because new rules may watch other groups.
-    pub fn on_configured(&mut self) {
+    /// Drops the lists of members, because new rules may watch other groups, or this gateway has resigned.
+    pub fn drop_lists(&mut self) {
         self.members = None;
     }
 
@@ -100,7 +100,7 @@ impl MessageSender {
         }
         if let Some(sent) = self.next_record(ctx, queue, applied) {
             self.is_appending = true;
-            ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
+            ctx.propose_as_leader(Body::NotificationsSent(sent), Purpose::Background);
         }
     }
 

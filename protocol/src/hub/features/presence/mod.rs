@@ -139,6 +139,12 @@ impl Feature for Presence {
     fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
         if let Change::Ended(ended) = change {
             away::cancel_timer(ctx, ended.key, ended.session.away_at);
+        } else if let Change::BootsChanged { .. } = change
+            && !ctx.role.leads(ctx.state)
+        {
+            // If this boot has resigned, it may lead again, and must then start from the queues.
+            self.message_sender.drop_lists();
+            self.event_sender.restart();
         }
     }
 
@@ -321,7 +327,7 @@ impl Presence {
     /// Applies a change of rules. The change may have turned ordinary groups into companion groups, so every
     /// watcher gets a new list of members.
     pub fn apply_configured(&mut self, ctx: &ApplyContext) {
-        self.message_sender.on_configured();
+        self.message_sender.drop_lists();
         if !ctx.rules().current().presence.is_empty() {
             for group in ctx.sessions.group_names() {
                 self.refresh_watchers(ctx, group);

@@ -110,7 +110,7 @@ impl RetentionUpkeep {
         let start = first_needed.map_or(start, |offset| start.min(log.start_of_span_at(offset)));
         if start > log.start() {
             self.is_appending = true;
-            ctx.propose(
+            ctx.propose_as_leader(
                 Body::History(HistoryRecord::LogStart(start)),
                 Purpose::Background,
             );

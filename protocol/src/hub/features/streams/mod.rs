@@ -628,8 +628,11 @@ fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
         number: open.next_number,
         change,
     };
-    ctx.propose(
-        Body::Message(MessageRecord::Streamed(streamed)),
-        Purpose::Background,
-    );
+    let body = Body::Message(MessageRecord::Streamed(streamed));
+    let session = open.stream.connection_id.as_ref();
+    if session.is_some_and(|id| ctx.sessions.key_if_held_by(id, ctx.boot).is_some()) {
+        ctx.propose(body, Purpose::Background);
+    } else {
+        ctx.propose_as_leader(body, Purpose::Background);
+    }
 }

@@ -40,6 +40,8 @@ const RECHECK_MS: u64 = 30_000;
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
 #[derive(Debug)]
 pub struct Leader {
+    /// The term for which this state was created. It starts no work in another.
+    pub term: Offset,
     pub paging: Paging,
     /// The state for each subscription, by the subscription's id: the offset of the record that created it.
     entries: BTreeMap<Offset, LeaderEntry>,
@@ -214,6 +216,7 @@ impl Leader {
             entries.insert(subscription.created(), LeaderEntry::new(ctx.now));
         }
         Self {
+            term: ctx.role.term(),
             paging: Paging::new(ctx),
             changed: entries.keys().copied().collect(),
             entries,
@@ -234,6 +237,11 @@ impl Leader {
 
     pub fn is_idle(&self) -> bool {
         self.reads_in_flight == 0 && self.paging.is_idle()
+    }
+
+    /// Returns true if the result of a read, an append or a job on pages is still to come.
+    pub fn has_work_in_flight(&self) -> bool {
+        self.reads_in_flight > 0 || !self.appending.is_empty() || self.paging.has_job()
     }
 
     /// Notes the subscriptions that a record has changed, and buffers its messages for them.
@@ -498,7 +506,7 @@ impl Leader {
             }
             self.appending.insert(id, bytes);
             self.appending_bytes += bytes;
-            ctx.propose(body, Purpose::Feature(FeaturePurpose::Subscription(id)));
+            ctx.propose_as_leader(body, Purpose::Feature(FeaturePurpose::Subscription(id)));
         }
         if let Some(deadline) = plan.deadline {
             ctx.timers.set_earlier(&mut entry.deadline, deadline, timer);

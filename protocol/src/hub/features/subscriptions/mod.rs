@@ -90,6 +90,7 @@ pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
     /// The leader's state. It exists only on the gateway that leads the hub, once that has had a subscription.
+    /// After a resignation it stays until it has nothing in flight, so that no result reaches a later term's.
     leader: Option<Box<Leader>>,
     is_isolated: bool,
     /// True once the hub knows the log's epoch, which may be only after this boot's start record. The
@@ -169,10 +170,18 @@ impl Feature for SubscriptionUpkeep {
     /// Does the leader's work that has become due.
     #[inline]
     fn after_input(&mut self, ctx: &mut LiveContext) {
+        if let Some(leader) = &self.leader
+            && leader.term != ctx.role.term()
+            && !leader.has_work_in_flight()
+        {
+            self.leader = None;
+            self.charge.set(0);
+            self.lead_if_due(ctx);
+        }
         let Some(leader) = &mut self.leader else {
             return;
         };
-        if ctx.role.leads(ctx.state) {
+        if ctx.role.leads(ctx.state) && leader.term == ctx.role.term() {
             leader.run(ctx, self.is_isolated);
             self.charge.set(leader.memory_bytes());
         } else {

@@ -140,6 +140,10 @@ impl Paging {
         self.job.is_none() && !self.has_work && self.sweep_at.is_none()
     }
 
+    pub fn has_job(&self) -> bool {
+        self.job.is_some()
+    }
+
     pub fn set_trimmable(&mut self, before: Offset) {
         self.trimmable = self.trimmable.max(before);
         self.has_work = true;
@@ -444,7 +448,7 @@ impl Paging {
 
     fn append(&mut self, ctx: &mut LiveContext, record: SubscriptionRecord) {
         self.job = Some(Job::Appending);
-        ctx.propose(
+        ctx.propose_as_leader(
             Body::Subscription(record),
             Purpose::Feature(FeaturePurpose::Paging),
         );

@@ -438,6 +438,10 @@ impl Subscriptions {
                 subscription.extend_leases(downtime_ms);
             }
         }
+        // This lets the successor's first sweep delete the pages that the former leader has not committed.
+        if let Body::Cluster(ClusterRecord::Resigned { .. }) = record.body {
+            self.page_barrier = offset;
+        }
         if let Some(gone_boot) = entry.gone_boot {
             self.end_boots(offset, |other| other == gone_boot);
         }

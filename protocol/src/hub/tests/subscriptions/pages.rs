@@ -404,6 +404,26 @@ fn the_log_decides_whether_a_new_leader_keeps_or_deletes_the_last_page_of_the_ol
 }
 
 #[test]
+fn a_page_that_a_leader_writes_after_it_has_resigned_is_not_committed_and_is_swept() {
+    let mut cluster = cluster_before_the_write();
+    cluster.resign(A, B);
+    cluster.catch_up(A);
+    cluster[A].serve_io();
+    assert_eq!(cluster[A].stored_pages().len(), 1);
+    cluster.commit_all();
+    assert_eq!(cluster[B].stored_pages().len(), 0);
+    let take = |cluster: &mut Cluster| {
+        let pull = cluster[A].start_pull("q", 1);
+        cluster.commit_all();
+        summaries(&cluster[A].pulled(pull).unwrap())
+    };
+    assert_eq!(take(&mut cluster), ["a/1"]);
+    cluster.resign(B, A);
+    cluster.execute(B, send_action(to_group("g"), "b")).unwrap();
+    assert_eq!(take(&mut cluster), ["b/1"]);
+}
+
+#[test]
 fn the_sweep_of_a_leader_that_lags_behind_its_replacement_deletes_no_page_of_the_new_one() {
     for is_committed in [false, true] {
         let mut cluster = cluster_before_the_write();

@@ -211,6 +211,7 @@ pub(super) fn hub() -> HubCheckpoint {
             closing: Some(ErrorName::Stale),
             part_hashes: vec![7, 8, 9],
         }],
+        resignation: None,
         stream_ends: vec![RememberedStream {
             key: [1, 2],
             expires_at: Time(3),

@@ -304,6 +304,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             retained_log: None,
             open_streams: Vec::new(),
             stream_ends: Vec::new(),
+            resignation: None,
             rules: Default::default(),
         },
     )

@@ -453,6 +453,9 @@ fn node_records() -> Vec<(&'static str, Record)> {
         is_graceful: true,
         notify_disconnected: true,
     };
+    let successor = gone.boot;
+    let mut resigned = plain_record(Body::Cluster(ClusterRecord::Resigned { successor }));
+    resigned.key.term = Some(Offset(290));
     let release = |connection_id: &ConnectionId, attach_offset| Release {
         connection_id: connection_id.clone(),
         attach_offset: Offset(attach_offset),
@@ -518,6 +521,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
             "released",
             plain_record(Body::Cluster(ClusterRecord::Released { releases })),
         ),
+        ("resigned", resigned),
         ("ended-attachment", plain_record(ended)),
     ]
 }
@@ -898,6 +902,7 @@ pub(super) fn fixture_record(
         },
         ack,
         request: None,
+        term: None,
     };
     Record {
         key,

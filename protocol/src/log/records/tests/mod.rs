@@ -184,7 +184,7 @@ fn a_full_log_accepts_only_the_listed_records() {
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(
         names_of(ReserveClass::Unconditional),
-        ["gateways gone", "gateways started"].into()
+        ["gateways gone", "gateways started", "leaders resigned"].into()
     );
 }
 

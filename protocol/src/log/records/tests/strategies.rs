@@ -157,9 +157,13 @@ fn key() -> impl Strategy<Value = Key> {
             is_strict: window_seconds % 2 == 0,
         },
     );
-    let keys = (option::of(ack), option::weighted(0.2, request));
+    let keys = (
+        option::of(ack),
+        option::weighted(0.2, request),
+        option::weighted(0.2, any::<u64>()),
+    );
     (any::<u128>(), any::<u64>(), any::<u64>(), keys).prop_map(
-        |(boot, counter, resolved_below, (ack, request))| Key {
+        |(boot, counter, resolved_below, (ack, request, term))| Key {
             append: AppendKey {
                 boot: BootId(boot),
                 counter,
@@ -167,6 +171,7 @@ fn key() -> impl Strategy<Value = Key> {
             },
             ack,
             request,
+            term: term.map(Offset),
         },
     )
 }
@@ -256,6 +261,9 @@ fn body() -> impl Strategy<Value = Body> {
                 }
             ),
         node_started().prop_map(|value| Body::Cluster(ClusterRecord::NodeStarted(value))),
+        any::<u128>().prop_map(|boot| Body::Cluster(ClusterRecord::Resigned {
+            successor: BootId(boot)
+        })),
         any::<(u128, bool, bool)>().prop_map(|(boot, is_graceful, notify_disconnected)| {
             Body::Cluster(ClusterRecord::NodeGone(NodeGone {
                 boot: BootId(boot),

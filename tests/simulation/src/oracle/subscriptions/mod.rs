@@ -479,6 +479,11 @@ impl Subscriptions {
         Ok(())
     }
 
+    /// Notes that the pages which were planned before `offset` can't be committed.
+    pub fn outdate_pages(&mut self, offset: Offset) {
+        self.page_barrier = offset;
+    }
+
     fn purge(&mut self, purged: &Purged, offset: Offset) -> Check {
         let queue = self
             .queues
