@@ -8,6 +8,7 @@
 //! The proxy does not parse the traffic.
 //!
 //! * [`Proxy`] is one listening socket with its own numbering and faults; tests in Rust use it directly.
+//! * [`SlowLink`] is a separate proxy that adds delay, or limits the bandwidth.
 //! * [`control`] is the line protocol of the `oncewire-proxy` binary, through which tests in other languages open any
 //!   number of proxies in one process.
 
@@ -18,8 +19,10 @@ mod fault;
 mod proxy;
 mod random;
 mod report;
+mod slow_link;
 
 pub use fault::{Action, Direction, Fault, Target};
 pub use proxy::{CONNECTIONS_MAX, PLANS_MAX, Proxy, ProxyError, Totals};
 pub use random::RandomFaults;
 pub use report::{CONNECTIONS_REPORTED_MAX, ConnectionReport, EndReason, Report, State};
+pub use slow_link::{LinkSpeed, SlowLink};
