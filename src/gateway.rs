@@ -376,6 +376,7 @@ impl Gateway {
         let _rules_task = spawn(engine.clone().run_rules_task());
         let _audit_task = spawn(engine.clone().run_delivery_audit());
         let _warnings_task = spawn(engine.clone().run_subscription_warnings());
+        let _lag_task = spawn(engine.clone().monitor_lag());
         let _storage_task = spawn(engine.clone().monitor_storage());
         let control = storage
             .disk_store

@@ -58,6 +58,14 @@ groups:
           summary: Over 1 % of writes to hub logs take more than half a second
           description: Every publish waits for its write. Check the disk or NATS, and CPU load.
 
+      - alert: OncewireLagging
+        expr: oncewire_lag_seconds and oncewire_lagging == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway is {{ $value | humanizeDuration }} behind in writing or in reading
+          description: Its publishes wait, and its messages are late. Check its volume, or its CPU and its link to NATS.
+
       - alert: OncewireDiskAlmostFull
         expr: oncewire_disk_available_bytes / oncewire_disk_size_bytes < 0.1
         for: 5m

@@ -18,7 +18,7 @@
 //! * [`hub`]: a hub's state machine, with its sessions, group and user indexes, and timers.
 //! * [`driver`]: sequences the appends, reads and checkpoints of a hub, and the reads and writes of a
 //!   socket.
-//! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated.
+//! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated or lags.
 //! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
 //!
 //! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`,
@@ -43,6 +43,8 @@
 //!   is gone once that log records its end. The leader is the live boot that joined the log first, unless a
 //!   leader has resigned and the successor that it named is live. A term lasts until its leader resigns or is
 //!   gone, and is named by the offset at which it began.
+//! * A gateway lags once it has been more than 2 s behind in writing or in reading for 10 s. A leader that lags
+//!   resigns, if another gateway keeps up.
 //! * A session's holder is the gateway that has its socket, or waits for its client to resume. Its owner
 //!   is the gateway that may append its requests. The two differ only while the session moves between
 //!   gateways. A session whose holder is gone is an orphan.

@@ -16,6 +16,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use oncewire_protocol::cluster::LagState;
 use oncewire_protocol::hub::{ClientState, SubscriptionStatus};
 use oncewire_protocol::log::HealthStatus;
 use oncewire_protocol::wire::HubName;
@@ -132,6 +133,14 @@ impl Health {
         if report.status == HealthStatus::Ready && !degraded.is_empty() {
             report.status = HealthStatus::Degraded;
         }
+        let lag = engine.lag_state();
+        if report.code == StatusCode::OK && lag != LagState::KeepingUp {
+            report.status = HealthStatus::Lagging;
+            // If all gateways of a cluster lag, late messages are better than none.
+            if lag == LagState::Yielding || engine.membership().is_none() {
+                report.code = StatusCode::SERVICE_UNAVAILABLE;
+            }
+        }
         for (hub, subscription) in degraded.iter().take(DAMAGED_NAMED_MAX) {
             report
                 .degraded_subscriptions
@@ -147,6 +156,7 @@ impl Health {
 ///
 /// * The gateway is starting or stopping.
 /// * It is isolated from its cluster, or its clock differs too much from the clock of NATS.
+/// * It lags, unless it is in a cluster in which no other gateway keeps up.
 /// * A hub is damaged. This does not count if `start_with_damaged_hubs` is set, or if the gateway is in a
 ///   cluster and no other gateway can serve the damaged hubs either.
 ///

@@ -266,6 +266,7 @@ pub async fn serve_admin(
         timeout,
         RequestAbort::Admin,
         &counters,
+        || None,
     );
     let pool = Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
     let listener = Listener {

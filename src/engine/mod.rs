@@ -19,6 +19,7 @@
 //! * `backlog.rs` lists, replays and purges the messages of a subscription.
 //! * `scanner.rs` reads old records for history pages, and the backlogs of subscriptions.
 //! * `audit.rs` runs the delivery audit.
+//! * `lag.rs` measures how far the gateway is behind.
 //! * `stats/` collects statistics for operators.
 //!
 //! Network I/O is left to `edge`, and the storage of logs to `store`.
@@ -33,6 +34,7 @@ mod fatal;
 mod handle;
 mod history_pages;
 mod hubs;
+mod lag;
 mod principal;
 mod rules;
 mod scanner;
@@ -82,6 +84,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use oncewire_protocol::cluster::LagDetector;
 use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
@@ -149,6 +152,7 @@ pub(crate) struct EngineState {
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
+    lag: Mutex<LagDetector>,
     fatal_errors: FatalErrors,
     event_handlers: Arc<dyn EventHandlers>,
     counters: Arc<Counters>,
@@ -231,6 +235,7 @@ impl Engine {
             restore_pool: BlockingPool::default(),
             replay_progress: Arc::default(),
             storage: Arc::default(),
+            lag: Mutex::default(),
             fatal_errors: FatalErrors::default(),
             event_handlers: options.event_handlers,
             counters: options.counters,

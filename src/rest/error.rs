@@ -247,7 +247,7 @@ impl RestError {
     }
 
     /// Creates a 503 response that asks for a retry in a second.
-    pub(super) fn overloaded(message: &'static str) -> Self {
+    pub(super) fn overloaded(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "Error.ServiceUnavailable",

@@ -285,10 +285,14 @@ impl RouterState {
         }
         let counters = self.api.engine.counters();
         counters.http_requests_aborted.inc(RequestAbort::Api);
+        let cause = self.api.engine.lag_description();
         if self.overload_throttle.should_log(Instant::now()) {
-            tracing::warn!(%hub, "rejecting HTTP requests: too many are in progress");
+            tracing::warn!(%hub, cause, "rejecting HTTP requests: too many are in progress");
         }
-        Err(RestError::overloaded("Too many requests are in progress."))
+        Err(match cause {
+            Some(cause) => RestError::overloaded(cause),
+            None => RestError::overloaded("Too many requests are in progress."),
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use oncewire_protocol::log::BootId;
+use oncewire_protocol::log::{BootId, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};
@@ -18,6 +18,10 @@ pub trait Cluster: Send + Sync + 'static {
     /// most one second. In each gateway, the store object answers the probes for that gateway by itself,
     /// until it is closed.
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
+
+    /// Returns an offset in [`Cluster::log`] that is a few hundred heartbeats before its end. It may have been
+    /// trimmed.
+    fn recent_offset(&self) -> Offset;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
     /// Negative if the local clock is behind. Any difference that network delay could explain is left out, so

@@ -112,6 +112,10 @@ impl Store for FaultyStore {
         self.inner.check_space()
     }
 
+    fn wait_until_writable(&self) -> BoxFuture<'_, ()> {
+        self.inner.wait_until_writable()
+    }
+
     fn message_bytes_max(&self, hub: &HubName) -> usize {
         self.inner.message_bytes_max(hub)
     }

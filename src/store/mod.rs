@@ -100,6 +100,12 @@ pub trait Store: Send + Sync + 'static {
         ready(StoragePressure::Normal).boxed()
     }
 
+    /// Waits for as long as a local volume holds back all writes, as a frozen one does. Changes nothing. The
+    /// engine calls this a few times a second.
+    fn wait_until_writable(&self) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
     /// Returns the total size of the storage, used or free, in bytes. `u64::MAX` if it is unknown or has no
     /// limit.
     fn capacity_bytes(&self) -> u64 {
@@ -352,6 +358,8 @@ pub struct LogHealth {
     pub is_connected: bool,
     /// The number of stored records that this process has not read yet, as far as it knows.
     pub lag_records: u64,
+    /// An offset that a shared log is known to have reached, even if this process has not read so far yet.
+    pub known_offset: Offset,
 }
 
 impl LogHealth {
@@ -359,6 +367,7 @@ impl LogHealth {
     pub const LOCAL: Self = Self {
         is_connected: true,
         lag_records: 0,
+        known_offset: Offset(0),
     };
 
     /// Returns a receiver that always holds `LOCAL`, for implementing [`Log::health`].

@@ -1,6 +1,7 @@
 //! A gateway whose wall clock differs from that of NATS.
 
 use super::nodes::*;
+use crate::gateway::lag::metric;
 use crate::support::*;
 
 #[tokio::test]
@@ -33,4 +34,6 @@ async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     set_clock("+1h");
     a.wait_for_line("/api/health", r#"{"status":"clock-skew"}"#)
         .await;
+    let lag_seconds = metric(a.address, "lag_seconds").await;
+    assert!(lag_seconds < 3_000.0, "the jump is taken for lag");
 }

@@ -17,8 +17,8 @@ async fn the_status_shows_leaders_and_session_counts_and_its_exit_code_reports_p
         b.reliable("cy").await,
     );
     let version = env!("CARGO_PKG_VERSION");
-    let first = format!("a ready {version} 1 of 1 1 1 0 0");
-    let second = format!("b ready {version} 0 of 1 2 2 0 0");
+    let first = format!("a ready {version} 1 of 1 1 1 0");
+    let second = format!("b ready {version} 0 of 1 2 2 0");
     wait_until(async || {
         let output = status().output().await.unwrap();
         let words = String::from_utf8(output.stdout)

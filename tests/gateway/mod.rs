@@ -28,6 +28,7 @@ mod full_disk;
 pub mod full_store;
 mod handshake;
 mod hubs;
+pub mod lag;
 mod limits;
 mod lost_history;
 #[cfg(target_os = "linux")]

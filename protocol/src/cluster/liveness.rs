@@ -134,6 +134,12 @@ impl Liveness {
         self.heartbeats
     }
 
+    /// Returns the time for which this gateway has been waiting to read its heartbeat back, in milliseconds.
+    pub fn heartbeat_age_ms(&self, now: Time) -> u64 {
+        self.in_flight_since
+            .map_or(0, |since| now.0.saturating_sub(since.0))
+    }
+
     /// If this gateway is isolated, returns the time at which it first sent the heartbeat that it has been
     /// unable to read back.
     pub fn isolated_since(&self, now: Time) -> Option<Time> {

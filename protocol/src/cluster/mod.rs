@@ -11,18 +11,21 @@
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.
 //! * [`Evacuation`] decides when an isolated gateway disconnects its clients.
+//! * [`LagDetector`] decides when a gateway lags, and when it leaves its work to another.
 //!
 //! A probe asks the store whether a peer is still connected to it. The caller transports heartbeats and
 //! probes. All times come from a monotonic clock.
 
 mod evacuation;
 mod failure_detector;
+mod lag;
 mod liveness;
 #[cfg(test)]
 mod tests;
 
 pub use evacuation::{Evacuation, EvacuationScope};
 pub use failure_detector::HubFailureDetector;
+pub use lag::{LAG_MS_MAX, LAG_SAMPLE_INTERVAL_MS, LagDetector, LagState};
 pub use liveness::{
     HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, SILENT_HEARTBEATS, Suspicion,
 };

@@ -109,6 +109,7 @@ impl Sampler {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.node_name(),
             health: self.health.status().as_str(),
+            lag_seconds: engine.lag().as_secs_f64(),
             uptime_seconds: self.started_at.elapsed().as_secs(),
             memory_bytes: engine.memory_budget().used_bytes() as u64,
             memory_bytes_max: engine.current_config().get().message_memory_bytes_max,
@@ -194,7 +195,7 @@ fn node_row(report: NodeReport) -> Node {
         health: status.health.as_str(),
         sessions: status.held_sessions,
         current: sample(status.sockets, throughput),
-        lag_records: status.lag_records,
+        lag_seconds: status.lag_ms as f64 / 1000.0,
         clock_skew_ms: status.clock_skew_ms,
     }
 }

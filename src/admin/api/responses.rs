@@ -17,6 +17,8 @@ pub struct Overview {
     pub node: Option<String>,
     /// The gateway's health status, such as `ready` or `starting`.
     pub health: &'static str,
+    /// The time by which the responding gateway is behind in writing or in reading, in seconds.
+    pub lag_seconds: f64,
     /// The time since the gateway started, in seconds.
     pub uptime_seconds: u64,
     /// The memory that messages, outboxes and pending requests use on the responding gateway, in bytes.
@@ -92,8 +94,9 @@ pub struct Node {
     pub sessions: u64,
     /// The gateway's sockets and throughput. 0 if its heartbeats have ceased.
     pub current: Sample,
-    /// The number of log records that the gateway has not read yet. 0 if its heartbeats have ceased.
-    pub lag_records: u64,
+    /// The time by which the gateway is behind in writing or in reading, in seconds. 0 if its heartbeats have
+    /// ceased.
+    pub lag_seconds: f64,
     /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds. 0 if its
     /// heartbeats have ceased.
     pub clock_skew_ms: i64,

@@ -20,6 +20,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use oncewire_protocol::cluster::LagState;
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -146,6 +147,7 @@ impl Exporter {
             "1 while publishes are refused for lack of storage space",
             is_full,
         );
+        register_lag(registry, engine);
         engine.counters().register(registry);
         let help = "Log lines lost because standard error was too slow or failed";
         registry.register(
@@ -323,6 +325,14 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     let help = "Memory in a shared pool, which does not count against the limit";
     registry.register("pool_bytes", help, used);
     registry.register("pool_limit_bytes", "Size at which a pool is full", capacity);
+}
+
+fn register_lag(registry: &mut Registry, engine: &Engine) {
+    let help = "Time by which this gateway is behind in writing or in reading";
+    let lag = ConstGauge::new(engine.lag().as_secs_f64());
+    registry.register("lag_seconds", help, lag);
+    let is_lagging = ConstGauge::new(i64::from(engine.lag_state() != LagState::KeepingUp));
+    registry.register("lagging", "1 while this gateway lags", is_lagging);
 }
 
 /// Registers the metrics of this gateway as a member of its cluster.

@@ -34,6 +34,7 @@ const ADVICE = {
   stopping: "The gateway is shutting down.",
   isolated: "This gateway can't reach NATS, so its view is out of date. Run oncewire cluster status.",
   "clock-skew": "This gateway's clock is too far from the NATS clock. Run NTP on both.",
+  lagging: "This gateway is behind in writing or in reading. Check its volume, or its link to NATS.",
   full: "Storage is full, so publishes and new sessions are refused. If this lasts, add space or close the slowest sessions.",
   damaged: "A hub can't be served. Run oncewire log repair.",
   degraded: "A subscription has lost messages, or is stalled by its dead or delayed ones. See the subscriptions.",
@@ -48,7 +49,7 @@ export function overview(_, signal) {
     ["Version", (node) => node.version, "wide muted"],
     ["Sessions", (node) => count(node.sessions), "wide number"],
     ...TRAFFIC,
-    ["Lag", (node) => count(node.lagRecords), "wide number"],
+    ["Lag", (node) => `${node.lagSeconds.toFixed(1)} s`, "wide number"],
     ["Clock", (node) => `${count(node.clockSkewMs)} ms`, "wide number"],
   ]);
   const cluster = h("div", { hidden: true }, panel("Gateways", nodes));
@@ -70,7 +71,7 @@ export function overview(_, signal) {
 
   function show(data) {
     setChildren(title, data.node ? `Cluster, seen from ${data.node}` : "Gateway", " ", health(data.health));
-    setChildren(subtitle, `Version ${data.version} · up for ${duration(data.uptimeSeconds)}`);
+    setChildren(subtitle, `Version ${data.version} · up for ${duration(data.uptimeSeconds)}`, data.lagSeconds >= 1 && ` · ${duration(data.lagSeconds)} behind`);
     setChildren(advice, ADVICE[data.health]);
     setChildren(tiles, summaryTiles(data));
     cluster.hidden = !data.node;

@@ -8,7 +8,7 @@ use axum::error_handling::HandleErrorLayer;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Router};
 use tokio::sync::Semaphore;
 use tower::ServiceBuilder;
@@ -16,7 +16,7 @@ use tower::ServiceBuilder;
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 
 /// Adds a concurrency limit and a timeout to `router`. A request that exceeds either gets 503. `label`
-/// identifies this limit in metrics and logs.
+/// identifies this limit in metrics and logs. `lag_description` explains a timeout while the gateway is behind.
 ///
 /// Body sizes are limited by the handlers, which can report the error in their API's own format.
 pub fn with_limits(
@@ -25,6 +25,7 @@ pub fn with_limits(
     timeout: Duration,
     label: RequestAbort,
     counters: &Arc<Counters>,
+    lag_description: impl Fn() -> Option<String> + Clone + Send + Sync + 'static,
 ) -> Router {
     let limiter = Limiter {
         permits: Semaphore::new(requests_max),
@@ -39,7 +40,7 @@ pub fn with_limits(
     let limiter = Arc::new(limiter);
     let concurrency_limit = from_fn_with_state(Arc::clone(&limiter), limit_concurrency);
     // Routes can't fail, so every error is the timeout's.
-    let on_timeout = move |_: BoxError| ready(limiter.reject_timed_out());
+    let on_timeout = move |_: BoxError| ready(limiter.reject_timed_out(lag_description()));
     let layers = ServiceBuilder::new()
         .layer(concurrency_limit)
         .layer(HandleErrorLayer::new(on_timeout))
@@ -82,18 +83,20 @@ impl Limiter {
         StatusCode::SERVICE_UNAVAILABLE
     }
 
-    fn reject_timed_out(&self) -> StatusCode {
+    fn reject_timed_out(&self, lag_description: Option<String>) -> Response {
         self.counters
             .http_requests_aborted
             .inc(RequestAbort::TimedOut);
         let limit = self.label.as_str();
         tracing::debug!(limit, status = 503, "HTTP request timed out");
         if self.timeout_throttle.should_log(Instant::now()) {
-            tracing::warn!(
-                limit,
-                "HTTP requests are timing out: their bodies or their handlers are too slow"
-            );
+            let cause = lag_description.as_deref();
+            let cause = cause.unwrap_or("their bodies or their handlers are too slow");
+            tracing::warn!(limit, "HTTP requests are timing out: {cause}");
         }
-        StatusCode::SERVICE_UNAVAILABLE
+        match lag_description {
+            Some(text) => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+            None => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        }
     }
 }

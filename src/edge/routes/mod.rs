@@ -53,7 +53,16 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let counters = shared.edge.engine.counters();
     // The REST API limits its requests itself, once it knows which hub pays for them.
     let api_requests_max = Semaphore::MAX_PERMITS;
-    let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
+    let engine = shared.edge.engine.clone();
+    let lag = move || engine.lag_description();
+    let api = with_limits(
+        api,
+        api_requests_max,
+        timeout,
+        RequestAbort::Api,
+        counters,
+        lag.clone(),
+    );
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
     let demo = with_limits(
         demo,
@@ -61,6 +70,7 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
         demo_timeout,
         RequestAbort::Demo,
         counters,
+        lag,
     );
     // This middleware refuses clients of unsupported protocols, such as MQTT. Besides unknown paths, the demo
     // needs it too, because its page is at `/`, where some MQTT clients connect by default.
@@ -189,6 +199,7 @@ mod tests {
             Duration::from_secs(30),
             RequestAbort::Api,
             &counters,
+            || None,
         );
         assert_eq!(
             status(&router, "/slow").await,
@@ -217,6 +228,7 @@ mod tests {
             DEMO_TIMEOUT,
             RequestAbort::Demo,
             &counters,
+            || None,
         );
         let running: Vec<_> = (0..DEMO_REQUESTS_MAX)
             .map(|_| {

@@ -112,6 +112,7 @@ impl ClusterTask<'_> {
             secret_fingerprint: Some(self.secret_fingerprint),
             rules_hash: Some(self.engine.0.current_config.rules_hash(&config)),
             rules_differences: rules_differences(self.engine),
+            lag_ms: self.engine.0.lag.lock().lag_ms(),
             ..status
         };
         let heartbeat = Heartbeat {
@@ -154,6 +155,12 @@ impl ClusterTask<'_> {
         node.liveness
             .lock()
             .apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
+        if boot != engine.0.boot {
+            let NodeStatus { health, lag_ms, .. } = heartbeat.status;
+            let is_serving = self.is_serving(health);
+            let mut lag = engine.0.lag.lock();
+            lag.on_peer_heartbeat(engine.0.clock.now(), boot, is_serving, lag_ms);
+        }
         let hub_count = engine.known_hub_count();
         if heartbeat.status.hubs > hub_count as u64 {
             node.discovery_needed.notify_one();
@@ -167,6 +174,19 @@ impl ClusterTask<'_> {
             node.check_name_conflict(boot).await?;
         }
         Ok(())
+    }
+
+    /// Returns true if another gateway that reports `health` can take this one's clients.
+    fn is_serving(self, health: HealthStatus) -> bool {
+        match health {
+            HealthStatus::Ready | HealthStatus::Full | HealthStatus::Degraded => true,
+            HealthStatus::Damaged => self.engine.is_damage_cluster_wide(),
+            HealthStatus::Starting
+            | HealthStatus::Stopping
+            | HealthStatus::Isolated
+            | HealthStatus::ClockSkew
+            | HealthStatus::Lagging => false,
+        }
     }
 
     /// Periodically probes the gateways that `Liveness` selects, and tells it which of them NATS reports as
@@ -360,7 +380,6 @@ fn node_status(hubs: &[HubCounts], health: HealthStatus, clock_skew_ms: i64) -> 
         };
         status.held_sessions += cluster_counts.ownership.local as u64;
         status.awaiting_release += cluster_counts.ownership.awaiting_release as u64;
-        status.lag_records += cluster_counts.lag_records;
         status
             .silent_peers
             .extend(cluster_counts.silent_nodes.iter().map(ToString::to_string));

@@ -7,7 +7,7 @@
 //!   gateways are running. It also sets this gateway's `MembershipState`, on which the health check,
 //!   WebSocket upgrades and hub starts depend.
 //! - `peers.rs` runs for each hub. When `Liveness` finds that another gateway has failed, it asks the hub to
-//!   append the record that declares that gateway gone.
+//!   append the record that declares that gateway gone. It also makes a leader that lags resign.
 
 mod heartbeats;
 mod peers;
@@ -115,6 +115,11 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    /// Returns the time for which this gateway has been waiting to read its heartbeat back, in milliseconds.
+    pub(super) fn heartbeat_age_ms(&self, now: Time) -> u64 {
+        self.liveness.lock().heartbeat_age_ms(now)
     }
 
     /// Returns true if another gateway may serve a hub that this one does not. That is so if another gateway

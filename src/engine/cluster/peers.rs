@@ -36,12 +36,13 @@ struct Peers {
 }
 
 impl Engine {
-    /// After each round of liveness probes, declares a hub's failed peers gone and updates the hub's cluster
-    /// statistics. Runs until the hub's task ends.
+    /// After each round of liveness probes, declares a hub's failed peers gone, resigns if this gateway lags, and
+    /// updates the hub's cluster statistics. Runs until the hub's task ends.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
         let mut detector = HubFailureDetector::default();
+        let mut was_leader = false;
         let mut probe_rounds = node.probe_rounds.subscribe();
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
@@ -68,21 +69,36 @@ impl Engine {
                 tracing::warn!(hub = %name, node = peer, reason = suspicion.as_str(), "another gateway is declared gone");
                 hub.send(Input::DeclareGone(boot)).await;
             }
+            let is_leader = leader == Some(self.0.boot);
+            if is_leader {
+                self.resign_if_yielding(&hub, &boots).await;
+            } else if was_leader {
+                tracing::info!(hub = %name, "resigned as the hub's leader, because this gateway lags");
+            }
+            was_leader = is_leader;
             let silent_peers = live_nodes
                 .into_iter()
                 .filter(|peer| node.liveness.lock().is_missing_heartbeats(peer.boot));
             let LogHealth {
                 is_connected,
                 lag_records,
+                ..
             } = *hub.0.log.health().borrow();
             hub.0.counts.set_cluster_counts(HubClusterCounts {
                 nodes: boots.len(),
-                is_leader: leader == Some(self.0.boot),
+                is_leader,
                 silent_nodes: silent_peers.map(|peer| peer.name).collect(),
                 ownership,
                 lag_records,
                 is_connected,
             });
+        }
+    }
+
+    async fn resign_if_yielding(&self, hub: &HubHandle, live_boots: &[BootId]) {
+        let successor = self.0.lag.lock().successor(self.0.clock.now(), live_boots);
+        if let Some(successor) = successor {
+            hub.send(Input::Resign(successor)).await;
         }
     }
 

@@ -59,7 +59,11 @@ struct RosterEntry {
 
 impl RosterEntry {
     fn is_silent(&self, now: Time) -> bool {
-        now >= self.received_at.plus_ms(SILENT_AFTER_MS)
+        // A gateway that is behind sends its next heartbeat that much later.
+        let expected_at = self
+            .received_at
+            .plus_ms(self.status.lag_ms.min(REPORT_VALID_MS));
+        now >= expected_at.plus_ms(SILENT_AFTER_MS)
     }
 }
 

@@ -48,7 +48,7 @@ pub use start::StartingHubs;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use oncewire_protocol::log::BootId;
@@ -304,6 +304,22 @@ impl Engine {
     ) -> Option<ObservedRules> {
         let mut hubs = self.0.hubs.lock();
         hubs.entries.get_mut(name)?.rules.replace(rules)
+    }
+
+    /// Returns the age of the oldest unfinished write or read of any live hub. A hub that is being opened has old
+    /// records to read, and does not count.
+    pub(super) fn oldest_work_of_hubs(&self) -> Duration {
+        let now = Instant::now();
+        let hubs = self.0.hubs.lock();
+        let mut oldest = Duration::ZERO;
+        for name in hubs.open.names() {
+            let Some(hub) = hubs.entries.get(name).and_then(Entry::live_handle) else {
+                continue;
+            };
+            let known = hub.0.log.health().borrow().known_offset;
+            oldest = oldest.max(hub.0.counts.progress.measure(now, known));
+        }
+        oldest
     }
 
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.

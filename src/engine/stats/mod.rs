@@ -1,6 +1,7 @@
 //! Statistics for monitoring. A hub's counts are updated incrementally, so reading them scans no sessions and
 //! waits for no hub.
 
+mod progress;
 mod replay;
 mod session_ends;
 mod throughput;
@@ -18,6 +19,8 @@ use oncewire_protocol::hub::HolderCounts;
 use oncewire_protocol::log::NodeName;
 use oncewire_protocol::wire::{HubName, SubscriptionName};
 use parking_lot::Mutex;
+
+use progress::Progress;
 
 /// A snapshot of a hub's statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +79,7 @@ pub(super) struct HubTotals {
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
     pub totals: Arc<HubTotals>,
+    pub progress: Progress,
     pub retained_bytes: AtomicU64,
     pub has_subscriptions: AtomicBool,
     /// The subscriptions that have lost messages or are stalled.

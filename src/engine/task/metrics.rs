@@ -74,8 +74,10 @@ impl HubMetrics {
             .as_ref()
             .map(|traces| traces.on_append_start(records))
             .unwrap_or_default();
+        let started_at = Instant::now();
+        self.counts.progress.on_append_start(started_at);
         TimedAppend {
-            started_at: Instant::now(),
+            started_at,
             records: records.len(),
             sampled_keys,
         }
@@ -93,6 +95,7 @@ impl HubMetrics {
             }
         }
         self.queued_records -= append.records;
+        self.counts.progress.on_append_end(append.started_at);
         self.counters
             .metrics
             .append_seconds
@@ -114,6 +117,9 @@ impl HubMetrics {
     pub(super) fn observe(&mut self, hub: &Hub) {
         self.set_shares(hub.pending_presence_events(), hub.open_stream_count());
         let counts = &self.counts;
+        if let Some(applied) = hub.applied_offset() {
+            counts.progress.set_applied(applied);
+        }
         counts
             .retained_bytes
             .store(hub.retained_bytes(), Ordering::Relaxed);

@@ -450,6 +450,14 @@ impl Store for EmbeddedStore {
         Some(self.space.account())
     }
 
+    fn wait_until_writable(&self) -> BoxFuture<'_, ()> {
+        // There is no such file, but Linux waits for a frozen volume before it looks. The store's own threads are
+        // not used, because waiting behind hubs that are being opened is no fault of the volume.
+        let path = self.directory.path().join("write-probe");
+        let removal = tokio::task::spawn_blocking(move || std::fs::remove_file(path));
+        removal.map(drop).boxed()
+    }
+
     fn capacity_bytes(&self) -> u64 {
         self.space.volume_bytes()
     }

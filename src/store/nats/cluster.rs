@@ -8,7 +8,7 @@ use async_nats::{Client, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::BootId;
+use oncewire_protocol::log::{BootId, Offset};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -19,6 +19,7 @@ use super::errors::transient;
 use super::layout::{LogLimit, StreamKind};
 use super::log::NatsLog;
 use super::losses::LossTracker;
+use super::records::record_batch::offset_of;
 use super::{placement, validation};
 use crate::store::error::Result;
 use crate::store::{
@@ -28,6 +29,8 @@ use crate::store::{
 
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of heartbeats that count as recent. Twenty gateways write so many in about ten seconds.
+const RECENT_HEARTBEATS: u64 = 200;
 /// The number of streams that a report queries concurrently.
 const REPORT_CONCURRENCY: usize = 32;
 
@@ -133,6 +136,11 @@ impl Cluster for NatsCluster {
 
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult> {
         self.send_probe(Some(boot))
+    }
+
+    fn recent_offset(&self) -> Offset {
+        let last_sequence = self.heartbeats.fetcher.state.lock().last_sequence;
+        offset_of(last_sequence.saturating_sub(RECENT_HEARTBEATS))
     }
 
     fn clock_skew_ms(&self) -> Option<i64> {

@@ -119,7 +119,7 @@ const TROUBLES = {
     const nats = await startNats(t);
     const gateway = await startGateway(t, nats.node("a"));
     await nats.daemon.stop("SIGKILL");
-    return [gateway, { Isolated() {} }];
+    return [gateway, { Isolated() {}, Lagging() {} }];
   },
 
   async badClientsAndHandler(t) {
@@ -315,7 +315,7 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
   });
 
   await t.test("a healthy gateway fires no alert", async () => {
-    const ofThisMachine = ["Down", "AppendsSlow", "DiskAlmostFull"];
+    const ofThisMachine = ["Down", "AppendsSlow", "Lagging", "DiskAlmostFull"];
     assert.deepEqual((await fired(healthy)).filter((name) => !ofThisMachine.includes(name)), []);
   });
 

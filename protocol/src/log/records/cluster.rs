@@ -233,6 +233,9 @@ pub enum HealthStatus {
     /// The gateway serves clients, but a subscription has lost messages or is stalled.
     #[n(7)]
     Degraded,
+    /// The gateway has been behind in writing or in reading for a while.
+    #[n(8)]
+    Lagging,
 }
 
 impl HealthStatus {
@@ -247,6 +250,7 @@ impl HealthStatus {
             Self::Damaged => "damaged",
             Self::Full => "full",
             Self::Degraded => "degraded",
+            Self::Lagging => "lagging",
         }
     }
 }
@@ -279,9 +283,6 @@ pub struct NodeStatus {
     /// The number of sessions without a holder, in the hubs that the gateway leads.
     #[n(7)]
     pub orphans: u64,
-    /// The number of records that the gateway has not read yet.
-    #[n(8)]
-    pub lag_records: u64,
     /// The gateway's clock minus the store's clock, in milliseconds.
     #[n(9)]
     pub clock_skew_ms: i64,
@@ -303,6 +304,9 @@ pub struct NodeStatus {
     /// Descriptions of some of the hubs whose rules differ from the gateway's configuration.
     #[n(15)]
     pub rules_differences: Vec<String>,
+    /// The time by which the gateway is behind in writing or in reading, in milliseconds.
+    #[cbor(n(16), default)]
+    pub lag_ms: u64,
 }
 
 /// One session's entry in a `Released` record. It has one of two meanings:

@@ -10,8 +10,10 @@ use indicatif::{HumanBytes, HumanCount};
 use oncewire::config::Config;
 use oncewire::engine::CLOCK_SKEW_MS_WARNING;
 use oncewire::gateway::nats_settings;
-use oncewire::store::{ClusterReport, Log, NatsStore, Store, StoreError, StreamReport};
-use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
+use oncewire::store::{
+    Cluster, ClusterReport, NatsStore, ProbeResult, Store, StoreError, StreamReport,
+};
+use oncewire_protocol::cluster::{HEARTBEAT_INTERVAL_MS, LAG_MS_MAX};
 use oncewire_protocol::log::{Body, ClusterRecord, HealthStatus, NodeName, NodeStatus};
 
 use super::table::format_table;
@@ -21,8 +23,6 @@ use crate::process::block_on;
 
 /// Time spent collecting heartbeats. A healthy gateway sends at least two in this time.
 const COLLECT_DURATION: Duration = Duration::from_millis(HEARTBEAT_INTERVAL_MS * 5 / 2);
-/// A gateway is reported as falling behind if it has yet to read more log records than this.
-const LAG_RECORDS_MAX: u64 = 100_000;
 
 type GatewayStatuses = BTreeMap<NodeName, NodeStatus>;
 
@@ -58,25 +58,38 @@ async fn fetch_status(config: &Config) -> anyhow::Result<(GatewayStatuses, Clust
     let cluster = store
         .cluster()
         .ok_or_else(|| anyhow::anyhow!("this store has no cluster"))?;
-    let log = cluster.log();
     Ok(tokio::try_join!(
-        collect_heartbeats(&*log),
+        collect_heartbeats(&*cluster),
         cluster.report()
     )?)
 }
 
-/// Reads the heartbeats that are appended to `log` during the next `COLLECT_DURATION`, and returns the latest
-/// status of each gateway that sent one.
-async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError> {
+/// Returns the latest status of each gateway that sends a heartbeat during the next `COLLECT_DURATION`. A gateway
+/// that is behind sends fewer, so its last one counts for as long as it is connected.
+async fn collect_heartbeats(cluster: &dyn Cluster) -> Result<GatewayStatuses, StoreError> {
+    let log = cluster.log();
+    let end = log.fetch_end().await?;
+    let from = cluster.recent_offset().max(log.bounds().await?.first);
     let mut tail = log
-        .tail(log.fetch_end().await?)
+        .tail(from)
         .take_until(Box::pin(tokio::time::sleep(COLLECT_DURATION)));
-    let mut gateways = GatewayStatuses::new();
+    let mut latest = BTreeMap::new();
     while let Some(batch) = tail.next().await {
-        for (_, record) in batch? {
+        for (offset, record) in batch? {
             if let Body::Cluster(ClusterRecord::Heartbeat(heartbeat)) = &record.body {
-                gateways.insert(heartbeat.node.clone(), heartbeat.status.clone());
+                let status = heartbeat.status.clone();
+                latest.insert(
+                    heartbeat.node.clone(),
+                    (offset, record.key.append.boot, status),
+                );
             }
+        }
+    }
+    let mut gateways = GatewayStatuses::new();
+    for (name, (offset, boot, status)) in latest {
+        let is_behind = status.lag_ms > LAG_MS_MAX;
+        if offset >= end || (is_behind && cluster.probe(boot).await != ProbeResult::NoResponders) {
+            gateways.insert(name, status);
         }
     }
     Ok(gateways)
@@ -96,6 +109,7 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         HealthStatus::Ready,
         HealthStatus::Damaged,
         HealthStatus::Degraded,
+        HealthStatus::Lagging,
     ]
     .into_iter()
     .any(any_gateway_is)
@@ -104,10 +118,19 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
                        Heartbeats also stop without a quorum of NATS servers";
         problems.push(problem.to_owned());
     }
-    let unresponsive_gateways: BTreeSet<_> = gateways
+    let mut unresponsive_gateways: BTreeSet<_> = gateways
         .values()
         .flat_map(|status| &status.silent_peers)
         .collect();
+    for (name, status) in gateways {
+        if status.health == HealthStatus::Lagging {
+            unresponsive_gateways.remove(&name.to_string());
+            problems.push(format!(
+                "gateway {name} is lagging, now by {}: check its CPU, its connection to NATS, and NATS",
+                format_lag(status)
+            ));
+        }
+    }
     for name in unresponsive_gateways {
         problems.push(format!(
             "gateway {name} has stopped sending heartbeats, and is about to be declared gone: check its machine and its connection to NATS"
@@ -151,11 +174,6 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         for difference in &status.rules_differences {
             problems.push(format!(
                 "the rules in the log differ from those of gateway {name}, in {difference}"
-            ));
-        }
-        if status.lag_records > LAG_RECORDS_MAX {
-            problems.push(format!(
-                "gateway {name} is falling behind the log: check its CPU and its connection to NATS"
             ));
         }
     }
@@ -207,9 +225,13 @@ fn gateway_row((name, status): (&NodeName, &NodeStatus)) -> [String; 9] {
         count(status.sockets),
         count(status.held_sessions),
         count(status.awaiting_release),
-        count(status.lag_records),
+        format_lag(status),
         format_clock_skew(status),
     ]
+}
+
+fn format_lag(status: &NodeStatus) -> String {
+    format!("{:.1} s", status.lag_ms as f64 / 1000.0)
 }
 
 fn format_clock_skew(status: &NodeStatus) -> String {
@@ -264,7 +286,7 @@ mod tests {
             (
                 NodeStatus {
                     clock_skew_ms: -2_000,
-                    lag_records: LAG_RECORDS_MAX,
+                    lag_ms: 9_000,
                     ..with_health(HealthStatus::Starting)
                 },
                 None,
@@ -278,10 +300,11 @@ mod tests {
             ),
             (
                 NodeStatus {
-                    lag_records: LAG_RECORDS_MAX + 1,
-                    ..with_health(HealthStatus::Ready)
+                    lag_ms: 3_000,
+                    silent_peers: vec!["b".to_owned()],
+                    ..with_health(HealthStatus::Lagging)
                 },
-                Some("b is falling behind"),
+                Some("b is lagging, now by 3.0 s"),
             ),
             (
                 NodeStatus {

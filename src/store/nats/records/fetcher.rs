@@ -516,6 +516,7 @@ impl Fetcher {
             is_connected: self.connection().is_connected(),
             // A lower bound: each record batch counts as one record.
             lag_records: state.known_sequence + 1 - needed_sequence,
+            known_offset: offset_of(state.known_sequence),
         };
         drop(state);
         self.health

@@ -477,7 +477,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
         held_sessions: 6,
         awaiting_release: 1,
         orphans: 4,
-        lag_records: 9,
+        lag_ms: 9,
         clock_skew_ms: -8,
         silent_peers: vec!["b".to_owned()],
         messages_in: 10,
