@@ -138,7 +138,7 @@ async fn outbox_limits_too_low_for_a_slowly_acknowledging_client_show_in_the_rep
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn damage_to_any_one_stored_file_is_survived_or_reported() {
+async fn a_file_that_is_extended_or_replaced_by_an_older_copy_is_survived_or_reported() {
     let binary = PathBuf::from(BINARY);
     let mut cases = Vec::new();
     // These seeds cover a kill and a stop.
@@ -148,7 +148,7 @@ async fn damage_to_any_one_stored_file_is_survived_or_reported() {
     .await
     .unwrap();
     assert_eq!(summary.failed, 0, "{}", cases.join("\n"));
-    for outcome in [Outcome::Survived, Outcome::JobsLost, Outcome::SessionsEnded] {
+    for outcome in [Outcome::Survived, Outcome::SessionsEnded] {
         assert!(summary.count(outcome) > 0, "{summary}");
     }
 }

@@ -36,6 +36,8 @@ pub struct Gateway {
     child: Option<Child>,
     log: Option<PathBuf>,
     trimmed_hub: Option<&'static str>,
+    /// The size that no file of later processes may exceed, in bytes.
+    pub(crate) file_bytes_max: Option<usize>,
 }
 
 impl Gateway {
@@ -54,15 +56,25 @@ impl Gateway {
         log: Option<PathBuf>,
         trimmed_hub: Option<&'static str>,
     ) -> Result<Self> {
-        let mut gateway = Self {
+        let mut gateway = Self::new(command, log, trimmed_hub)?;
+        gateway.restart().await?;
+        Ok(gateway)
+    }
+
+    /// Like [`Gateway::start_with`], but leaves the start to [`Gateway::restart`].
+    pub(crate) fn new(
+        command: GatewayCommand,
+        log: Option<PathBuf>,
+        trimmed_hub: Option<&'static str>,
+    ) -> Result<Self> {
+        Ok(Self {
             command,
             port: Port::free()?,
             child: None,
             log,
             trimmed_hub,
-        };
-        gateway.restart().await?;
-        Ok(gateway)
+            file_bytes_max: None,
+        })
     }
 
     /// Replaces the arguments for later starts.
@@ -158,7 +170,14 @@ impl Gateway {
             Some(log) => File::options().create(true).append(true).open(log)?.into(),
             None => Stdio::inherit(),
         };
-        let mut child = Command::new(&self.command.binary)
+        let mut command = Command::new(&self.command.binary);
+        if let Some(bytes) = self.file_bytes_max {
+            // The limit is in blocks of 512 bytes.
+            let script = format!(r#"ulimit -f {} && exec "$0" "$@""#, bytes / 512);
+            command = Command::new("sh");
+            command.args(["-c", &script]).arg(&self.command.binary);
+        }
+        let mut child = command
             .args([
                 "serve",
                 "--log",

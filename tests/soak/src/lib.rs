@@ -5,6 +5,7 @@
 //! must keep one session across all restarts. The simulation uses the same checker.
 
 pub mod cluster;
+pub mod damage;
 pub mod storage;
 
 mod connection;
@@ -44,6 +45,7 @@ pub use gateway::{Gateway, GatewayCommand, send_signal};
 use ledger::{Ledger, Termination};
 pub use ledger::{RedeliveryCounts, RedeliveryStats};
 use peer::{Peer, PeerConfig};
+pub use rest::Request;
 pub use slow_ack::{SlowAckReport, SlowAckScenario};
 
 /// The hub of the clients that make random requests.

@@ -3,12 +3,14 @@
 mod cluster_command;
 
 use std::io::Write as _;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use oncewire_soak::damage::{self, Campaign};
 use oncewire_soak::storage::{self, Target};
 use oncewire_soak::{
     Counts, FastLoad, FeatureCounts, FeatureLoad, Gateway, GatewayCommand, RedeliveryStats, Report,
@@ -106,11 +108,31 @@ enum Command {
         #[command(flatten)]
         program: ProgramArguments,
     },
+    /// Damages every kind of file in a data directory in every way, and checks what `log repair` keeps
+    ///
+    /// Either nothing may be lost, or the loss must be reported, and the repair must lead to healthy hubs with
+    /// every job, history entry and message id that was intact.
+    Damage {
+        /// Run only the cases whose names have all these words, such as: power-cut trimmed/meta flip-end
+        words: Vec<String>,
+        /// Run only one in this many cases
+        #[arg(long, default_value = "1")]
+        one_in: NonZeroUsize,
+        /// Chooses the bits, the cases of --one-in, and the moments at which the repair is killed
+        #[arg(long, default_value_t = 0)]
+        seed: u64,
+        /// Print each case's commands and the gateway's log
+        #[arg(long)]
+        verbose: bool,
+        /// Path of the gateway's executable [default: oncewire in this program's directory]
+        #[arg(long)]
+        gateway: Option<PathBuf>,
+    },
     /// Damages one stored file after a kill or a stop, many times, and checks that no message is lost silently
     ///
-    /// A file is deleted, truncated, extended, bit-flipped or replaced by an older copy. In each case the sessions must get
-    /// all their messages, or the gateway must refuse them and log why. A subscription's worker must get all its
-    /// messages, or the gateway must report the loss and count it exactly.
+    /// A file is extended or replaced by an older copy, and on NATS also deleted, truncated or bit-flipped. In each
+    /// case the sessions must get all their messages, or the gateway must refuse them and log why. A subscription's
+    /// worker must get all its messages, or the gateway must report the loss and count it exactly.
     StorageFaults {
         /// The number of cases on the disk store
         #[arg(long, default_value_t = 1000)]
@@ -165,6 +187,21 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
         Some(Command::SlowAck { program }) => run_slow_ack(program).await,
+        Some(Command::Damage {
+            words,
+            one_in,
+            seed,
+            verbose,
+            gateway,
+        }) => {
+            let campaign = Campaign {
+                binary: binary(gateway.as_deref())?,
+                words: words.clone(),
+                one_in: *one_in,
+                seed: *seed,
+            };
+            run_damage(&campaign, *verbose).await
+        }
         Some(Command::StorageFaults {
             disk_cases,
             nats_cases,
@@ -202,6 +239,18 @@ async fn main() -> Result<()> {
         }
         None => soak(&arguments).await,
     }
+}
+
+async fn run_damage(campaign: &Campaign, is_verbose: bool) -> Result<()> {
+    let print = |report: &damage::Report| {
+        let log = if is_verbose { &report.log[..] } else { "" };
+        let _ = write!(std::io::stdout(), "{report}\n{log}");
+    };
+    let summary = campaign.run(print).await?;
+    writeln!(std::io::stdout(), "\n{summary}")?;
+    let failed = summary.failures().count();
+    ensure!(failed == 0, "{failed} cases failed");
+    Ok(())
 }
 
 async fn storage_faults(binary: &Path, cases: [(Target, u64); 2], seed: u64) -> Result<()> {

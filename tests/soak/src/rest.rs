@@ -38,11 +38,13 @@ impl Request {
         .header("authorization", &format!("Bearer {token}"))
     }
 
+    /// Adds a header.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.head.push_str(&format!("{name}: {value}\r\n"));
         self
     }
 
+    /// Sets the body.
     pub fn body(self, content_type: &str, body: String) -> Self {
         Self {
             body,
@@ -50,6 +52,7 @@ impl Request {
         }
     }
 
+    /// Sets a JSON body.
     pub fn json(self, body: &Value) -> Self {
         self.body("application/json", body.to_string())
     }
@@ -89,12 +92,19 @@ async fn exchange(address: SocketAddr, request: &str) -> Option<(String, String)
 }
 
 /// Returns the body of a path that needs no token, or `None` if the gateway does not answer in time.
-async fn get(address: SocketAddr, path: &str) -> Option<String> {
+pub async fn get(address: SocketAddr, path: &str) -> Option<String> {
     let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
     let (_, body) = timeout(SILENCE_TIMEOUT, exchange(address, &request))
         .await
         .ok()??;
     Some(body)
+}
+
+/// Returns the status and the body of a gateway's health check, or `None` if it does not answer.
+pub async fn health(address: SocketAddr) -> Option<(u16, String)> {
+    let request = format!("GET /api/health HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
+    let (head, body) = exchange(address, &request).await?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body))
 }
 
 /// Returns true if a gateway's health check names this subscription.

@@ -121,7 +121,7 @@ fn position(bytes: &[u8], random: &mut SmallRng) -> usize {
 }
 
 /// Lists the regular files below `root` as sorted relative paths.
-pub(super) fn files(root: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
@@ -141,7 +141,7 @@ pub(super) fn files(root: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Replaces `to` with a copy of `from`. Skips files that a running process deletes meanwhile.
-pub(super) fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         fs::remove_dir_all(to)?;
     }

@@ -14,7 +14,7 @@
 //! Both subscriptions have pages. The first hub's log is trimmed, in most scenarios every few records. The second
 //! hub's subscription starts with messages that were published before its creation.
 
-mod client;
+pub(crate) mod client;
 mod damage;
 mod history;
 mod subscription;
@@ -39,7 +39,7 @@ use tokio::time::{sleep, timeout};
 use crate::gateway::{Gateway, GatewayCommand};
 use client::{Client, GROUP, Interrupted};
 pub use damage::Damage;
-use damage::{copy_directory, files};
+pub(crate) use damage::{copy_directory, files};
 use subscription::Worker;
 
 const HUBS: [&str; 2] = ["alpha", "bravo"];
@@ -133,6 +133,11 @@ pub async fn run(
     } else {
         1
     };
+    let damages: &[Damage] = match target {
+        // The `damage` campaign has the other kinds.
+        Target::Disk => &[Damage::Extended, Damage::OlderCopy],
+        Target::Nats => &Damage::ALL,
+    };
     let mut summary = Summary::default();
     let mut current = None;
     for seed in seeds {
@@ -146,7 +151,7 @@ pub async fn run(
                 .await
                 .with_context(|| format!("seed {seed}"))?,
         };
-        let damage = Damage::ALL[seed as usize % Damage::ALL.len()];
+        let damage = damages[seed as usize % damages.len()];
         let mut random = SmallRng::seed_from_u64(seed);
         let (file, description) = scenario.damage(damage, &mut random)?;
         let case = format!(
