@@ -12,6 +12,7 @@ mod clocks;
 mod close_codes;
 mod conversions;
 mod crashes;
+mod damage;
 mod delivery;
 mod demo;
 mod dev;
