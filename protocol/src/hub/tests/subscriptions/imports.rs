@@ -159,27 +159,18 @@ fn a_purge_or_a_deletion_during_an_import_leaves_no_message_and_no_page() {
     }
 }
 
+/// Nothing tells whether a lost record had a message for the import. The store reports the damage.
 #[test]
-fn a_damaged_import_is_reported_until_it_is_repaired_or_given_up() {
-    for is_repaired in [false, true] {
-        let mut world = retaining_world();
-        let offset = world.log_end();
-        world.store.borrow_mut().damaged.insert(offset);
-        world.publish_to("g", "0");
-        start_import(&mut world);
-        world.publish_to("g", "1");
-        world.pass_ms(1_000);
-        assert_eq!(world.status("q").lost, 1);
-        assert!(world.drain("q").is_empty());
-
-        if is_repaired {
-            world.store.borrow_mut().damaged.clear();
-            world.pass_ms(30_000);
-            assert_eq!(world.drain("q"), [0, 1]);
-        } else {
-            world.give_up();
-            assert_eq!(world.drain("q"), [1]);
-        }
-        assert_eq!(world.status("q").lost, 0);
-    }
+fn an_import_takes_the_messages_on_both_sides_of_a_hole() {
+    let mut world = retaining_world();
+    world.publish_to("g", "0");
+    let offset = world.log_end();
+    world.store.borrow_mut().damaged.insert(offset);
+    world.publish_to("g", "1");
+    world.publish_to("g", "2");
+    start_import(&mut world);
+    world.publish_to("g", "3");
+    world.pass_ms(1_000);
+    assert_eq!(world.drain("q"), [0, 2, 3]);
+    assert_eq!(world.status("q").lost, 0);
 }
