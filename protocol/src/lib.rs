@@ -195,7 +195,7 @@
 //!
 //! A subscription drops a message only by a record, which counts the message as skipped. A message that can't
 //! be read is reported as lost. If it is waiting, no later message overtakes it until a record gives it up.
-//! The only exception is a repair ([`hub::Repair`]), which runs offline and begins a new epoch.
+//! Only a repair ([`hub::Repair`]) drops messages without a record. It runs offline and begins a new epoch.
 //!
 //! ## R14: Stored positions advance only through records
 //!

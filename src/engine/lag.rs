@@ -5,7 +5,7 @@
 //! * An append of a running hub that is in flight.
 //! * A record that a shared log is known to have, and that its running hub has not applied.
 //! * The heartbeat that has not been read back. It shows a slow link, which also delays the news of records.
-//! * A probe of the local volume. It shows a frozen one even if no hub is running, or can be opened.
+//! * A probe of the local volume. It shows a frozen volume even if no hub is running.
 
 use std::time::{Duration, Instant};
 

@@ -136,7 +136,7 @@ pub(super) async fn put(
     };
     let bytes_max = api.engine.prepare_backlog(&hub).await?;
     // A default that is too large for the store is lowered, whereas `apply` refuses a named value that is.
-    // Only the default follows the free space, so that a worker can repeat its request on a full disk.
+    // Only the default depends on the free space, so that a request with a named value also succeeds on a full disk.
     let share_bytes = api.engine.backlog_share_bytes(&hub).min(bytes_max);
     settings.backlog_bytes_max = settings.backlog_bytes_max.min(share_bytes);
     let settings = named.apply(settings, bytes_max)?;

@@ -269,7 +269,7 @@ pub trait Log: Send + Sync + 'static {
     /// Returns the log's epoch, which changes whenever the log may have lost records (R12).
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>>;
 
-    /// Returns true if the log was restored from a backup, and so may lack records that clients have seen.
+    /// Returns true if the log was restored from a backup or repaired, and so may lack records that clients have seen.
     /// The caller must then end the hub's sessions, and call [`Log::start_epoch`] before it uses the log for
     /// anything else.
     fn is_backup(&self) -> bool {

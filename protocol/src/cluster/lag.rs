@@ -19,10 +19,11 @@ use crate::log::{BootId, Time};
 pub const LAG_SAMPLE_INTERVAL_MS: u64 = 250;
 /// A gateway is behind while its lag is above this, in milliseconds.
 pub const LAG_MS_MAX: u64 = 2_000;
-/// The time for which a gateway must be behind before it lags, and the reverse, in milliseconds.
+/// The time for which a gateway must be behind before it lags, or not behind before it recovers, in milliseconds.
 const SETTLE_MS: u64 = 10_000;
 /// The number of samples whose highest is the gateway's lag. A sample is the age of unfinished work, so on a slow
-/// link it starts from 0 with each heartbeat. These span the pause before the next one, and `LAG_MS_MAX`.
+/// link it starts from 0 with each heartbeat. The samples span `LAG_MS_MAX` plus the pause between two
+/// heartbeats, so that such a lag is not seen to end.
 const SAMPLES_MAX: usize = 16;
 /// A peer counts for this long after its last heartbeat, in milliseconds. It is then about to be declared gone.
 const PEER_VALID_MS: u64 = SILENT_HEARTBEATS * HEARTBEAT_INTERVAL_MS;

@@ -5,6 +5,8 @@
 //!
 //! With either kind of log, a hub that has log retention or a subscription is trimmed no further than its log
 //! start (R13).
+//!
+//! The compactor also logs and counts the damage that the store finds, and requests a rescue round for it.
 
 mod storage_monitor;
 

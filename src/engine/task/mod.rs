@@ -474,7 +474,7 @@ impl HubTask {
         }
     }
 
-    /// Starts a drain that was requested, once no urgent checkpoint is left. The driver writes none while it drains.
+    /// Starts a drain that was requested, once no urgent checkpoint is left. A draining driver writes none.
     fn drain_if_requested(&mut self, now: Time) {
         if !self.is_drain_requested {
             return;

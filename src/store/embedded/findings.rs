@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 use crate::store::StoreError;
 
-/// The length of the list. A further finding replaces the last one.
+/// The maximum length of the list. A further finding replaces the last one.
 const FINDINGS_MAX: usize = 1024;
 
 /// The distinct errors for damaged bytes, oldest first. Clones share the list.

@@ -547,7 +547,7 @@ impl Syncer {
     }
 }
 
-/// Logs that a file's last `bytes` are no valid frame, if there are any.
+/// Warns that a torn tail of `bytes` is cut off. Does nothing if that is 0.
 pub fn warn_of_tail(path: &Path, bytes: u64) {
     if bytes > 0 {
         tracing::warn!(
@@ -565,7 +565,7 @@ fn end_mark(id: u64) -> [u8; END_MARK_BYTES as usize] {
 
 /// Returns false for most bytes that are not the header of a frame in a file of `len` bytes.
 fn may_be_header(header: &[u8], len: u64) -> bool {
-    // The upper bytes of the number.
+    // No item's number reaches 2^48, so its two highest bytes are 0.
     if header[14] != 0 || header[15] != 0 {
         return false;
     }

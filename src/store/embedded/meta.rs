@@ -51,7 +51,7 @@ pub struct State {
     pub epoch: u128,
     /// The number of writes to the file, including those before compactions.
     pub writes: u64,
-    /// True while the log is a backup that has not started its own epoch.
+    /// True while the log is a backup, or has been repaired, and has not started its own epoch.
     pub is_backup: bool,
     /// An offset that the synced log has reached. `None` until the log has a segment.
     pub synced_end: Option<u64>,
@@ -180,7 +180,7 @@ pub struct StoredMeta {
     pub has_state: bool,
     /// The first damage, if there is any. It may have hit only entries that were replaced since.
     pub damage: Option<StoreError>,
-    /// False if the damage may have changed the entries, apart from those of a torn tail.
+    /// False if damage may have cost an entry, or brought back an older one. A torn tail does not count.
     pub is_whole: bool,
     /// The size of the torn tail, in bytes.
     pub tail_bytes: u64,
@@ -321,7 +321,7 @@ impl Snapshot {
 pub struct Meta {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// With the digest of the entries. Never locked during I/O.
+    /// The state, and the digest of the entries. Never locked during I/O.
     state: Mutex<(State, u64)>,
     findings: Findings,
     /// `None` after `close`.

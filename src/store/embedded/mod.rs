@@ -19,7 +19,7 @@
 //!   ballast                       zeros; shrinks when the volume is full, see `space.rs`
 //!   journal-0, journal-1          copies of recent batches whose segments may be unsynced; see `journal/mod.rs`
 //!   damaged/TIME/                 the files that a repair has replaced; see `repair.rs`
-//!   high-water/HUB.mark           the end of the hub's log; the layout is in `log/high_water.rs`
+//!   high-water/HUB.mark           the bounds of the hub's log; the layout is in `log/high_water.rs`
 //!   hubs/HUB/                     one directory per hub, named in lower case
 //!     meta                        epoch and checkpoints, see `meta.rs`; `removed` while the hub is being removed
 //!     00000000000000000000.seg    the segment that starts at offset 0; see `segments.rs`

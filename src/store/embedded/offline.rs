@@ -54,7 +54,7 @@ pub struct HubReport {
     pub marked_epoch: Option<LogEpoch>,
     /// True if the log may have writes that a power failure would lose.
     pub is_unsynced: bool,
-    /// True if the hub is a backup, whose first start begins a new epoch.
+    /// True if the hub is a backup or has been repaired, so that its next start begins a new epoch.
     pub is_backup: bool,
     /// The readable segments, in offset order.
     pub segments: Vec<SegmentReport>,
@@ -70,7 +70,7 @@ pub struct HubReport {
     pub page_bytes: u64,
     /// All problems found, each with its file and location.
     pub problems: Vec<StoreErrorCause>,
-    /// True if something could not be read for another reason than damage, such as an I/O error or an unknown format.
+    /// True if something could not be read although it may be intact, as after an I/O error or in an unknown format.
     pub has_unread_data: bool,
     /// True if the problems don't keep a gateway from opening the files.
     pub can_open: bool,

@@ -7,7 +7,7 @@
 //!    flagged as a backup, so that this start begins a new epoch.
 //! 3. Each damaged segment is replaced by a copy with placeholders for its lost records.
 //!
-//! Before a file is replaced, it gets a second name in `damaged/TIME/`. The store never reads or deletes those.
+//! Before a file is replaced, it is linked or copied into `damaged/TIME/`. The store never reads or deletes those.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -104,7 +104,7 @@ impl OfflineStore {
         flag_as_backup(&self.directory, hub, &Arc::new(space))
     }
 
-    /// Stores a repaired hub. `report` is the result of [`Self::scan`]. The files that are replaced are kept in `aside`.
+    /// Stores a repaired hub. `report` is the result of [`Self::scan`]. Replaced files are kept in `aside`.
     ///
     /// # Errors
     /// Fails on an I/O error. The hub can then be repaired again.

@@ -144,7 +144,8 @@ impl SegmentList {
             .is_some_and(|segment| segment.is_damaged)
     }
 
-    /// Passes the intact batches and the placeholders of the segment at `base` to `visit`. Damage is no error.
+    /// Passes the intact batches and the placeholders of the segment at `base` to `visit`. Damage is returned
+    /// in the `Scan`, not as an error.
     pub fn scan(&self, base: Offset, mut visit: impl FnMut(Frame)) -> Result<Scan> {
         let mut scan = Scan {
             end: base,

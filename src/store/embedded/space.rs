@@ -52,7 +52,7 @@ const RESERVE_BYTES_MAX: u64 = 256 * MIB;
 /// The margin is the volume's size divided by this, up to `MARGIN_BYTES_MAX`.
 const MARGIN_DIVISOR: u64 = 16;
 const MARGIN_BYTES_MAX: u64 = 4 * MIB;
-/// Between two checks, a publish grows the ballast only if that lacks more than its size divided by this.
+/// Between two checks, a publish grows the ballast only if it is short of its target by its size divided by this.
 const BALLAST_STEP_DIVISOR: u64 = 16;
 /// The bytes added to each claim for headers, partly used blocks and the space that a small file reserves.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
@@ -429,8 +429,8 @@ impl State {
         step > 0 && self.ballast_bytes + step < self.target_ballast_bytes()
     }
 
-    /// Returns the space that publishes would have to leave if the ballast were all the free space. The capacity,
-    /// and so the reserve, would then be smaller. So a small store has a small ballast.
+    /// Returns the space that publishes would have to leave if other programs took all free space but the ballast.
+    /// The reserve would then follow from the size of the store's own files, so a small store has a small ballast.
     fn target_ballast_bytes(&self) -> u64 {
         let set_aside = self.margin_bytes() + self.compaction_bytes() + self.account.owed_bytes();
         let other_bytes = self.scanned_bytes + self.unscanned_bytes + set_aside;

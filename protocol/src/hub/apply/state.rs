@@ -21,7 +21,8 @@ pub struct LogState {
 }
 
 impl LogState {
-    /// Restores the state from the hub part of a checkpoint taken at offset `applied`.
+    /// Restores the state from the hub part of a checkpoint taken at offset `applied`. That is `None` if a repair
+    /// has made up the hub part, so that it includes no record.
     pub fn restore(applied: Option<Offset>, stored: &HubCheckpoint) -> Self {
         Self {
             applied,

@@ -74,9 +74,9 @@
 //!
 //! # Damage
 //!
-//! A running hub has in memory all that its next start needs. So when the store finds damage, a rescue round starts
-//! at once. It writes every part again, and copies all messages that sessions need. Once it is complete, a start
-//! reads nothing that was stored before.
+//! A running hub has in memory all that its next start needs. So when the store finds damage, a *rescue round* starts
+//! as soon as no other round runs. It writes every part again, and copies all messages that sessions need. Once it is
+//! complete, a start reads nothing that was stored before. Backlogs are not in memory, and may still lack messages.
 //!
 //! # Sessions that are ending
 //!
@@ -115,7 +115,7 @@ pub struct Checkpointer {
     last_offset: Option<Offset>,
     round: Option<Round>,
     write_in_flight: Option<Write>,
-    /// `None` unless the log can be repaired.
+    /// Saves the definitions for a repair. `None` until `prepare_for_repair` is called.
     definitions: Option<DefinitionsWriter>,
     /// True from a report of damage until a rescue round starts.
     needs_rescue: bool,

@@ -67,7 +67,8 @@ impl Starts {
         self.0.last().map(|start| start.offset)
     }
 
-    /// Takes the starts in `hole`, a range of lost records, from a copy of the list. Does nothing if it has none.
+    /// Takes the starts in `hole`, a range of lost records, from a copy of the list. Does nothing if the copy
+    /// has none there.
     pub fn recover(&mut self, copy: &[Start], hole: Range<Offset>) {
         let in_hole = copy.iter().filter(|start| hole.contains(&start.offset));
         let recovered = Vec::from_iter(in_hole.cloned());

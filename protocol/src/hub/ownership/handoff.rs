@@ -39,7 +39,8 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 /// such record is in flight.
 ///
 /// The leader goes on with its duties until it reads the record back. It does not wait for its checkpoint, trim
-/// or sweep to end, which may take longest when it lags. Those are as harmless as a gone leader's.
+/// or sweep to end, which may take longest when it lags. They may safely finish late, as those of a leader
+/// that is gone do.
 pub fn resign(ctx: &mut LiveContext, successor: BootId) {
     let can_succeed = successor != ctx.boot && ctx.state.nodes().is_live(successor);
     if !ctx.role.leads(ctx.state) || !can_succeed {

@@ -67,8 +67,8 @@ pub struct RepairedSubscription {
     pub name: SubscriptionName,
     /// The number of messages that it has now, in all states.
     pub kept: u64,
-    /// The number of messages that it had counted, and that were not found. Those of records that the fold needed
-    /// and lacked were never counted.
+    /// The number of its known messages that were not found. Messages in a hole after the checkpoint are unknown, so
+    /// the true loss may be higher.
     pub given_up: u64,
 }
 
@@ -76,7 +76,7 @@ pub struct RepairedSubscription {
 #[derive(Debug)]
 pub struct Repair {
     state: HubState,
-    /// With the offset that they cover.
+    /// The stored definitions, with the offset that they cover.
     definitions: Option<(Offset, DefinitionsCheckpoint)>,
     /// False if the checkpoint is lost, so that only a log without holes can tell which subscriptions exist.
     knows_subscriptions: bool,
@@ -227,9 +227,9 @@ impl Repair {
 
     /// Returns the record that is folded in the place of a hole. It seals the extents, so that none spans the hole.
     ///
-    /// If a gateway has started within the hole, it is that start. Unless the definitions know the true one, later
-    /// messages get keys that are at least as high as their true ones. With lower keys, a worker that keeps a
-    /// watermark would skip them.
+    /// If a gateway has started within the hole, this is a `Booted` record. It gives later messages keys that are at
+    /// least as high as their true ones, because a worker that keeps a watermark would skip lower keys. If the
+    /// definitions have the true start, the caller then restores that.
     fn stand_in(&mut self, next_record: Option<&Record>) -> Record {
         let last_time = self.state.time();
         let time = next_record.map_or(self.now, |record| record.time);
@@ -338,7 +338,7 @@ fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason
 pub struct Search {
     state: HubState,
     rebuild: Rebuild,
-    /// By subscription.
+    /// The number of messages that were not found, by subscription.
     given_up: BTreeMap<Offset, u64>,
     report: RepairReport,
 }

@@ -26,7 +26,7 @@ pub struct StoredParts {
     is_whole: bool,
     /// The log's first offset.
     log_start: Offset,
-    /// With the offset that it covers.
+    /// The hub part, with the offset that it covers.
     hub: Option<(Offset, HubCheckpoint)>,
     definitions: Option<(Offset, DefinitionsCheckpoint)>,
     requests: StoredPages,
@@ -87,8 +87,8 @@ impl StoredParts {
         Ok(())
     }
 
-    /// Drops the parts if any may be lost. Call it if the log has every record from offset 0 on, so that folding it
-    /// gives the exact state.
+    /// Drops the hub part if any part may be lost. Call it if the log has every record from offset 0 on, so that
+    /// folding it gives the exact state.
     pub fn prefer_log(&mut self) {
         if !self.is_whole {
             self.hub = None;

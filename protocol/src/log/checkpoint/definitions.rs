@@ -7,7 +7,7 @@ use super::{CheckpointError, RulesCheckpoint, decode_part, encode_part};
 use crate::log::{Offset, Start, SubscriptionSettings};
 use crate::wire::SubscriptionName;
 
-/// What decides where a hub keeps its messages. It is saved as soon as it changes, and only a repair reads it.
+/// A copy of a hub's rules, subscription settings and starts. It is saved at each change, and only a repair uses it.
 /// Without this copy, the loss of one record could make all later messages belong to no queue and no history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DefinitionsCheckpoint {

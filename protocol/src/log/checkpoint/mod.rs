@@ -3,7 +3,7 @@
 //! ```text
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
-//! definitions                the rules and the subscriptions' settings once more, for a repair
+//! definitions                a copy of the rules, the subscriptions' settings and the starts, for a repair
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
@@ -209,7 +209,7 @@ pub enum CheckpointKey {
     Message(MessageRef),
     /// The page of the hub's history with this id.
     History(u64),
-    /// The rules and the settings of the subscriptions.
+    /// The [`DefinitionsCheckpoint`].
     Definitions,
 }
 

@@ -6,8 +6,8 @@
 //!
 //! There are two files. When one is full, the other takes over, and the full one is recycled in the background:
 //! its segments are synced, and a new header invalidates its frames. The header lies in one sector, so it is
-//! replaced atomically. Old frames stay behind the new ones, so a mark follows the last, and tells a clean end from a
-//! torn one. If neither file can take a frame, the segments are synced instead.
+//! replaced atomically. Old frames remain after the new ones, so an end mark follows the newest frame, to tell a
+//! clean end from a torn one. If neither file can take a frame, the segments are synced instead.
 //!
 //! If the replay into a segment fails, only that hub can't be opened. The journal's files are not recycled until a
 //! later replay succeeds.

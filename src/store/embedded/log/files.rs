@@ -1,5 +1,5 @@
-//! The files of a hub's log. Recovers them after a crash, and discards them on
-//! request or if a reboot may have lost unsynced writes.
+//! The files of a hub's log. Recovers them after a crash, and discards them on request or if a reboot may have lost
+//! unsynced writes. `stored_log.rs` checks that they fit together.
 
 use std::path::Path;
 use std::sync::Arc;

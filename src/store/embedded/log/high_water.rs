@@ -4,9 +4,8 @@
 //! A damaged last batch looks like a torn one, which is cut off, and a deleted or replaced file leaves no trace
 //! in the others. So the end of the log is also kept in a file outside the hub's directory. That file is
 //! overwritten after each commit, before any ack or delivery. It is synced only when a segment starts or is removed,
-//! so a mark may be behind its log.
-//! A mark is ahead of its log only if the log has lost records or checkpoints. A mark that is missing or damaged
-//! proves nothing, and is written again.
+//! so a mark may be behind its log. A mark is ahead of its log only if the log has lost records or checkpoints. A mark
+//! that is missing or damaged proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while a new epoch is being stored

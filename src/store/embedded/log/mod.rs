@@ -224,7 +224,7 @@ impl Log for EmbeddedLog {
         _: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<()>> {
-        // A checkpoint follows each finding of damage.
+        // Each finding of damage is followed by a checkpoint, so this is the place to leave a damaged segment.
         self.appender.seal_if_damaged();
         self.run_command(move |files| files.apply_changes(&changes))
     }

@@ -1,7 +1,8 @@
 //! Reads a hub's `meta`, its high-water mark and its last segment, and checks that they fit together.
 //!
 //! The fold needs the records after the checkpoint's hub part. Damage to earlier records, or to entries of `meta` that
-//! have been replaced, is only added to the findings. Any other loss keeps the hub closed until it is repaired.
+//! have been replaced, is only added to the hub's `Findings`. Any other loss keeps the hub closed until it is
+//! repaired.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -88,7 +89,7 @@ impl StoredLog {
                     "the journal may have had its newest records, but is damaged or missing",
                 );
             }
-            // A lost write may have said that the log was synced.
+            // Don't empty the hub if `meta` lacks writes: one of them may have said that the log was synced.
             if unsynced.journal_id.is_none() && !is_meta_behind {
                 return Ok(None);
             }

@@ -32,7 +32,7 @@ use crate::store::{StoreError, StoreErrorCause};
 
 /// A limit's reserve is a third of the limit, but at most this many bytes.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// If others have used a part of the reserve, it shrinks, but at most by this factor.
+/// If other applications have used a part of the reserve, it shrinks, but at most by this factor.
 const RESERVE_SHRINK_MAX: u64 = 4;
 /// The approximate number of bytes that NATS stores in addition to each message's payload: the subject, a
 /// header and a checksum.
@@ -535,7 +535,8 @@ impl Limit {
             .clamp(reserve / RESERVE_SHRINK_MAX, reserve)
     }
 
-    /// Leaves out a third of the reserve. A quarter of the rest then ends where pages are refused.
+    /// Returns the free space as the hubs see it. They expect pages to be accepted down to a quarter of the reserve,
+    /// but `admits` refuses them at a half. Hiding a third of the reserve makes the two agree.
     fn to_free_space(&self) -> FreeSpace {
         let third = self.remaining_reserve() / 3;
         FreeSpace {

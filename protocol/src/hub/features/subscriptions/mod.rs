@@ -90,7 +90,7 @@ pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
     /// The leader's state. It exists only on the gateway that leads the hub, once that has had a subscription.
-    /// After a resignation it stays until it has nothing in flight, so that no result reaches a later term's.
+    /// After a resignation it stays until it has nothing in flight, so that a later term gets none of its results.
     leader: Option<Box<Leader>>,
     is_isolated: bool,
     /// True once the hub knows the log's epoch, which may be only after this boot's start record. The

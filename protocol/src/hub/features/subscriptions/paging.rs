@@ -11,8 +11,8 @@
 //! A page counts only once its `Paged` record has taken effect, so a crash leaves an orphan at worst. A copy
 //! also rewrites the pages that are mostly unneeded, and merges small pages into their new neighbours.
 //!
-//! A copy frees nothing until all subscriptions have left the same part of the log. So none starts unless all
-//! of the hub's pages fit, and deliveries wait while they would take that space.
+//! A part of the log is freed only when every subscription has copied it. So no copy starts unless all pages that
+//! the hub is owed fit, and deliveries wait while they would take that space.
 
 use super::backlog::EXTENT_BYTES;
 use super::plan::record_bytes_max;
@@ -43,7 +43,7 @@ const SWEEP_DELAY_MS: u64 = 1_000;
 /// The pause after a job has failed, in milliseconds.
 const RETRY_MS: u64 = 1_000;
 /// The time for which deliveries wait for space while no page is written, in milliseconds. It covers the two
-/// checkpoints that precede a copy. After it, the pages are not coming, and workers get what space there is.
+/// checkpoints that precede a copy. After it, deliveries take whatever space is left.
 const SHORTAGE_WAIT_MS: u64 = 45_000;
 
 /// The state of the leader's work on pages.

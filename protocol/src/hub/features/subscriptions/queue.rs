@@ -618,7 +618,7 @@ impl Subscription {
         dropped
     }
 
-    /// Ends all leases, and makes their messages due at `time`. None of them dies of it.
+    /// Ends all leases, and makes their messages due at `time`. None becomes a dead letter.
     pub(super) fn revoke_leases(&mut self, time: Time) {
         for mut lease in self.end_leases(|_| true) {
             lease.message.time = time;
@@ -627,7 +627,7 @@ impl Subscription {
     }
 
     /// Adds extents in the place of some that have been removed. Then drops the open messages and the reasons that
-    /// are left without one.
+    /// lie in no extent.
     fn add_extents(&mut self, extents: &[Extent]) {
         let mut added = BTreeMap::new();
         for extent in extents {

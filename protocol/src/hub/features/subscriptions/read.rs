@@ -384,7 +384,8 @@ impl BacklogRead {
         suspects
     }
 
-    /// Returns what a purge must give up, for a read from [`Backlogs::check_backlog`](super::listing::Backlogs).
+    /// Returns each extent that lacks items, with its intact parts. The read must come from
+    /// [`Backlogs::check_backlog`](super::listing::Backlogs::check_backlog).
     pub fn losses(&self) -> Vec<Loss> {
         let mut losses = Vec::new();
         for part in &self.parts {

@@ -1,9 +1,9 @@
 //! Rebuilds the backlogs of a damaged hub.
 //!
-//! A gap is a range of a subscription's places that its extents don't tell the truth about: an extent that can't be
-//! read whole, or a hole in the log. The items of a gap may still exist elsewhere: in the intact records and blocks
-//! of its extent, in pages that the state does not know, and in the `Assigned` records that delivered them. Whatever
-//! is found goes into new pages, which replace the gap.
+//! A *gap* is a range of places in which a subscription may lack items. It is an extent that can't be read whole, or
+//! a hole in the log whose messages were never counted. The items of a gap may still exist elsewhere: in the intact
+//! records and blocks of its extent, in pages that the state does not know, and in the `Assigned` records that
+//! delivered them. Whatever is found goes into new pages, which replace the gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -22,6 +22,7 @@ use crate::log::{
 pub struct PageIndex {
     /// The pages of each subscription, with the places of their intact items.
     by_subscription: BTreeMap<Offset, Vec<(PageId, RangeInclusive<MessageRef>)>>,
+    /// The pages without damage.
     whole: BTreeSet<PageId>,
 }
 
@@ -91,7 +92,7 @@ impl Rebuild {
                 gaps.open.insert(place);
             }
             for extent in subscription.backlog.extents() {
-                // One that is marked as lost may lie before the log start, where the hub would not read it.
+                // An extent that is marked as lost may lie before the log start, where the hub would not read it.
                 let is_lost = subscription.backlog.is_lost(extent);
                 if is_lost || !is_readable(extent.id, &pages, unreadable) {
                     gaps.add_extent(state, subscription, extent, &mut read);
@@ -177,7 +178,7 @@ impl Rebuild {
         let mut additions = Vec::new();
         for gap in std::mem::take(&mut gaps.gaps).into_values() {
             let ExtentId { first, last, .. } = gap.range;
-            // A copy has the key with which the message was first read, so it is preferred.
+            // Prefer an item from a page or an `Assigned` record: it has the key that workers may have seen.
             for item in self.read.take_between(subscription, first, last) {
                 gaps.found.entry(item.place()).or_insert(item);
             }

@@ -1,8 +1,8 @@
 //! The account of a store's free space that the store and its hubs share.
 //!
 //! A message is in the log once, but each subscription that takes it needs a page of its own before the log can
-//! be trimmed. Until then, the store *owes* that space. Everything else leaves it free, so the pages always
-//! fit, the log can always be trimmed, and workers always get the reserve back. See [`SpaceUse`].
+//! be trimmed. Until then, the store *owes* that space. Publishes and deliveries must leave it free, so the pages
+//! fit, the log can be trimmed, and workers get the reserve back. See [`SpaceUse`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 /// The most that a store needs for a page beyond its content, in bytes: one block of a file system.
 pub const PAGE_OVERHEAD_BYTES: u64 = 4096;
 
-/// Returns the space to set aside for `page_count` pages whose items have `item_bytes` in a backlog. It has a
-/// margin, because a small item's encoding is larger than that.
+/// Returns the bytes to set aside for `page_count` pages whose items count as `item_bytes` in a backlog. It adds a
+/// quarter, because a small item takes more in a page than it counts.
 pub fn page_bytes(item_bytes: u64, page_count: usize) -> u64 {
     item_bytes + item_bytes / 4 + page_count as u64 * PAGE_OVERHEAD_BYTES
 }
@@ -23,11 +23,11 @@ pub fn page_bytes(item_bytes: u64, page_count: usize) -> u64 {
 pub enum SpaceUse {
     /// A new message.
     Publish,
-    /// Backlog without which a worker can't go on: the output of a settlement, or an import.
+    /// Messages that a worker must queue to go on: the output of a settlement, or an import.
     Output,
     /// A delivery to a worker. Its space returns when the log is trimmed.
     Delivery,
-    /// The pages that are owed.
+    /// Copying extents from the log into the pages that are owed.
     Copy,
 }
 

@@ -377,8 +377,8 @@ impl Subscriptions {
         definitions
     }
 
-    /// Makes up for `Changed` records that may be lost before the offset `end`. `definitions` are from then or
-    /// later. Returns the ids of the subscriptions that were missing.
+    /// Creates, updates and deletes subscriptions to match `definitions`, because `Changed` records before the offset
+    /// `end` may be lost. Leaves out those created from `end` on. Returns the ids of those that it creates.
     pub fn redefine(&mut self, definitions: &[SubscriptionDefinition], end: Offset) -> Vec<Offset> {
         for old in self.definitions() {
             if !definitions.iter().any(|new| new.created == old.created) {

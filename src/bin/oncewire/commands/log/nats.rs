@@ -82,7 +82,7 @@ async fn repair(
 }
 
 /// Returns true if an error of `verify` means that no gateway can start the hub, whatever its version. A subscription's
-/// lost messages don't, because a purge gives up only those.
+/// lost messages don't count: a purge gives them up without emptying the hub.
 fn is_damage(error: &anyhow::Error) -> bool {
     let cause = match error.downcast_ref::<StoreError>() {
         Some(error) => Some(HubUnavailable::from(error.clone())),

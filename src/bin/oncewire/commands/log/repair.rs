@@ -248,7 +248,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Scans a hub's files once more. Fails unless they are as in `first_report`, as on a disk that is failing.
+    /// Scans a hub's files once more. Fails if the result differs from `first_report`, as it may on a failing disk.
     fn read_again(
         &self,
         hub: &HubName,
