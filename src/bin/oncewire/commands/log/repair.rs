@@ -123,10 +123,9 @@ impl Run<'_> {
         let (repaired, outcome) = match self.recover(hub, &report) {
             Ok(recovered) => recovered,
             Err(refusal) => {
-                let directory = self.directory.display();
+                let advice = self.advice(hub, &refusal);
                 print(&format!(
-                    "hub {hub}: can't be repaired, and is unchanged: {refusal}{damage}\n  Restore it from a backup, or \
-                     delete it with `oncewire log remove --data-dir {directory} --hub {hub}`"
+                    "hub {hub}: can't be repaired, and is unchanged: {refusal}{damage}\n  {advice}"
                 ))?;
                 return Ok(false);
             }
@@ -142,6 +141,20 @@ impl Run<'_> {
             .store_repaired(hub, &report, &repaired, &self.aside)?;
         print(&format!("hub {hub}: repaired"))?;
         Ok(true)
+    }
+
+    fn advice(&self, hub: &HubName, refusal: &Refusal) -> String {
+        let directory = self.directory.display();
+        match refusal {
+            Refusal::Unrecoverable(_) => format!(
+                "Restore it from a backup, or delete it with `oncewire log remove --data-dir {directory} --hub {hub}`"
+            ),
+            Refusal::UnreadData | Refusal::Store(_) => {
+                "Its data may be intact. Repair it as the gateway's user, with the gateway's version, and on a disk \
+                 that works and has free space. Or restore it from a backup"
+                    .to_owned()
+            }
+        }
     }
 
     fn finish_intact_hub(&self, hub: &HubName) -> Result<(), Failure> {
