@@ -283,11 +283,11 @@ impl OfflineStore {
             Ok(None) => {}
             Err(error) => report.add_problem(error),
         }
-        self.find_losses(hub, meta.as_ref(), &list, report)
+        self.inspect_closed_hub(hub, meta.as_ref(), &list, report)
     }
 
     /// Finds out how far the log of a hub that a gateway would not open had reached, and whether `meta` lacks writes.
-    fn find_losses(
+    fn inspect_closed_hub(
         &self,
         hub: &HubName,
         meta: Option<&StoredMeta>,

@@ -143,7 +143,10 @@ impl StoredLog {
         mark: Option<HighWaterMark>,
         cache: &WriteCache,
     ) -> Result<Option<String>> {
+        let needed_from = self.meta.covered_end(CheckpointKey::Hub)?;
+        let is_end_unneeded = self.is_end_unneeded(needed_from, mark, cache);
         let state = &self.meta.state;
+        let reached = reached_offset(state, mark);
         let LastSegment {
             base,
             scan,
@@ -152,18 +155,6 @@ impl StoredLog {
         } = &mut self.last;
         let file = segments::path(path, base.unwrap_or_default());
         warn_of_tail(&file, scan.tail_bytes);
-        let needed_from = self.meta.covered_end(CheckpointKey::Hub)?;
-        let reached = reached_offset(state, mark);
-        let is_end_exact = match &state.unsynced {
-            // The mark is written before any ack, and only a reboot sets it back.
-            Some(unsynced) => mark.is_some() && unsynced.is_same_boot(cache),
-            None => state.synced_end == Some(reached.0),
-        };
-        let was_last_empty = scan.end == reached
-            && (*base == Some(reached)
-                || mark.is_some_and(|mark| mark.last_batch_checksum == EMPTY_SEGMENT));
-        let is_covered = scan.end <= reached && reached <= needed_from;
-        let is_end_unneeded = is_end_exact && (was_last_empty || is_covered);
         if let Some(damage) = scan.damage.last()
             && (scan.holes_end > needed_from || (scan.is_unreadable && !is_end_unneeded))
         {
@@ -191,6 +182,30 @@ impl StoredLog {
         }
         Ok(lacks_marked_batch
             .then(|| "the newest records are not the ones that were committed".to_owned()))
+    }
+
+    /// Returns true if it is known where the log ended, and the fold needs none of the records that the last segment may
+    /// lack before that. The fold starts at `needed_from`.
+    fn is_end_unneeded(
+        &self,
+        needed_from: Offset,
+        mark: Option<HighWaterMark>,
+        cache: &WriteCache,
+    ) -> bool {
+        let state = &self.meta.state;
+        let reached = reached_offset(state, mark);
+        let is_end_known = match &state.unsynced {
+            // The mark is written before any ack, and only a reboot sets it back.
+            Some(unsynced) => mark.is_some() && unsynced.is_same_boot(cache),
+            None => state.synced_end == Some(reached.0),
+        };
+        let stored_end = self.last.scan.end;
+        if !is_end_known || stored_end > reached {
+            return false;
+        }
+        let is_marked_empty = mark.is_some_and(|mark| mark.last_batch_checksum == EMPTY_SEGMENT);
+        let was_empty = self.last.base == Some(reached) || is_marked_empty;
+        reached <= needed_from || (stored_end == reached && was_empty)
     }
 }
 
