@@ -35,7 +35,7 @@ paths:
         "200":
           description: >
             It takes work. The body is empty if all is well, and otherwise like that of a 503. The status `degraded` means that a
-            subscription has lost messages, or is stalled.
+            subscription has lost messages, or is stalled. `lagging` means that all gateways of the cluster are behind.
         "503": { $ref: "#/components/responses/Unhealthy" }
 
   /api/hubs/{hub}/:send:
@@ -1873,7 +1873,7 @@ components:
         backlogBytesMax:
           description: >
             The size of the messages, with dead letters, at which publishes to `groups` get 429. It may be at most a quarter of the
-            store. The default is 1 GiB, or that quarter if it is less.
+            store. The default is 1 GiB, or a quarter of the space that other data leaves if that is less.
           type: integer
           minimum: 1
           maximum: 18446744073709551615

@@ -311,8 +311,9 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     lines.push("given up: its sessions, with their undelivered messages. The next start begins a new epoch".to_owned());
     if outcome.is_inexact {
         lines.push(
-            "what followed the lost records can't be replayed exactly. Its publishes are kept. All leases and streams \
-             end, and all producers are fenced. Jobs and outputs from that time may repeat, and deleted data may return"
+            "what followed the lost records can't be replayed exactly. Its publishes are kept, even those that were \
+             refused. All leases and streams end, and all producers are fenced. \
+             Jobs and outputs from that time may repeat, and deleted data may return"
                 .to_owned(),
         );
     }

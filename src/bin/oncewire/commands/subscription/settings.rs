@@ -41,7 +41,7 @@ pub struct Settings {
     pub backlog_max: Option<Limit>,
 
     /// Size of the messages, with dead letters, at which publishes to the groups are refused. At most a quarter
-    /// of the store [default: 1 GiB, or that quarter]
+    /// of the store [default: 1 GiB, or less on a full volume]
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_bytes_max: Option<u64>,
