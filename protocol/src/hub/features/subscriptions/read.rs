@@ -75,6 +75,8 @@ struct Part {
     expected: Option<u64>,
     /// The end of the last hole in the log that the part has met.
     hole_end: Option<Offset>,
+    /// True if the part's page has a hole.
+    has_damaged_page: bool,
     /// True if the part only checks that the log has its records.
     is_probe: bool,
     state: PartState,
@@ -132,6 +134,7 @@ impl BacklogRead {
             to: wanted.last().copied().unwrap_or(extent.last),
             expected: Some(wanted.len() as u64),
             hole_end: None,
+            has_damaged_page: false,
             is_probe: false,
             state: PartState::Unread,
         };
@@ -175,6 +178,7 @@ impl BacklogRead {
             to: extent.last,
             expected: None,
             hole_end: None,
+            has_damaged_page: false,
             is_probe: true,
             state: PartState::Unread,
         };
@@ -287,6 +291,7 @@ impl BacklogRead {
             self.on_damage();
             return bytes.is_none();
         };
+        self.parts[self.queue[0]].has_damaged_page = !holes.is_empty();
         for &count in &holes {
             if let Some(previous) = page.items[..count].last() {
                 self.holes.insert(previous.place().next());
@@ -427,7 +432,12 @@ impl BacklogRead {
 
     /// Returns true if the read has stopped at its limit on memory.
     pub(super) fn is_full(&self) -> bool {
-        self.bytes_left == 0
+        // Only the count of a whole part tells whether a hole had any of its items. If the read stopped earlier, the
+        // items behind the hole would overtake those.
+        let must_finish = self.front().is_some_and(|part| {
+            part.expected.is_some() && (part.has_damaged_page || part.hole_end.is_some())
+        });
+        self.bytes_left == 0 && !must_finish
     }
 
     /// Removes and returns the items in the order of the parts, up to the first part that is lost. The read

@@ -317,6 +317,40 @@ fn giving_up_spares_the_intact_messages_of_a_damaged_extent() {
 }
 
 #[test]
+fn no_message_overtakes_a_damaged_one_if_a_read_reaches_its_limit_behind_it() {
+    for is_paged in [false, true] {
+        let mut world = world_with(over("g"));
+        world.publish_numbers(0..1, 400 * KIB);
+        world.publish_numbers(1..20, KIB);
+        let offset = world.log_end();
+        world.publish_numbers(20..200, KIB);
+        if is_paged {
+            world.trim();
+        }
+        let mut store = world.store.borrow_mut();
+        let intact = Store {
+            pages: store.pages.clone(),
+            ..Store::default()
+        };
+        store.damaged.insert(offset);
+        for bytes in store.pages.values_mut() {
+            let mut damaged = bytes.to_vec();
+            if let Some(at) = memchr::memmem::find(&damaged, b"21   ") {
+                damaged[at] ^= 1;
+            }
+            *bytes = damaged.into();
+        }
+        drop(store);
+        world.restart_from_checkpoint();
+        let mut delivered = drain_across_pause(&mut world);
+        world.store.replace(intact);
+        world.pass_ms(RECHECK_MS);
+        delivered.extend(drain_across_pause(&mut world));
+        assert_eq!(delivered, Vec::from_iter(0..200));
+    }
+}
+
+#[test]
 fn a_message_that_is_put_back_after_it_was_given_up_takes_the_place_of_no_other() {
     let (mut world, _) = with_damage_inside_an_extent().remove(0);
     assert_eq!(world.give_up(), 1);
