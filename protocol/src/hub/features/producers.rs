@@ -38,6 +38,11 @@ impl Producers {
     fn is_current(&self, epoch: ProducerEpoch) -> bool {
         self.0.get(&epoch.name_hash) == Some(&epoch.serial)
     }
+
+    /// Returns true if the producer of `epoch` is known to have a later one.
+    pub fn is_replaced(&self, epoch: ProducerEpoch) -> bool {
+        self.0.get(&epoch.name_hash) > Some(&epoch.serial)
+    }
 }
 
 impl State for Producers {

@@ -323,7 +323,10 @@ fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason
             reason,
             IgnoreReason::Rejected(Rejection::Fenced | Rejection::Subscription(_))
         );
-        if !is_in_doubt || !state.streams.is_next_step(streamed) {
+        // A refused part would take the place of the one that its producer's successor sent.
+        let producer = entry.record.producer;
+        let is_fenced = producer.is_some_and(|epoch| state.producers.is_replaced(epoch));
+        if !is_in_doubt || is_fenced || !state.streams.is_next_step(streamed) {
             return Err(reason);
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::hub::checkpoint::definitions::{changed_at, save_definitions};
 use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
-use crate::hub::{Repair, RepairError, RepairReport, StoredParts};
+use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
 use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, Rules};
 use crate::wire::ErrorName;
 
@@ -476,6 +476,30 @@ fn a_stream_that_lacks_a_part_ends_with_an_error_before_that_part() {
     assert_eq!(world.history_of("g"), ["a", ""]);
     let late = world.append(&parts(2, "b"));
     assert_eq!(end_of(late), Some(ErrorName::InternalServerError));
+}
+
+#[test]
+fn behind_a_hole_a_part_of_a_fenced_producer_does_not_replace_that_of_its_successor() {
+    let mut world = with_history_and_ids();
+    let hole = world.publish_filler();
+    let old = fence(&mut world);
+    let append = |world: &mut World, part: StreamAppend, producer| {
+        while let AppendStep::Execute { action, expected } =
+            world.hub.plan_append(&part, world.now).unwrap()
+        {
+            world.execute_with(action, None, producer)?;
+            if expected.is_some() {
+                break;
+            }
+        }
+        Ok::<(), CommandError>(())
+    };
+    append(&mut world, parts(1, "a"), old).unwrap();
+    let new = fence(&mut world);
+    append(&mut world, parts(2, "refused"), old).unwrap_err();
+    append(&mut world, parts(2, "b"), new).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.history_of("g")[..2], ["a", "b"]);
 }
 
 #[test]
