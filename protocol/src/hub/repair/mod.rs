@@ -196,25 +196,26 @@ impl Repair {
         }
         self.report.is_inexact = true;
         self.state.subscriptions.revoke_leases(self.state.time());
-        let mut added = Vec::new();
+        let mut added = BTreeMap::new();
         if let Some((covered_offset, definitions)) = &self.definitions
             && start <= *covered_offset
         {
             self.state.restore_rules(&definitions.rules);
+            let log_start = self.state.readable_log().map_or(end, |log| log.start());
             added = self
                 .state
                 .subscriptions
-                .redefine(&definitions.subscriptions, end);
+                .redefine(&definitions.subscriptions, log_start, end);
         }
         for subscription in self.state.subscriptions.iter() {
             let id = subscription.created();
-            // A subscription may have started before its creation.
-            let first = if added.contains(&id) {
-                Offset(0)
-            } else {
-                start
-            };
-            self.missed.entry(id).or_default().push(first..end);
+            let missed = self.missed.entry(id).or_default();
+            match added.get(&id) {
+                // Pages may have what it had imported already.
+                Some(&import_start) => missed.extend([Offset(0)..import_start, id..end]),
+                None => missed.push(start..end),
+            }
+            missed.retain(|offsets| !offsets.is_empty());
         }
         let mut stand_in = Arc::new(self.stand_in(next_record));
         self.prune();

@@ -34,6 +34,9 @@ pub struct SubscriptionDefinition {
     /// The offset of the record that created the subscription.
     #[n(2)]
     pub created: Offset,
+    /// The first offset that it has yet to import, or else `created`.
+    #[n(3)]
+    pub start: Offset,
 }
 
 impl DefinitionsCheckpoint {

@@ -368,36 +368,47 @@ impl Subscriptions {
     pub fn definitions(&self) -> Vec<SubscriptionDefinition> {
         let mut definitions = Vec::new();
         for subscription in self.iter() {
+            let created = subscription.created();
+            let import = subscription.backlog.import();
             definitions.push(SubscriptionDefinition {
                 name: subscription.name().clone(),
                 settings: subscription.settings().clone(),
-                created: subscription.created(),
+                created,
+                start: import.map_or(created, |extent| extent.id.first.offset),
             });
         }
         definitions
     }
 
     /// Creates, updates and deletes subscriptions to match `definitions`, because `Changed` records before the offset
-    /// `end` may be lost. Leaves out those created from `end` on. Returns the ids of those that it creates.
-    pub fn redefine(&mut self, definitions: &[SubscriptionDefinition], end: Offset) -> Vec<Offset> {
+    /// `end` may be lost. Leaves out those created from `end` on. One that it creates imports the log again, if that
+    /// is known from `log_start` on. Returns the id of each that it creates, with the offset at which its import starts.
+    pub fn redefine(
+        &mut self,
+        definitions: &[SubscriptionDefinition],
+        log_start: Offset,
+        end: Offset,
+    ) -> BTreeMap<Offset, Offset> {
         for old in self.definitions() {
             if !definitions.iter().any(|new| new.created == old.created) {
                 self.delete(&old.name);
             }
         }
-        let mut added = Vec::new();
+        let mut added = BTreeMap::new();
         for definition in definitions.iter().filter(|found| found.created < end) {
             let SubscriptionDefinition {
                 name,
                 settings,
                 created,
+                start,
             } = definition.clone();
             if self.by_id.contains_key(&created) {
                 self.update_by_id(created, |found| found.set_settings(settings, end));
             } else {
-                self.insert(Subscription::new(name, settings, created, created));
+                let start = start.max(log_start).min(created);
+                self.insert(Subscription::new(name, settings, created, start));
                 self.is_used = true;
-                added.push(created);
+                added.insert(created, start);
             }
         }
         added

@@ -8,7 +8,7 @@ use super::*;
 use crate::hub::checkpoint::definitions::{changed_at, save_definitions};
 use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
-use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, Rules};
+use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, Rules};
 use crate::wire::ErrorName;
 
 /// What is lost.
@@ -302,6 +302,26 @@ fn the_loss_of_the_records_that_define_a_hub_costs_no_later_message() {
     assert_eq!(world.history_of("g"), ["0", "1", "2"]);
     assert!(is_known(&mut world, 1));
     assert_eq!(world.drain("q"), [0, 1, 2]);
+}
+
+#[test]
+fn a_subscription_whose_creation_is_lost_imports_the_log_again() {
+    let mut world = World::with_rules(Rules {
+        log_retention: Some(LogRetention {
+            seconds: 3_600,
+            bytes_max: 1 << 30,
+        }),
+        ..Rules::default()
+    });
+    world.publish_numbers(0..3, 0);
+    let hole = world.log_end();
+    world.command(put("q", over("g"), SubscriptionStart::First));
+    world.commit_appends();
+    world.io.clear();
+    world.repair(&records([hole])).unwrap();
+    world.publish_numbers(3..4, 0);
+    world.pass_ms(1_000);
+    assert_eq!(world.drain("q"), [0, 1, 2, 3]);
 }
 
 #[test]
