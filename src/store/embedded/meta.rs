@@ -51,6 +51,8 @@ pub struct State {
     pub epoch: u128,
     /// The number of writes to the file, including those before compactions.
     pub writes: u64,
+    /// The offset after the last record that the checkpoint's definitions cover. It shows when their newest entry is lost.
+    pub defined_end: u64,
     /// True while the log is a backup, or has been repaired, and has not started its own epoch.
     pub is_backup: bool,
     /// An offset that the synced log has reached. `None` until the log has a segment.
@@ -67,6 +69,7 @@ impl State {
         Self {
             epoch: rand::random(),
             writes: 0,
+            defined_end: 0,
             is_backup: false,
             synced_end: None,
             empty_since: None,
@@ -91,6 +94,8 @@ pub struct MetaVersion {
     pub writes: u64,
     /// The exclusive or of the checksums of the live entries.
     pub digest: u64,
+    /// See [`State::defined_end`].
+    pub defined_end: u64,
 }
 
 /// What keeps the writes to a segment until it is synced.
@@ -249,6 +254,7 @@ impl StoredMeta {
         MetaVersion {
             writes: self.state.writes,
             digest: self.index.digest,
+            defined_end: self.state.defined_end,
         }
     }
 
@@ -395,6 +401,7 @@ impl Meta {
         MetaVersion {
             writes: state.writes,
             digest: *digest,
+            defined_end: state.defined_end,
         }
     }
 

@@ -76,6 +76,8 @@ pub struct HubReport {
     pub can_open: bool,
     /// True if no checkpoint entry is lost.
     pub is_checkpoint_whole: bool,
+    /// If a gateway can't open the hub, the offset after the last record that its definitions are known to have covered.
+    pub defined_end: Offset,
     /// The offset after the last record, counting those that are known to be lost. If an unknown number may be lost at
     /// the end, it counts one.
     pub end: Offset,
@@ -311,6 +313,8 @@ impl OfflineStore {
                 mark.meta.writes <= version.writes || mark.meta.digest == version.digest
             });
         }
+        let marked_end = mark.map_or(0, |mark| mark.meta.defined_end);
+        report.defined_end = Offset(state.defined_end.max(marked_end));
         // The keys of messages contain the epoch, so a repair must know the true one.
         report.marked_epoch = mark.and_then(|mark| mark.epoch);
         Ok(())

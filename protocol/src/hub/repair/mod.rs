@@ -78,8 +78,8 @@ pub struct Repair {
     state: HubState,
     /// The stored definitions, with the offset that they cover.
     definitions: Option<(Offset, DefinitionsCheckpoint)>,
-    /// False if the checkpoint is lost, so that only a log without holes can tell which subscriptions exist.
-    knows_subscriptions: bool,
+    /// The offsets at which only an intact record can tell whether a subscription was created.
+    undefined_offsets: Range<Offset>,
     /// The boot that wrote the last record that has been folded.
     last_boot: Option<BootId>,
     /// Makes the keys of the records that stand in for holes.
@@ -104,7 +104,7 @@ impl Repair {
         let mut report = RepairReport::default();
         Ok(Self {
             definitions: parts.definitions(),
-            knows_subscriptions: parts.knows_subscriptions(),
+            undefined_offsets: parts.undefined_offsets(),
             last_boot: parts.last_boot(),
             state: parts.into_state(boot, now, &mut report)?,
             proposer: Proposer::new(boot),
@@ -191,7 +191,7 @@ impl Repair {
         if start >= end {
             return Ok(());
         }
-        if !self.knows_subscriptions {
+        if start.max(self.undefined_offsets.start) < end.min(self.undefined_offsets.end) {
             return Err(RepairError::NoDefinitions);
         }
         self.report.is_inexact = true;

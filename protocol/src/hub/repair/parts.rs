@@ -1,6 +1,7 @@
 //! Builds a hub's state from the intact parts of a checkpoint, and a checkpoint without sessions from that state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,6 +30,8 @@ pub struct StoredParts {
     /// The hub part, with the offset that it covers.
     hub: Option<(Offset, HubCheckpoint)>,
     definitions: Option<(Offset, DefinitionsCheckpoint)>,
+    /// The offset after the last record that any stored definitions have covered.
+    defined_end: Offset,
     requests: StoredPages,
     history: StoredHistoryPages,
 }
@@ -41,6 +44,7 @@ impl StoredParts {
             log_start,
             hub: None,
             definitions: None,
+            defined_end: Offset(0),
             requests: StoredPages::new(),
             history: StoredHistoryPages::new(),
         }
@@ -87,6 +91,11 @@ impl StoredParts {
         Ok(())
     }
 
+    /// Notes that the store once had definitions that covered the records before `end`.
+    pub fn expect_definitions(&mut self, end: Offset) {
+        self.defined_end = end;
+    }
+
     /// Drops the hub part if any part may be lost. Call it if the log has every record from offset 0 on, so that
     /// folding it gives the exact state.
     pub fn prefer_log(&mut self) {
@@ -99,8 +108,13 @@ impl StoredParts {
         self.definitions.clone()
     }
 
-    pub(super) fn knows_subscriptions(&self) -> bool {
-        self.is_whole || self.hub.is_some() || self.definitions.is_some()
+    /// Returns the offsets at which subscriptions may have changed in a way that no intact part tells.
+    pub(super) fn undefined_offsets(&self) -> Range<Offset> {
+        match &self.definitions {
+            Some((covered_offset, _)) => Offset(covered_offset.0 + 1)..self.defined_end,
+            None if self.is_whole || self.hub.is_some() => Offset(0)..self.defined_end,
+            None => Offset(0)..Offset(u64::MAX),
+        }
     }
 
     /// Returns the boot that wrote the last record before the checkpoint.

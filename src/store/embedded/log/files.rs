@@ -138,9 +138,19 @@ impl LogFiles {
     pub fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         let mut priority = Priority::Essential;
         let mut total_bytes = 0;
+        let mut defined_end = 0;
         for change in changes {
-            if let CheckpointChange::Save { key, bytes, .. } = change {
-                priority = match CheckpointKey::parse(key) {
+            if let CheckpointChange::Save {
+                key,
+                bytes,
+                covered_offset,
+            } = change
+            {
+                let part = CheckpointKey::parse(key);
+                if part == Some(CheckpointKey::Definitions) {
+                    defined_end = covered_offset.0.saturating_add(1);
+                }
+                priority = match part {
                     Some(CheckpointKey::Message(_)) => Priority::MessageCopy,
                     _ => priority.min(Priority::Checkpoint),
                 };
@@ -148,7 +158,8 @@ impl LogFiles {
             }
         }
         let outcome = self.space.claim(priority, total_bytes).and_then(|_claim| {
-            let outcome = self.meta.write(|_| {}, changes);
+            let update = |state: &mut State| state.defined_end = state.defined_end.max(defined_end);
+            let outcome = self.meta.write(update, changes);
             outcome.inspect_err(|error| self.space.record_write_failure(error))
         });
         match &outcome {

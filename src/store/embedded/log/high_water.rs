@@ -13,8 +13,9 @@
 //! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if a new segment starts after it
 //! byte 32..40   the number of writes to the hub's `meta`, u64 LE
 //! byte 40..48   the digest of the entries in `meta`, u64 LE
-//! byte 48..56   the first offset of the oldest segment, u64 LE
-//! byte 56..64   the XXH3 hash of bytes 0..56, u64 LE
+//! byte 48..56   the offset after the last record that the definitions in `meta` cover, u64 LE
+//! byte 56..64   the first offset of the oldest segment, u64 LE
+//! byte 64..72   the XXH3 hash of bytes 0..64, u64 LE
 //! ```
 
 use std::io;
@@ -36,7 +37,7 @@ use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-const MARK_BYTES: usize = 64;
+const MARK_BYTES: usize = 72;
 /// The `last_batch_checksum` of a log whose newest segment is empty.
 pub const EMPTY_SEGMENT: u64 = 0;
 
@@ -88,6 +89,7 @@ impl HighWaterMark {
         cursor.put_u64_le(self.last_batch_checksum);
         cursor.put_u64_le(self.meta.writes);
         cursor.put_u64_le(self.meta.digest);
+        cursor.put_u64_le(self.meta.defined_end);
         cursor.put_u64_le(self.first.0);
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
@@ -106,6 +108,7 @@ impl HighWaterMark {
             meta: MetaVersion {
                 writes: content.get_u64_le(),
                 digest: content.get_u64_le(),
+                defined_end: content.get_u64_le(),
             },
             first: Offset(content.get_u64_le()),
         })
@@ -271,8 +274,9 @@ mod tests {
             meta: MetaVersion {
                 writes: 10,
                 digest: 11,
+                defined_end: 12,
             },
-            first: Offset(12),
+            first: Offset(13),
         };
         let encoded = mark.encode();
         assert_eq!(
@@ -283,9 +287,10 @@ mod tests {
                 encoded[32],
                 encoded[40],
                 encoded[48],
+                encoded[56],
                 HighWaterMark::decode(&encoded)
             ),
-            (7, 8, 9, 10, 11, 12, Some(mark))
+            (7, 8, 9, 10, 11, 12, 13, Some(mark))
         );
         for bit in 0..MARK_BYTES * 8 {
             let mut damaged = encoded;

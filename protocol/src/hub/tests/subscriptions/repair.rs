@@ -53,6 +53,7 @@ impl World {
                 parts.load(&key, covered_offset, bytes).unwrap();
             }
         }
+        parts.expect_definitions(Offset(defined_at.0 + 1));
         let mut intact = BTreeMap::from_iter((0..).map(Offset).zip(self.log.iter().cloned()));
         intact.retain(|offset, _| *offset >= damage.first && !damage.records.contains(offset));
 
@@ -250,6 +251,20 @@ fn without_any_definition_of_its_subscriptions_a_hub_is_not_repaired() {
         parts: vec!["hub", "definitions"],
         first: checkpoint_end,
         ..Damage::default()
+    };
+    assert_eq!(world.repair(&damage), Err(RepairError::NoDefinitions));
+}
+
+#[test]
+fn a_hub_is_not_repaired_if_both_the_creation_and_the_definition_of_a_subscription_are_lost() {
+    let mut world = world_with(over("g"));
+    world.write_checkpoint();
+    let hole = world.log_end();
+    world.create("other", over("h"));
+    world.publish_to("h", "0");
+    let damage = Damage {
+        parts: vec!["definitions"],
+        ..records([hole])
     };
     assert_eq!(world.repair(&damage), Err(RepairError::NoDefinitions));
 }
@@ -454,35 +469,18 @@ fn behind_a_hole_the_retry_of_an_intact_publish_is_still_ignored() {
     assert_eq!(world.drain("q"), [1]);
 }
 
-/// Returns the key of the first of two jobs before the loss of their gateway's start, and both keys after the repair.
-fn keys_across_a_lost_start(parts: Vec<&'static str>) -> (MessageKey, [MessageKey; 2]) {
+#[test]
+fn a_job_keeps_its_key_if_a_start_is_lost() {
     let mut world = world_with(over("g"));
     world.write_checkpoint();
     world.pass_ms(60_000);
     let hole = world.log_end();
     world.restart_from_stored_checkpoint();
     world.pass_ms(1_000);
-    world.publish_numbers(0..2, 0);
-    let before = world.pull_one("q").key();
-    let damage = Damage {
-        parts,
-        ..records([hole])
-    };
-    world.repair(&damage).unwrap();
-    let after = [world.pull_one("q").key(), world.pull_one("q").key()];
-    (before, after)
-}
-
-#[test]
-fn a_job_keeps_its_key_if_a_start_is_lost() {
-    let (before, after) = keys_across_a_lost_start(Vec::new());
-    assert_eq!(after[0], before);
-}
-
-#[test]
-fn keys_do_not_fall_if_the_copy_of_a_lost_start_is_lost_too() {
-    let (before, after) = keys_across_a_lost_start(vec!["definitions"]);
-    assert!(after[1] > before);
+    world.publish_numbers(0..1, 0);
+    let key = world.pull_one("q").key();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.pull_one("q").key(), key);
 }
 
 #[test]

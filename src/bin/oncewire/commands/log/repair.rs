@@ -216,6 +216,7 @@ impl Run<'_> {
 
     fn load_parts(&self, hub: &HubName, report: &HubReport) -> Result<StoredParts, Refusal> {
         let mut parts = StoredParts::new(report.is_checkpoint_whole, report.first());
+        parts.expect_definitions(report.defined_end);
         let mut is_known_format = true;
         self.read_again(hub, report, |item| {
             if let ScanItem::Checkpoint(key, checkpoint) = item {
