@@ -8,7 +8,7 @@
 //!
 //! When replaced and deleted entries take too much space, the file is compacted: a copy of the live entries
 //! replaces it. Each gets a frame of its own, so that damage to one spares the others. Only the last frame of such a
-//! copy has a state, so a truncated copy is recognized.
+//! copy has a state, so a truncated copy is recognized. The others have only the epoch in its place.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -183,6 +183,8 @@ pub struct StoredMeta {
     /// The last intact state, or a new one if `has_state` is false.
     pub state: State,
     pub has_state: bool,
+    /// The epoch in the last intact frame, which may have no state.
+    pub epoch: Option<LogEpoch>,
     /// The first damage, if there is any. It may have hit only entries that were replaced since.
     pub damage: Option<StoreError>,
     /// False if damage may have cost an entry, or brought back an older one. A torn tail does not count.
@@ -238,7 +240,12 @@ impl StoredMeta {
         if state.is_none() || !is_whole {
             damage.get_or_insert_with(|| damage_at(expected));
         }
+        let epoch = match &state {
+            Some(state) => Some(state.epoch),
+            None => serde_json::from_slice(&encoded_state).ok(),
+        };
         Ok(Self {
+            epoch: epoch.map(LogEpoch),
             has_state: state.is_some(),
             state: state.unwrap_or_else(State::new),
             damage,
@@ -493,23 +500,21 @@ fn write_file(
     let mut index = Index::default();
     let fill = |writer: &mut FrameWriter| {
         for entry in entries {
-            let mut buffer = start_frame(&index, None)?;
+            let mut buffer = start_frame(&index, &state.epoch)?;
             buffer.bytes.extend_from_slice(&entry?);
             index.apply(&writer.write(&mut buffer)?);
         }
-        writer
-            .write(&mut start_frame(&index, Some(state))?)
-            .map(drop)
+        writer.write(&mut start_frame(&index, state)?).map(drop)
     };
     let writer = FrameWriter::create(disk, &directory.join(META_FILE), [0; 2], 0, fill)?;
     Ok((writer, index))
 }
 
-/// Returns a frame that follows the entries in `index`. It has a state, if one is given, and no changes yet.
-fn start_frame(index: &Index, state: Option<&State>) -> Result<FrameBuffer> {
-    let encoded = state.map(serde_json::to_vec).transpose().map_err(fatal)?;
+/// Returns a frame that follows the entries in `index`. It has a state or an epoch, and no changes yet.
+fn start_frame(index: &Index, state: &impl Serialize) -> Result<FrameBuffer> {
+    let encoded = serde_json::to_vec(state).map_err(fatal)?;
     let mut buffer = FrameBuffer::new(1, 0);
     buffer.bytes.put_u64_le(index.digest);
-    put_length_prefixed(&mut buffer.bytes, &encoded.unwrap_or_default());
+    put_length_prefixed(&mut buffer.bytes, &encoded);
     Ok(buffer)
 }

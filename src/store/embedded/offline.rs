@@ -331,7 +331,7 @@ fn read_meta(
         report.add_problem(damage.clone());
     }
     let state = &meta.state;
-    report.epoch = meta.has_state.then_some(LogEpoch(state.epoch));
+    report.epoch = meta.epoch;
     report.is_checkpoint_whole = meta.is_whole && meta.has_state;
     report.is_unsynced = matches!(&state.unsynced, Some(cache) if cache.journal_id.is_none());
     report.is_backup = state.is_backup;

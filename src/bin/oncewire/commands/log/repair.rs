@@ -310,6 +310,12 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
         }
     }
     lines.push("given up: its sessions, with their undelivered messages. The next start begins a new epoch".to_owned());
+    if files.epoch.or(files.marked_epoch).is_none() && !outcome.subscriptions.is_empty() {
+        lines.push(
+            "given up: its epoch, so jobs that are delivered again may have new idempotency keys"
+                .to_owned(),
+        );
+    }
     if outcome.is_inexact {
         lines.push(
             "what followed the lost records can't be replayed exactly. Its publishes are kept, even those that were \
