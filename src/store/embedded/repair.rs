@@ -19,14 +19,14 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::directory::DAMAGED_DIRECTORY;
-use super::disk::sync_file;
+use super::disk::{remove_if_present, sync_file};
 use super::errors::IoResultExt;
 use super::frames::FrameWriter;
 use super::log::files::flag_as_backup;
 use super::meta::{META_FILE, Meta, State};
 use super::offline::{HubReport, OfflineStore};
 use super::segments::{self, SegmentList};
-use super::space::SpaceTracker;
+use super::space::{BALLAST_FILE, SpaceTracker};
 use crate::store::error::Result;
 use crate::store::{CheckpointChange, StoreError};
 
@@ -85,6 +85,15 @@ impl OfflineStore {
             Err(error) if error.is_damaged() => Ok(Bytes::new()),
             outcome => Ok(outcome?.unwrap_or_default()),
         }
+    }
+
+    /// Frees the space that the ballast holds, for the writes of a repair. The next start takes it again.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn remove_ballast(&self) -> Result<()> {
+        let path = self.directory.path().join(BALLAST_FILE);
+        remove_if_present(&**self.directory.disk(), &path).with_path(&path)
     }
 
     /// Stores pages durably.

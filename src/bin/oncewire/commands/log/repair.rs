@@ -201,6 +201,9 @@ impl Run<'_> {
         let known_epoch = report.marked_epoch.or(report.epoch);
         let epoch = known_epoch.unwrap_or_else(|| LogEpoch(rand::random()));
         let mut search = repair.into_search(report.end, epoch)?;
+        if !self.options.is_dry_run {
+            self.store.remove_ballast()?;
+        }
         self.search(hub, report, &mut search)?;
         let (changes, outcome) = search.finish();
         let repaired = RepairedHub {
