@@ -78,7 +78,8 @@ pub(super) async fn verify_hub(
     let mut losses = Vec::new();
     for (subscription, count) in counts {
         losses.push(format!(
-            "lost messages of subscription {subscription}: {}. Restore a backup, or give them up on the running \
+            "lost messages of subscription {subscription}: {}. Restore a backup. On disk, `oncewire log repair` \
+             looks for other copies. Or give them up on the running \
              gateway with `oncewire subscription purge {subscription} --hub {name} --state lost`",
             HumanCount(count.max(1))
         ));

@@ -282,9 +282,15 @@ impl Run<'_> {
 /// Returns the lines that say what a repair keeps and gives up.
 fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     let mut lines = Vec::new();
+    // Nothing tells which jobs a record had that was lost before the checkpoint counted it.
+    let uncounted = if outcome.is_inexact {
+        ", and any that were only in the lost records"
+    } else {
+        ""
+    };
     for subscription in &outcome.subscriptions {
         lines.push(format!(
-            "subscription {}: {} jobs kept, {} given up",
+            "subscription {}: {} jobs kept, {} given up{uncounted}",
             subscription.name,
             HumanCount(subscription.kept),
             HumanCount(subscription.given_up)
@@ -296,7 +302,7 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     let losses = [
         (
             files.lost_records(),
-            "records, with the messages that only they had",
+            "of its records, with the messages that only they had",
         ),
         (
             outcome.lost_history_pages,

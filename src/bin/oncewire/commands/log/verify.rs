@@ -51,7 +51,7 @@ pub(super) fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) ->
             if report.can_open && report.lost_records() > 0 {
                 let lost = HumanCount(report.lost_records());
                 verdict.summary +=
-                    &format!("\n  {lost} records were lost earlier. Only history can lack them");
+                    &format!("\n  {lost} of its records were lost earlier, with their messages");
             }
         }
         Ok((_, losses)) if losses.is_empty() => {
