@@ -439,7 +439,7 @@ impl Meta {
             return Ok(());
         }
         state.writes += 1;
-        let mut buffer = start_frame(&open_file.index, Some(&state))?;
+        let mut buffer = start_frame(&open_file.index, &state)?;
         for change in changes {
             encode_change(change, &mut buffer.bytes);
         }

@@ -207,7 +207,7 @@ impl Checkpointer {
         self.rescue_offset = Some(applied);
         self.stored.distrust();
         if let Some(writer) = &mut self.definitions {
-            *writer = DefinitionsWriter::default();
+            writer.distrust();
         }
         self.start_round(hub, applied);
     }

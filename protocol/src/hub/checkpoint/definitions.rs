@@ -7,10 +7,15 @@ use crate::log::{
 };
 
 /// Tracks whether the stored definitions are current.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct DefinitionsWriter {
-    /// The offset that the stored part covers, or that the write in flight does.
+    /// The offset that the last write covers. A start does not raise it, so that a repair can rely on older definitions
+    /// that lack only starts.
     covered_offset: Option<Offset>,
+    /// The offset of the last start that has been written.
+    started_at: Option<Offset>,
+    /// True if the last write must be repeated.
+    is_in_doubt: bool,
     /// After a failed write, the time of the next attempt.
     retry_at: Option<Time>,
 }
@@ -19,34 +24,49 @@ impl DefinitionsWriter {
     pub fn new(covered_offset: Option<Offset>) -> Self {
         Self {
             covered_offset,
+            started_at: None,
+            is_in_doubt: false,
             retry_at: None,
         }
     }
 
     /// Returns true if the definitions have changed since they were stored, and no failure delays the write.
     pub fn is_due(&self, now: Time, state: &HubState) -> bool {
-        changed_at(state) > self.covered_offset && self.retry_at <= Some(now)
+        // Only the messages of subscriptions have keys, so only they need the starts.
+        let has_new_start =
+            state.subscriptions().is_some() && state.starts.last_offset() > self.started_at;
+        let is_stale = self.is_in_doubt || has_new_start || changed_at(state) > self.covered_offset;
+        is_stale && self.retry_at <= Some(now)
     }
 
-    /// Returns the change that stores the definitions as of the offset `applied`.
+    /// Returns the change that stores the definitions in `state`, which has applied the log up to `applied`.
     pub fn start_write(&mut self, state: &HubState, applied: Offset) -> CheckpointChange {
-        self.covered_offset = Some(applied);
-        save_definitions(state, applied)
+        let covered_offset = match self.covered_offset {
+            Some(offset) if changed_at(state) <= Some(offset) => offset,
+            Some(_) | None => applied,
+        };
+        self.covered_offset = Some(covered_offset);
+        self.started_at = state.starts.last_offset();
+        self.is_in_doubt = false;
+        save_definitions(state, covered_offset)
+    }
+
+    /// Notes that the stored definitions may be damaged.
+    pub fn distrust(&mut self) {
+        self.is_in_doubt = self.covered_offset.is_some();
     }
 
     pub fn on_write_failed(&mut self, retry_at: Time) {
-        self.covered_offset = None;
+        self.is_in_doubt = true;
         self.retry_at = Some(retry_at);
     }
 }
 
-/// Returns the offset of the last record that has changed the definitions.
-pub(in crate::hub) fn changed_at(state: &HubState) -> Option<Offset> {
+/// Returns the offset of the last record that has changed the rules or the subscriptions. A checkpoint does not keep
+/// that of the subscriptions.
+fn changed_at(state: &HubState) -> Option<Offset> {
     let configured_at = state.rules.configured_offset();
-    let subscribed_at = state.subscriptions.changed_at();
-    // Only the messages of subscriptions have keys.
-    let started_at = state.subscriptions().and(state.starts.last_offset());
-    configured_at.max(subscribed_at).max(started_at)
+    configured_at.max(state.subscriptions.changed_at())
 }
 
 /// Returns the change that stores the definitions in `state`, which has applied the log up to `covered_offset`.

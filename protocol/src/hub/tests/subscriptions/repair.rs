@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::*;
-use crate::hub::checkpoint::definitions::{changed_at, save_definitions};
+use crate::hub::checkpoint::definitions::save_definitions;
 use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
 use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, Rules};
@@ -44,7 +44,13 @@ impl World {
     /// Repairs the hub's stored data after `damage`, and starts it.
     fn repair(&mut self, damage: &Damage) -> Result<RepairReport, RepairError> {
         let state = &self.hub.state;
-        let defined_at = changed_at(state).unwrap();
+        let is_definition = |record: &Arc<Record>| {
+            matches!(
+                record.body,
+                Body::Configured(_) | Body::Subscription(SubscriptionRecord::Changed(_))
+            )
+        };
+        let defined_at = Offset(self.log.iter().rposition(is_definition).unwrap() as u64);
         let mut stored = self.checkpoint.clone();
         stored.extend([to_entry(save_definitions(state, defined_at))]);
         let mut parts = StoredParts::new(damage.parts.is_empty(), damage.first);
