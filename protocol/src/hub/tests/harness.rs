@@ -12,14 +12,12 @@ use bytes::Bytes;
 
 use super::super::*;
 use super::store::Store;
-use super::subscriptions::subscription_summary;
+pub(super) use super::summary::{ended_summary, record_summary};
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
-    AckRecord, Audience, Body, CheckpointChange, ClusterRecord, CommandRecord, DeliveryCounts,
-    Disconnected, EndReason, FailureCertainty, HandlerReply, HistoryRecord, IdempotencyKey,
-    LogEpoch, MESSAGE_ID_KEY, MessageIdRules, MessageRecord, Permission, PresenceNotification,
-    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
-    WebhookRecord,
+    Audience, CheckpointChange, DeliveryCounts, Disconnected, FailureCertainty, HandlerReply,
+    IdempotencyKey, LogEpoch, MESSAGE_ID_KEY, MessageIdRules, Permission, PresenceNotification,
+    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity,
 };
 use crate::session::testing::{drain, take_connected};
 use crate::session::{Charge, OutboxLimits, Ping, Principal, Request, TransmitStatus};
@@ -927,75 +925,4 @@ pub(super) fn send_action(selection: Selection, text: &str) -> Action {
 
 pub(super) fn acknowledge(sequence_id: u64) -> Upstream {
     Upstream::SequenceAck { sequence_id }
-}
-
-/// Returns a short description of a record, prefixed with its connection id if it has one.
-pub(super) fn record_summary(record: &Record) -> String {
-    let summary = match &record.body {
-        Body::Cluster(ClusterRecord::Booted { .. }) => "booted".to_owned(),
-        Body::Session(SessionRecord::Opened(_)) => "opened".to_owned(),
-        Body::Session(SessionRecord::Joined { groups, .. }) => format!("joined {}", groups[0]),
-        Body::Session(SessionRecord::Left { groups, .. }) => format!("left {}", groups[0]),
-        Body::Message(MessageRecord::Published(published)) => {
-            format!(
-                "published {}",
-                String::from_utf8_lossy(&published.payload.bytes)
-            )
-        }
-        Body::Session(SessionRecord::Away { is_away, .. }) => format!("away {is_away}"),
-        Body::Session(SessionRecord::Granted { group, .. }) => format!("granted {group}"),
-        Body::Session(SessionRecord::Revoked { group, .. }) => format!("revoked {group}"),
-        Body::Session(SessionRecord::Ended { reason, .. }) => format!("ended {reason:?}"),
-        Body::Message(MessageRecord::Sent(sent)) => {
-            format!("sent {}", String::from_utf8_lossy(&sent.payload.bytes))
-        }
-        Body::Command(CommandRecord::Added { groups, .. }) => format!("added {}", groups[0]),
-        Body::Command(CommandRecord::Removed { .. }) => "removed".to_owned(),
-        Body::Command(CommandRecord::Closed { .. }) => "closed".to_owned(),
-        Body::Webhook(WebhookRecord::Handled { reply, .. }) => {
-            let text = reply.as_ref().map_or("".into(), |reply| {
-                String::from_utf8_lossy(&reply.payload.bytes)
-            });
-            format!("handled {text}")
-        }
-        Body::Ack(AckRecord::Acked { ack_floors }) => format!("acked {}", ack_floors.len()),
-        Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
-            format!("notified {}", connection_ids[0])
-        }
-        Body::NotificationsSent(sent) => format!("presence {}", sent.messages.len()),
-        Body::Cluster(ClusterRecord::NodeStarted(started)) => format!("started {}", started.node),
-        Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat".to_owned(),
-        Body::Cluster(ClusterRecord::NodeGone(gone)) => format!("gone {}", gone.boot.0),
-        Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned".to_owned(),
-        Body::Cluster(ClusterRecord::Attached { .. }) => "attached".to_owned(),
-        Body::Cluster(ClusterRecord::Released { releases }) => {
-            format!("released {}", releases[0].connection_id)
-        }
-        Body::Command(CommandRecord::StreamsCancelled { id, .. }) => format!("cancelled {id}"),
-        Body::Command(CommandRecord::Refused(refusal)) => format!("refused {refusal:?}"),
-        Body::Configured(_) => "configured".to_owned(),
-        Body::History(HistoryRecord::LogStart(start)) => format!("log start {}", start.0),
-        Body::Producer(_) => "producer".to_owned(),
-        Body::Ack(AckRecord::Report(_)) => "report".to_owned(),
-        Body::Ack(AckRecord::RetrySuppressed { .. }) => "suppressed".to_owned(),
-        Body::Webhook(WebhookRecord::Invoked(_)) => "invoked".to_owned(),
-        Body::History(HistoryRecord::HistoryDeleted(group)) => format!("history deleted {group}"),
-        Body::Message(MessageRecord::Transaction(transaction)) => {
-            format!("transaction {}", transaction.items.len())
-        }
-        Body::Message(MessageRecord::Streamed(streamed)) => format!(
-            "streamed {} {}",
-            streamed.stream.id,
-            streamed.message_count()
-        ),
-        Body::Subscription(record) => subscription_summary(record),
-    };
-    match record.body.connection_id() {
-        Some(id) => format!("{id} {summary}"),
-        None => summary,
-    }
-}
-
-pub(super) fn ended_summary(id: &str, reason: EndReason) -> String {
-    format!("{id} ended {reason:?}")
 }

@@ -48,6 +48,7 @@ mod space;
 mod store;
 mod streams;
 mod subscriptions;
+mod summary;
 mod takeovers;
 mod token_expiry;
 mod transactions;
