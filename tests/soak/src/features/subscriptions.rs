@@ -28,6 +28,8 @@ use crate::rest::{
 };
 
 pub const HUB: &str = "queues";
+/// The reason with which a gateway abandons the messages of a pull whose connection a fault has cut.
+const CANCELLED_PULL_REASON: &str = "The caller of the pull had gone.";
 const ACK_WAIT: Duration = Duration::from_secs(2);
 /// The number of tasks that a backlog may have in addition to its lag.
 const BACKLOG_MAX: u64 = 20;
@@ -245,7 +247,10 @@ impl Queue<'_> {
             let is_explained = match letter["cause"].as_str() {
                 Some("deadLetter") => letter["reason"] == reason_for(task, "deadLetter"),
                 Some("deliveriesMax") => {
-                    letter["reason"].is_null() || letter["reason"] == reason_for(task, "abandon")
+                    let reason = &letter["reason"];
+                    reason.is_null()
+                        || *reason == reason_for(task, "abandon")
+                        || *reason == CANCELLED_PULL_REASON
                 }
                 _ => false,
             };
