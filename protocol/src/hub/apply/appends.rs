@@ -52,6 +52,14 @@ impl AppendDedup {
         }
     }
 
+    /// Returns true if a record with this key would be a duplicate.
+    pub fn contains(&self, key: &AppendKey) -> bool {
+        let Some(applied) = self.proposers.get(&key.boot) else {
+            return false;
+        };
+        key.counter < applied.resolved_below || applied.counters.contains(key.counter)
+    }
+
     /// Remembers a key's counter, and forgets the counters that the key reports as resolved. Returns false,
     /// and does neither, if the key is a duplicate.
     pub fn insert(&mut self, key: &AppendKey) -> bool {

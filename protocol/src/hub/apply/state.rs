@@ -3,7 +3,7 @@
 use super::appends::AppendDedup;
 use super::verdict::IgnoreReason;
 use crate::hub::ownership::nodes::Nodes;
-use crate::log::{Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Time};
+use crate::log::{AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Time};
 
 /// The state of the log itself.
 #[derive(Debug, Default)]
@@ -21,6 +21,12 @@ pub struct LogState {
 }
 
 impl LogState {
+    /// Returns true if a record with this key would be ignored as a second copy, or because its boot is gone.
+    pub fn is_late(&self, key: &AppendKey) -> bool {
+        let is_gone = !self.nodes.is_empty() && !self.nodes.is_live(key.boot);
+        is_gone || self.appends.contains(key)
+    }
+
     /// Restores the state from the hub part of a checkpoint taken at offset `applied`. That is `None` if a repair
     /// has made up the hub part, so that it includes no record.
     pub fn restore(applied: Option<Offset>, stored: &HubCheckpoint) -> Self {

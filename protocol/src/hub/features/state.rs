@@ -11,8 +11,8 @@ use crate::hub::apply::state::LogState;
 use crate::hub::apply::verdict::{IgnoreReason, Verdict};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, PartSet, ProducerEpoch,
-    Record, Rules, Time,
+    AppendKey, Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, PartSet,
+    ProducerEpoch, Record, Rules, Time,
 };
 use crate::session::{MemoryBudget, Principal, Rejection};
 
@@ -271,6 +271,11 @@ impl HubState {
     /// Returns true if the record at `offset` has already been validated.
     pub fn is_validated(&self, offset: Offset) -> bool {
         self.log.applied.is_some_and(|applied| offset <= applied)
+    }
+
+    /// Returns true if a record with this key would be ignored as a second copy, or because its boot is gone.
+    pub fn is_late(&self, key: &AppendKey) -> bool {
+        self.log.is_late(key)
     }
 
     /// Returns the boot that is gone if `record` takes effect.

@@ -1,7 +1,8 @@
 //! Recovers a hub's state from a damaged checkpoint, log and pages. No gateway may be running the hub.
 //!
 //! ```text
-//! Repair::new --> fold each intact record --> into_search --> search each record --> search and write pages --> finish
+//! Repair::new --> preview each intact record --> fold each --> into_search
+//!             --> search each record --> search and write pages --> finish
 //! ```
 //!
 //! The result is a new checkpoint without sessions, which covers the whole log. Up to the first hole after the old
@@ -10,10 +11,11 @@
 //!
 //! * A publish is kept, unless it repeats one that is kept. So is a whole transaction.
 //! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
-//! * A stream is kept up to its first missing part.
+//! * A stream is kept up to its first missing part, without the steps that later ones show to have been refused.
 //! * In the end, no lease is current, every stream is closing, and every producer is fenced.
 
 mod parts;
+mod refusals;
 
 pub use parts::StoredParts;
 
@@ -21,6 +23,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::refusals::Refusals;
 use super::features::state::Entry;
 use super::features::subscriptions::rebuild::{PageIndex, Rebuild};
 use super::{HubState, IgnoreReason};
@@ -91,6 +94,7 @@ pub struct Repair {
     unreadable: Vec<Range<Offset>>,
     /// For each subscription, the offsets whose messages it has not counted.
     missed: BTreeMap<Offset, Vec<Range<Offset>>>,
+    refusals: Refusals,
     pages: PageIndex,
     report: RepairReport,
 }
@@ -112,6 +116,7 @@ impl Repair {
             next: Offset(0),
             unreadable: Vec::new(),
             missed: BTreeMap::new(),
+            refusals: Refusals::default(),
             pages: PageIndex::default(),
             report,
         })
@@ -120,6 +125,13 @@ impl Repair {
     /// Takes a stored page. Returns false if it is damaged.
     pub fn add_page(&mut self, id: PageId, bytes: &[u8]) -> bool {
         self.pages.add(id, bytes)
+    }
+
+    /// Takes one of the log's intact records. Pass all of them, in order, before the first call of `fold`.
+    pub fn preview(&mut self, offset: Offset, record: &Record) {
+        if !self.state.is_validated(offset) {
+            self.refusals.add(offset, record);
+        }
     }
 
     /// Takes the log's next intact record. An offset that is skipped is that of a lost record.
@@ -139,12 +151,20 @@ impl Repair {
             return Ok(());
         }
         self.check_subscription_is_known(offset, &record)?;
-        if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body {
+        let was_refused = self.refusals.contains(offset);
+        if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body
+            && !self.state.is_late(&record.key.append)
+        {
             let time = self.state.time();
             self.state.streams.restore_start(streamed, offset, time);
         }
         self.prune();
-        self.state.fold_with(offset, &mut record, check_behind_hole);
+        self.state.fold_with(offset, &mut record, |state, entry| {
+            if was_refused {
+                return Err(IgnoreReason::ConditionFailed);
+            }
+            check_behind_hole(state, entry)
+        });
         Ok(())
     }
 

@@ -311,11 +311,20 @@ impl OpenStreams {
         }
     }
 
-    /// Opens the stream of the record at `offset` if that has its first part, and its start is lost.
+    /// Makes up for the lost records that must have preceded the one at `offset`: the end of a session's earlier
+    /// stream with the same id, and the start that belongs to a first part.
     pub fn restore_start(&mut self, streamed: &Streamed, offset: Offset, time: Time) {
-        let is_first = matches!(streamed.change, StreamChange::Parts(_)) && streamed.number == 1;
         let stream = &streamed.stream;
-        if is_first && self.get(stream).is_none() && self.ends.find(stream, time).is_none() {
+        let is_first_part =
+            matches!(streamed.change, StreamChange::Parts(_)) && streamed.number == 1;
+        // A session, unlike the application, never appends a step that its stream has passed.
+        if stream.connection_id.is_some()
+            && let Some(open) = self.get(stream)
+            && (streamed.change == StreamChange::Start || (is_first_part && open.next_number > 1))
+        {
+            self.remove(&key_of(stream));
+        }
+        if is_first_part && self.get(stream).is_none() && self.ends.find(stream, time).is_none() {
             self.start(stream, offset, time);
         }
     }

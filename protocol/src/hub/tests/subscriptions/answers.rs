@@ -28,7 +28,7 @@ impl Job {
         }
     }
 
-    fn start(&self) -> Upstream {
+    pub(super) fn start(&self) -> Upstream {
         start_with("s", None, |options| options.lease = self.lease())
     }
 }

@@ -7,8 +7,11 @@ use bytes::Bytes;
 use super::*;
 use crate::hub::checkpoint::definitions::save_definitions;
 use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
+use crate::hub::tests::streams::{end, exchange, part, start};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
-use crate::log::{CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, Rules};
+use crate::log::{
+    CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, ProducerEpoch, Rules,
+};
 use crate::wire::ErrorName;
 
 /// What is lost.
@@ -64,6 +67,9 @@ impl World {
         intact.retain(|offset, _| *offset >= damage.first && !damage.records.contains(offset));
 
         let mut repair = Repair::new(parts, BootId(1_000 + u128::from(self.next_id())), self.now)?;
+        for (offset, record) in &intact {
+            repair.preview(*offset, record);
+        }
         for (offset, record) in &intact {
             repair.fold(*offset, Arc::clone(record))?;
         }
@@ -502,28 +508,91 @@ fn a_stream_that_lacks_a_part_ends_with_an_error_before_that_part() {
     assert_eq!(end_of(late), Some(ErrorName::InternalServerError));
 }
 
+fn append_as(
+    world: &mut World,
+    producer: Option<ProducerEpoch>,
+    part: StreamAppend,
+) -> Result<(), CommandError> {
+    while let AppendStep::Execute { action, expected } =
+        world.hub.plan_append(&part, world.now).unwrap()
+    {
+        world.execute_with(action, None, producer)?;
+        if expected.is_some() {
+            break;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn behind_a_hole_a_part_of_a_fenced_producer_does_not_replace_that_of_its_successor() {
+    for is_fence_lost in [false, true] {
+        let mut world = with_history_and_ids();
+        let filler = world.publish_filler();
+        let old = fence(&mut world);
+        append_as(&mut world, old, parts(1, "a")).unwrap();
+        let fenced_at = world.log_end();
+        let new = fence(&mut world);
+        append_as(&mut world, old, parts(2, "refused")).unwrap_err();
+        append_as(&mut world, new, parts(2, "b")).unwrap();
+        let hole = if is_fence_lost { fenced_at } else { filler };
+        world.repair(&records([hole])).unwrap();
+        assert_eq!(world.history_of("g")[..2], ["a", "b"]);
+    }
+}
+
+#[test]
+fn behind_a_hole_a_part_from_before_the_fence_is_kept_if_the_successor_repeats_its_number() {
     let mut world = with_history_and_ids();
     let hole = world.publish_filler();
     let old = fence(&mut world);
-    let append = |world: &mut World, part: StreamAppend, producer| {
-        while let AppendStep::Execute { action, expected } =
-            world.hub.plan_append(&part, world.now).unwrap()
-        {
-            world.execute_with(action, None, producer)?;
-            if expected.is_some() {
-                break;
-            }
-        }
-        Ok::<(), CommandError>(())
+    append_as(&mut world, old, parts(1, "a")).unwrap();
+    let Ok(AppendStep::Execute { action: late, .. }) =
+        world.hub.plan_append(&parts(2, "refused"), world.now)
+    else {
+        panic!("the stream is open")
     };
-    append(&mut world, parts(1, "a"), old).unwrap();
+    append_as(&mut world, old, parts(2, "b")).unwrap();
     let new = fence(&mut world);
-    append(&mut world, parts(2, "refused"), old).unwrap_err();
-    append(&mut world, parts(2, "b"), new).unwrap();
+    world.execute_with(late, None, new).unwrap_err();
     world.repair(&records([hole])).unwrap();
     assert_eq!(world.history_of("g")[..2], ["a", "b"]);
+}
+
+#[test]
+fn behind_a_hole_a_part_under_a_stale_lease_does_not_displace_the_next_attempt() {
+    let mut world = with_history_and_ids();
+    world.create("asks", over("in"));
+    let roles = ["oncewire.subscribe.asks", "webpubsub.sendToGroup"];
+    let worker = world.open_with(new_session_with_roles("worker", &roles));
+    world.publish_to("in", "question");
+    let hole = world.publish_filler();
+    let first = world.pull_one("asks");
+    exchange(&mut world, &worker, [first.start(), part("s", 1, "a")]);
+    world.command(first.settle(Outcome::Abandon));
+    exchange(&mut world, &worker, [part("s", 2, "refused")]);
+    world.pass_ms(ACK_WAIT_MS);
+    let second = world.pull_one("asks");
+    let answer = [second.start(), part("s", 1, "x"), part("s", 2, "y")];
+    exchange(&mut world, &worker, answer);
+    exchange(&mut world, &worker, [end("s")]);
+    let history = world.history_of("g");
+    assert_eq!(history, ["a", "", "x", "y", ""]);
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.history_of("g"), history);
+}
+
+#[test]
+fn a_session_s_stream_is_kept_if_the_end_of_an_earlier_one_with_its_id_is_lost() {
+    let mut world = with_history_and_ids();
+    let writer = world.open("writer");
+    exchange(&mut world, &writer, [start("s"), part("s", 1, "a")]);
+    let hole = world.log_end();
+    exchange(&mut world, &writer, [end("s")]);
+    exchange(&mut world, &writer, [start("s"), part("s", 1, "x")]);
+    exchange(&mut world, &writer, [part("s", 2, "y"), end("s")]);
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.history_of("g"), ["a", "x", "y", ""]);
 }
 
 #[test]

@@ -183,6 +183,11 @@ impl Run<'_> {
         }
         let parts = self.load_parts(hub, report)?;
         let mut repair = Repair::new(parts, BootId(rand::random()), self.now)?;
+        self.read_again(hub, report, |item| {
+            if let ScanItem::Record(offset, record) = item {
+                repair.preview(offset, &record);
+            }
+        })?;
         let mut outcome = Ok(());
         self.read_again(hub, report, |item| {
             if let ScanItem::Record(offset, record) = item
