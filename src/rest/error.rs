@@ -540,6 +540,10 @@ impl From<CommandError> for RestError {
     fn from(error: CommandError) -> Self {
         match error {
             CommandError::BacklogFull(full) => Self::backlog_full(full.limit, None),
+            CommandError::NoRoomForImport => Self::too_many_requests(
+                "Subscription",
+                "The store has no room for a copy of the log from this start. Choose a later start, or add space.",
+            ),
             CommandError::UnknownConnection => {
                 Self::not_found("Error.Connection.NotExisted", "Connection")
             }

@@ -106,6 +106,9 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         };
         return respond(ctx, command, Err(CommandError::BacklogFull(full)));
     }
+    if !ctx.backpressure.admit_import(ctx.state, ctx.config, &body) {
+        return respond(ctx, command, Err(CommandError::NoRoomForImport));
+    }
     ctx.backpressure.on_append(ctx.proposer.next_counter());
     if let Some(key) = &idempotency_key {
         pending.insert(key);

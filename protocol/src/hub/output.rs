@@ -303,6 +303,9 @@ pub enum CommandError {
     /// A subscription's backlog is at a limit. The command may be retried.
     #[error("a subscription's backlog is full")]
     BacklogFull(BacklogFull),
+    /// The store may not hold a copy of the log from which a new subscription is to start.
+    #[error("the store has no room for the messages from the subscription's start")]
+    NoRoomForImport,
     /// The command could not be stored, or memory is short. It may be retried.
     #[error("the hub is not available now")]
     Unavailable,

@@ -8,8 +8,8 @@ use crate::hub::{
     Action, BacklogLimit, CommandError, FreeSpace, HubConfig, SpaceReport, StoreSpace,
 };
 use crate::log::{
-    Body, FailureCertainty, MessageState, PurgeTarget, ReserveClass, SessionRecord,
-    SubscriptionSettings,
+    Body, FailureCertainty, LogRetention, MessageState, PurgeTarget, ReserveClass, Rules,
+    SessionRecord, SubscriptionSettings, SubscriptionStart,
 };
 use crate::wire::{Outcome, SubscriptionName};
 
@@ -150,6 +150,66 @@ fn the_output_of_a_settlement_may_use_a_part_of_the_reserve() {
         world.commit_all();
         assert!(world.read_frames(&worker).contains(&ack.to_owned()));
     }
+}
+
+/// Like `world_in`, with log retention and `count` jobs.
+fn retaining_world(space: &Arc<StoreSpace>, count: usize) -> (World, Client) {
+    let (mut world, client) = world_in(space);
+    let log_retention = Some(LogRetention {
+        seconds: 3_600,
+        bytes_max: 1 << 30,
+    });
+    world.configure(Rules {
+        log_retention,
+        ..Rules::default()
+    });
+    for _ in 0..count {
+        world.send_from_app(to_group("in"), &job());
+    }
+    world.allow_trim();
+    world.commit_all();
+    (world, client)
+}
+
+fn put_from_first(subscription: &str) -> Action {
+    let settings = SubscriptionSettings {
+        groups: vec!["in".to_owned()],
+        ..Default::default()
+    };
+    Action::put_subscription(name(subscription), settings, SubscriptionStart::First)
+}
+
+#[test]
+fn a_subscription_starts_in_the_past_only_if_its_import_fits() {
+    let space = Arc::<StoreSpace>::default();
+    let (mut world, _) = retaining_world(&space, 10);
+    set_free(&space, RESERVE_BYTES + 700_000);
+    world.command(put_from_first("first"));
+    let second = world.command(put_from_first("second"));
+    world.commit_all();
+    let refusal = Err(CommandError::NoRoomForImport);
+    assert_eq!(world.command_results[&second], refusal);
+    assert_eq!(world.hub.subscription(&name("first")).unwrap().waiting, 10);
+    assert_eq!(space.owed_bytes(), 0);
+
+    set_free(&space, RESERVE_BYTES);
+    assert_eq!(world.execute(put_from_first("second")), refusal);
+    world.execute(put_from_first("first")).unwrap();
+}
+
+#[test]
+fn an_import_is_owed_its_space_and_finishes_on_a_store_that_has_filled_since() {
+    let space = Arc::<StoreSpace>::default();
+    let (mut world, _) = retaining_world(&space, 10);
+    world.command(put_from_first("first"));
+    world.commit_appends();
+    let owed_bytes = space.owed_bytes();
+    assert!(owed_bytes > 500_000, "{owed_bytes}");
+    // Deliveries have taken all that they may.
+    set_free(&space, RESERVE_BYTES / 8 * 5 + owed_bytes);
+    world.restart_from_checkpoint();
+    world.commit_all();
+    assert_eq!(world.hub.subscription(&name("first")).unwrap().waiting, 10);
 }
 
 #[test]

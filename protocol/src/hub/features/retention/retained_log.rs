@@ -127,6 +127,21 @@ impl RetainedLog {
         self.bytes
     }
 
+    /// Returns the size of the spans that have records in `start..end`, in bytes.
+    pub fn bytes_between(&self, start: Offset, end: Offset) -> u64 {
+        if start >= end {
+            return 0;
+        }
+        let mut bytes = 0_u64;
+        for span in self.spans.range(self.span_index(start)..) {
+            bytes = bytes.saturating_add(span.bytes);
+            if span.end >= end.0 {
+                break;
+            }
+        }
+        bytes
+    }
+
     /// Returns the approximate memory of this state, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.spans.len() * size_of::<LogSpan>()

@@ -14,7 +14,7 @@
 //!
 //! A subscription may start before its own creation. That part of the log is the import: one extent whose
 //! messages are not counted. They join the subscription as the leader copies them into pages, and no later
-//! message is delivered before them.
+//! message is delivered before them. Until then, the store owes pages for all records in that part.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +98,18 @@ impl Backlog {
 
     /// Returns the space that the extents in the log will need as pages, in bytes.
     pub fn owed_bytes(&self) -> u64 {
-        page_bytes(self.bytes - self.paged_bytes, self.in_log.len())
+        let import_bytes = self.import().map_or(0, |extent| extent.stored_bytes);
+        let item_bytes = self.bytes - self.paged_bytes + import_bytes;
+        page_bytes(item_bytes, self.in_log.len())
+    }
+
+    /// Sets the size of the records that the import has yet to read, in bytes.
+    pub fn set_import_bytes(&mut self, bytes: u64) {
+        if let Some(first) = self.import().map(|extent| extent.id.first)
+            && let Some(extent) = self.extents.get_mut(&first)
+        {
+            extent.stored_bytes = bytes;
+        }
     }
 
     /// Returns the time at which the first waiting message was published, or an earlier one.

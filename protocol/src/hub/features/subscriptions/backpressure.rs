@@ -7,6 +7,8 @@
 //! | `HubConfig::backlogs_bytes_max` | the same, for all hubs together | those to the larger backlogs of the largest hubs |
 //! | `HubConfig::space` | the pages that the messages in the logs will need | all publishes |
 //!
+//! A subscription that starts in the past is refused unless the pages of its import fit.
+//!
 //! The limits are checked only before the append (R4). A gateway counts its own appends in flight, but can't
 //! see those of other gateways, so a backlog may exceed its limits.
 //!
@@ -18,12 +20,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::queue::Subscription;
 use super::read::queued_bytes;
 use super::space::{OwedPages, SpaceUse, page_bytes};
-use super::state::Subscriptions;
+use super::state::{Subscriptions, first_offset};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HubConfig, HubState};
-use crate::log::{Body, MessageRecord, Offset, Proposer, ReserveClass};
+use crate::log::{Body, MessageRecord, Offset, Proposer, ReserveClass, SubscriptionRecord};
 use crate::session::{Account, Charge};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
+
+/// Stands for the subscriptions whose creation is in flight, which have no id yet.
+const NEW_SUBSCRIPTIONS: Offset = Offset(u64::MAX);
 
 /// The refusal of a publish because of a subscription's backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +123,7 @@ impl Backpressure {
     /// append has failed.
     #[inline]
     pub fn update_charge(&mut self, state: &HubState, proposer: &Proposer) {
-        if !state.subscriptions.is_used() {
+        if !state.subscriptions.is_used() && self.totals.is_empty() {
             return;
         }
         let bytes = state
@@ -147,6 +152,36 @@ impl Backpressure {
             backpressure: self,
             subscriptions,
         })
+    }
+
+    /// Returns false if `body` creates a subscription whose import may not fit into the store. Otherwise sets that
+    /// space aside. Call [`Backpressure::on_append`] afterwards.
+    pub fn admit_import(&mut self, state: &HubState, config: &HubConfig, body: &Body) -> bool {
+        let Body::Subscription(SubscriptionRecord::Changed(change)) = body else {
+            return true;
+        };
+        let is_new = change.settings.is_some() && state.subscriptions.get(&change.name).is_none();
+        let Some(log) = state.readable_log() else {
+            return true;
+        };
+        let start = first_offset(change.start, log.end(), log.start());
+        let bytes = log.bytes_between(start, log.end());
+        if !is_new || start < log.start() || bytes == 0 {
+            return true;
+        }
+        let needed_bytes = page_bytes(bytes, 1);
+        if needed_bytes > config.space.import_room(SpaceUse::Publish, 0) {
+            return false;
+        }
+        self.owed.add(needed_bytes);
+        self.admitted.push(Admitted {
+            subscription: NEW_SUBSCRIPTIONS,
+            bytes,
+        });
+        let total = self.totals.entry(NEW_SUBSCRIPTIONS).or_default();
+        total.count += 1;
+        total.bytes += bytes;
+        true
     }
 
     /// Counts the admitted messages as in flight until the last record of their append is resolved.

@@ -361,7 +361,8 @@ impl Paging {
         let Some((subscription, extent)) = imports.min_by_key(|(_, extent)| extent.first) else {
             return false;
         };
-        let room = ctx.config.space.page_room(SpaceUse::Output);
+        let own_bytes = subscription.backlog.owed_bytes();
+        let room = ctx.config.space.import_room(SpaceUse::Delivery, own_bytes);
         if room == 0 {
             self.wait_for_space(ctx);
             return true;

@@ -23,7 +23,7 @@ pub fn page_bytes(item_bytes: u64, page_count: usize) -> u64 {
 pub enum SpaceUse {
     /// A new message.
     Publish,
-    /// Messages that a worker must queue to go on: the output of a settlement, or an import.
+    /// Messages that a worker must queue to go on: the output of a settlement.
     Output,
     /// A delivery to a worker. Its space returns when the log is trimmed.
     Delivery,
@@ -72,6 +72,13 @@ pub struct SpaceReport {
     pub gateways: u64,
 }
 
+impl SpaceReport {
+    /// Returns the size of the pages that `purpose` may cause, if nothing is owed.
+    fn room(self, purpose: SpaceUse) -> u64 {
+        self.shared.room(purpose).min(self.pages.room(purpose))
+    }
+}
+
 impl Default for SpaceReport {
     fn default() -> Self {
         Self {
@@ -116,8 +123,15 @@ impl StoreSpace {
     /// Returns the size of the further pages that may be promised for `purpose`, in bytes.
     pub(super) fn page_room(&self, purpose: SpaceUse) -> u64 {
         let report = self.report();
-        let room = report.shared.room(purpose).min(report.pages.room(purpose));
-        (room / report.gateways.max(1)).saturating_sub(self.owed_bytes())
+        let room = report.room(purpose) / report.gateways.max(1);
+        room.saturating_sub(self.owed_bytes())
+    }
+
+    /// Returns the size of the pages that one subscription may write for its import, in bytes. `own_bytes` of the
+    /// space that is owed are for that subscription.
+    pub(super) fn import_room(&self, purpose: SpaceUse, own_bytes: u64) -> u64 {
+        let owed_to_others = self.owed_bytes().saturating_sub(own_bytes);
+        self.report().room(purpose).saturating_sub(owed_to_others)
     }
 
     /// Returns the bytes that deliveries may add to the logs.
@@ -172,13 +186,17 @@ impl OwedPages {
         }
     }
 
+    pub fn add(&mut self, bytes: u64) {
+        self.set(self.bytes + bytes);
+    }
+
     /// Adds `bytes`. Returns false, and changes nothing, if there is no room for them.
     pub fn try_add(&mut self, purpose: SpaceUse, bytes: u64) -> bool {
         if bytes > self.space.page_room(purpose) {
             self.space.on_refused();
             return false;
         }
-        self.set(self.bytes + bytes);
+        self.add(bytes);
         true
     }
 }

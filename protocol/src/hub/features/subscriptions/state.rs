@@ -185,6 +185,11 @@ impl State for Subscriptions {
                 .subscriptions
                 .apply_record(entry, log_start, state.time());
         }
+        if let Body::Subscription(SubscriptionRecord::Changed(_) | SubscriptionRecord::Paged(_)) =
+            entry.record.body
+        {
+            measure_imports(state);
+        }
     }
 
     fn on_ignored(state: &mut HubState, _: &Entry, _: IgnoreReason) {
@@ -214,8 +219,22 @@ fn log_start(state: &HubState, entry: &Entry) -> Offset {
         .map_or(entry.offset, RetainedLog::start)
 }
 
+/// Sets the size of the imports that the last record has begun or advanced.
+fn measure_imports(state: &mut HubState) {
+    for id in state.subscriptions.last_record.changed.clone() {
+        let subscription = state.subscriptions.by_id(id);
+        if let Some(import) = subscription.and_then(|found| found.backlog.import())
+            && let Some(log) = state.readable_log()
+        {
+            let bytes = log.bytes_between(import.id.first.offset, id);
+            let subscriptions = &mut state.subscriptions;
+            subscriptions.update_by_id(id, |found| found.backlog.set_import_bytes(bytes));
+        }
+    }
+}
+
 /// Returns the first offset of the subscription that the record at `offset` creates.
-fn first_offset(start: SubscriptionStart, offset: Offset, log_start: Offset) -> Offset {
+pub(super) fn first_offset(start: SubscriptionStart, offset: Offset, log_start: Offset) -> Offset {
     match start {
         SubscriptionStart::New => offset,
         SubscriptionStart::First => log_start,
