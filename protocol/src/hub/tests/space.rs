@@ -164,7 +164,7 @@ fn retaining_world(space: &Arc<StoreSpace>, count: usize) -> (World, Client) {
         ..Rules::default()
     });
     for _ in 0..count {
-        world.send_from_app(to_group("in"), &job());
+        world.execute(send_action(to_group("in"), &job())).unwrap();
     }
     world.allow_trim();
     world.commit_all();
@@ -210,6 +210,38 @@ fn an_import_is_owed_its_space_and_finishes_on_a_store_that_has_filled_since() {
     world.restart_from_checkpoint();
     world.commit_all();
     assert_eq!(world.hub.subscription(&name("first")).unwrap().waiting, 10);
+}
+
+#[test]
+fn retention_gives_way_only_to_workers_and_only_as_far_as_they_need() {
+    let space = Arc::<StoreSpace>::default();
+    let (mut world, _) = retaining_world(&space, 110);
+    let retained_jobs_after = |world: &mut World, seconds| {
+        world.execute(send_action(to_group("nobody"), "")).unwrap();
+        for _ in 0..seconds {
+            world.wait_ms(1_000);
+            world.commit_all();
+        }
+        world.hub.state.readable_log().unwrap().bytes() / 50_000
+    };
+    // Publishes are refused, but workers have room.
+    set_free(&space, RESERVE_BYTES / 8 * 6);
+    assert_eq!(retained_jobs_after(&mut world, 30), 110);
+
+    set_free(&space, RESERVE_BYTES / 8 * 5);
+    let once = retained_jobs_after(&mut world, 15);
+    assert!((67..=70).contains(&once), "{once}");
+    let twice = retained_jobs_after(&mut world, 15);
+    assert!((25..=30).contains(&twice), "{twice}");
+    assert_eq!(status(&world).waiting, 110);
+
+    for subscription in ["jobs", "other"] {
+        let waiting = PurgeTarget::State(MessageState::Waiting);
+        world
+            .execute(Action::purge(name(subscription), waiting))
+            .unwrap();
+    }
+    assert_eq!(retained_jobs_after(&mut world, 60), twice);
 }
 
 #[test]

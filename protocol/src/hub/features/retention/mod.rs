@@ -5,6 +5,9 @@
 //! retained records expire or outgrow their size limit, but not past a message that a subscription needs
 //! and has not copied into a page yet.
 //!
+//! Deliveries and settlements add to the log. So on a full store, a hub with a backlog gives up its oldest retained
+//! records as far as its workers need that space.
+//!
 //! * [`retained_log`]: the hub-wide state. `state` applies records to it.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
 //! * [`search`]: finds the beginning of a listing of the last messages.
@@ -21,7 +24,7 @@ use std::sync::Arc;
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Purpose, Timer, ValidatedRecord};
-use crate::log::{Body, HistoryRecord, Time};
+use crate::log::{Body, HistoryRecord, Offset, Time};
 use crate::session::MemoryBudget;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
@@ -37,6 +40,10 @@ const CHECK_BYTES: u64 = 1 << 20;
 /// damaged file back. Beyond it, they must not fill the store for everybody else.
 const REPAIR_BYTES: u64 = 256 << 20;
 
+/// The time in which the log is trimmed to a new log start, in milliseconds. Until then, workers seem to lack the
+/// space that has been given up for them.
+const TRIM_WAIT_MS: u64 = 20_000;
+
 /// Raises the log start when that is due.
 #[derive(Debug, Default)]
 pub struct RetentionUpkeep {
@@ -46,6 +53,10 @@ pub struct RetentionUpkeep {
     checked_bytes: u64,
     /// The deadline of the timer for the next check of the log start, if the timer is set.
     deadline: Option<Time>,
+    /// The log start that was last chosen to make room for workers.
+    yielded_start: Offset,
+    /// The earliest time at which more is given up for them.
+    next_yield_at: Time,
 }
 
 impl Feature for RetentionUpkeep {
@@ -87,6 +98,26 @@ impl Feature for RetentionUpkeep {
 }
 
 impl RetentionUpkeep {
+    /// Raises `yielded_start` if the hub's workers are running out of space.
+    fn yield_to_workers(&mut self, ctx: &mut LiveContext) {
+        let Some((log, _)) = ctx.state.retained_log() else {
+            return;
+        };
+        let Some(bytes) = ctx.config.space.shortfall_bytes() else {
+            return;
+        };
+        if ctx.state.subscriptions.backlog_bytes() == 0 {
+            return;
+        }
+        if ctx.now >= self.next_yield_at && log.start() >= self.yielded_start {
+            self.yielded_start = log.start_within(log.bytes().saturating_sub(bytes), false);
+            self.next_yield_at = ctx.now.plus_ms(TRIM_WAIT_MS);
+        }
+        // Workers that wait for space write no record that would cause a check.
+        let check_at = ctx.now.plus_ms(CHECK_DELAY_MS);
+        ctx.timers.set_earlier(&mut self.deadline, check_at, TIMER);
+    }
+
     /// Proposes a higher log start if one is due, or else sets the timer for the expiry of the oldest span.
     /// Does nothing while a `LogStart` record is in flight, or unless this gateway leads the hub.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
@@ -96,11 +127,13 @@ impl RetentionUpkeep {
         let Some(log) = ctx.state.readable_log() else {
             return;
         };
+        self.yield_to_workers(ctx);
         self.checked_bytes = ctx.state.applied_bytes();
         let rule = ctx.state.rules.current().log_retention;
         let start = rule.map_or(log.end(), |rule| {
             log.start_within(rule.bytes_max, ctx.config.is_log_in_memory)
                 .max(log.unexpired_start(rule, ctx.now))
+                .max(self.yielded_start)
         });
         let first_needed = if log.bytes() < REPAIR_BYTES {
             ctx.state.subscriptions.first_in_log()

@@ -140,6 +140,12 @@ impl StoreSpace {
         room.saturating_sub(self.owed_bytes())
     }
 
+    /// If deliveries have less than an eighth of the reserve left, returns the bytes to free for them.
+    pub(in crate::hub) fn shortfall_bytes(&self) -> Option<u64> {
+        let eighth = self.report().shared.reserve_bytes / 8;
+        (self.delivery_room() < eighth).then_some(2 * eighth)
+    }
+
     /// Returns true if all of a hub's `owed_bytes` can be written, and workers have room once that has freed
     /// its `log_bytes`. It is false only if something else has taken the space that was owed.
     pub(super) fn can_finish_copy(&self, owed_bytes: u64, log_bytes: u64) -> bool {
