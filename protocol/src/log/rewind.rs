@@ -76,7 +76,7 @@ pub enum RewindError {
          gateway's configuration"
     )]
     NoHistory,
-    /// The requested messages exceed half of the free space in the session's outbox, by count or by bytes.
+    /// The messages after a position exceed half of the free space in the session's outbox, by count or by bytes.
     #[error("the rewind would take more than half of the free space in the connection's outbox")]
     TooLarge,
     /// The group's history does not reach back to the requested position, or that position is not from this

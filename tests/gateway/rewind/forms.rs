@@ -281,12 +281,14 @@ async fn a_rewind_brings_at_most_a_thousand_messages_and_says_if_there_were_more
 }
 
 #[tokio::test]
-async fn a_rewind_may_fill_half_the_outbox_and_only_a_default_is_shortened() {
+async fn a_rewind_may_fill_half_the_outbox_and_only_one_from_a_position_is_refused() {
     let settings = "hubs_max = 2\noutbox_messages_max = 20\nhistory = [{ groups = '**', rewind_on_join = '50' }]";
     Deployment::run_with(Store::Memory, settings, async |deployment| {
-        publish_numbers(deployment, "g", 0..30).await;
+        let positions = publish_numbers(deployment, "g", 0..30).await;
         expect_rewound(deployment, "g", "10", 20..30, true).await;
-        expect_refused(deployment, "g", "11", "BadRequest").await;
+        expect_rewound(deployment, "g", "11", 20..30, false).await;
+        expect_rewound(deployment, "g", "1h", 20..30, false).await;
+        expect_refused(deployment, "g", &positions[18], "BadRequest").await;
         let mut client = deployment.open(&Token::user("late").group("g")).await;
         assert_eq!(numbers(&mut client).await, Vec::from_iter(20..30));
     })

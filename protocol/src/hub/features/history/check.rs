@@ -42,8 +42,8 @@ impl RewindCheck<'_> {
     /// * `TooMany`: the rewind asks for a count above `REWIND_MESSAGES_MAX`.
     /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a
     ///   rewound group may have pruned messages.
-    /// * `TooLarge`: the messages would fill more than half of the outbox's free space, unless a count or a
-    ///   time selects a stream.
+    /// * `TooLarge`: the messages after a position would fill more than half of the outbox's free space. A
+    ///   count or a time gives the newest messages that fit instead.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -90,11 +90,9 @@ impl RewindCheck<'_> {
         }
         let selected = select(&plan, &views, time);
         visits.set(visits.get() + selected.visited);
-        // A client can't know how large streams are, so a count or a time leaves out those that don't fit.
-        if let Some(start) = plan.start
-            && selected.is_clipped
-            && (start.position().is_some() || !selected.has_streams)
-        {
+        // A client that continues from a position must not get a gap.
+        let is_from_position = plan.start.and_then(RewindStart::position).is_some();
+        if is_from_position && selected.is_clipped {
             return Err(RewindError::TooLarge);
         }
         Ok(Some(Box::new(plan)))

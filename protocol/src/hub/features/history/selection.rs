@@ -21,8 +21,6 @@ pub struct Selected<'a> {
     pub is_complete: bool,
     /// True if messages were left out to stay within the `RewindPlan`'s limits on their number and size.
     pub is_clipped: bool,
-    /// True if a stream is among the messages, or among those left out.
-    pub has_streams: bool,
     /// The number of messages that were looked at, as a measure of the work done. A large part counts as several.
     pub visited: usize,
 }
@@ -66,7 +64,6 @@ pub fn select<'a>(
         runs: Vec::new(),
         is_complete: views.len() >= plan.group_count as usize,
         is_clipped: false,
-        has_streams: false,
         visited: 0,
     };
     for (view, is_rewound) in views {
@@ -80,7 +77,6 @@ pub fn select<'a>(
             add_runs(&mut selected.runs, messages);
         }
     }
-    selected.has_streams = selected.runs.iter().any(|run| run.last.stream.is_some());
     selected.runs.sort_by_key(|run| run.last.message_ref);
     let mut bytes = 0;
     let mut left_out = 0;

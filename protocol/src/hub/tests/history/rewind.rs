@@ -247,19 +247,21 @@ fn at_most_a_thousand_messages_are_delivered() {
 }
 
 #[test]
-fn a_rewind_takes_at_most_half_of_the_free_outbox_and_a_default_is_clipped() {
+fn a_rewind_takes_at_most_half_of_the_free_outbox_and_only_a_position_is_refused() {
     for mut world in [
         with_outbox(6, 1_000, keep_and_rewind(10, "5")),
         with_outbox(100, 6, keep_and_rewind(10, "5")),
     ] {
         world.say("g", "a b c d");
-        assert_eq!(world.rewind_outcome("g", 4), "ack 1 BadRequest");
+        assert_eq!(world.rewind_outcome("g", at(1)), "ack 1 BadRequest");
         assert_eq!(world.rewind_outcome("g", 3), "3");
         let alice = world.open("alice");
         assert_eq!(
             world.round_trip(&alice, join(1, "g")),
             ["ack 1 @10 +3 incomplete", "1 b@3", "2 c@4", "3 d@5"]
         );
+        assert_eq!(world.rewind_outcome("g", 4), "3 incomplete");
+        assert_eq!(world.rewind_outcome("g", "1h"), "3 incomplete");
     }
 }
 
@@ -373,7 +375,7 @@ fn a_members_rewind_has_the_checks_of_any_other() {
         ["ack 1 Compacted @3"]
     );
     assert_eq!(
-        world.round_trip(&alice, rewind(1, "g", 2)),
+        world.round_trip(&alice, rewind(1, "g", at(4))),
         ["ack 1 BadRequest"]
     );
     assert_eq!(
