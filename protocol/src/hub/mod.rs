@@ -57,15 +57,15 @@ pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
 pub use config::HubConfig;
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
+pub use features::history::listing::{
+    Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
+};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
 pub use features::message_ids::state::MESSAGE_ID_BYTES;
 pub use features::presence::away::{AWAY_AFTER_MS, AWAY_MEMBERSHIPS_IN_FLIGHT_MAX};
 pub use features::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
-pub use features::retention::page::{
-    Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
-};
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;

@@ -6,11 +6,13 @@
 //!   and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
+//! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
 //! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
 
 pub mod buffers;
 pub mod cache;
 pub mod check;
+pub mod listing;
 pub mod pages;
 pub mod positions;
 pub mod rewind;

@@ -8,13 +8,9 @@
 //! Deliveries and settlements add to the log. So on a full store, a hub with a backlog gives up its oldest retained
 //! records as far as its workers need that space.
 //!
-//! * [`retained_log`]: the hub-wide state. `state` applies records to it.
-//! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
-//! * [`search`]: finds the beginning of a listing of the last messages.
+//! [`retained_log`] is the hub-wide state, and `state` applies records to it. `history::listing` reads it.
 
-pub mod page;
 pub mod retained_log;
-pub mod search;
 mod state;
 
 pub use state::Retention;

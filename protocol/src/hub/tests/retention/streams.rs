@@ -1,7 +1,7 @@
 //! Streams in pages of history, and listings before a position.
 
 use super::*;
-use crate::hub::features::retention::search::{EXTENSION_BYTES_MAX, FOLLOWED_STREAMS_MAX};
+use crate::hub::features::history::listing::search::{EXTENSION_BYTES_MAX, FOLLOWED_STREAMS_MAX};
 use crate::hub::tests::streams::{end, part, start};
 use crate::wire::Upstream;
 use crate::wire::limits::JOINED_BYTES_MAX;

@@ -20,12 +20,14 @@
 //!    So it stays correct however the hub changes meanwhile.
 //! 2. [`PageReader::read`] is called with each record of that scan.
 
+pub mod search;
+
 use std::fmt;
 use std::str::FromStr;
 
-use super::retained_log::RetainedLog;
-use super::search::{Found, Search};
+use self::search::{Found, Search};
 use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time};
 use crate::wire::limits::JOINED_BYTES_MAX;
