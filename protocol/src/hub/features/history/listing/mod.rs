@@ -22,13 +22,14 @@
 
 mod cursor;
 pub mod search;
+mod sources;
 
 pub use cursor::Cursor;
 
 use self::cursor::{Progress, before};
 use self::search::{Found, Search};
+use self::sources::{Scan, Sources};
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time};
 use crate::wire::limits::JOINED_BYTES_MAX;
@@ -111,9 +112,11 @@ pub struct PageReader {
     /// The store is known to have trimmed the records before this offset.
     trimmed_before: Offset,
     scan: Scan,
+    /// In a backward search, the group's messages that `scan` has found, oldest first.
+    found: Vec<Found>,
     scanned_bytes: u64,
-    runs: Vec<Run>,
-    /// The size of the payloads and metadata in `runs`, in bytes.
+    messages: Vec<Listed>,
+    /// The size of the payloads and metadata in `messages`, in bytes.
     message_bytes: usize,
     /// True once a message did not fit into the page. That message is at `progress.next`.
     is_full: bool,
@@ -123,7 +126,7 @@ pub struct PageReader {
 
 /// A message of the page, to which further parts of its stream may be joined.
 #[derive(Debug)]
-struct Run {
+struct Listed {
     /// The message. Its payload is that of the first part.
     message: Message,
     /// The payloads of the later parts.
@@ -141,7 +144,7 @@ enum Origin {
     Log(Option<StreamOwner>),
 }
 
-impl Run {
+impl Listed {
     /// Joins `part`, of the record at `offset`, to the message. Returns false if they can't be joined.
     fn join(&mut self, part: &Message, offset: Offset, origin: &Origin) -> bool {
         let bytes = self.message.payload.bytes.len() + self.tail.len() + part.payload.bytes.len();
@@ -163,18 +166,6 @@ impl Run {
         }
         (self.message, self.time)
     }
-}
-
-/// A part of the log that is being read.
-#[derive(Debug, Default)]
-struct Scan {
-    /// The scan covers the messages `from..to`.
-    from: MessageRef,
-    to: MessageRef,
-    /// The offsets of the records within the scan which the fold has ignored.
-    skipped: Vec<OffsetRange>,
-    /// In a backward search, the group's messages that this scan has found, oldest first.
-    found: Vec<Found>,
 }
 
 impl PageReader {
@@ -245,8 +236,9 @@ impl PageReader {
             first: Offset(0),
             trimmed_before: Offset(0),
             scan: Scan::default(),
+            found: Vec::new(),
             scanned_bytes: 0,
-            runs: Vec::new(),
+            messages: Vec::new(),
             message_bytes: 0,
             is_full: false,
             has_hole: false,
@@ -265,120 +257,92 @@ impl PageReader {
         state: &HubState,
         buffer: Option<HistoryView<'_>>,
     ) -> Result<Option<Offset>, PageError> {
-        let retained = state.retained_log();
-        let log_start = retained.map(|(log, rule)| {
-            let start = log
-                .unexpired_start(rule, self.now)
-                .max(log.start_after_deletion(&self.group));
-            start.max(self.trimmed_before)
-        });
-        let log = retained.map(|(log, _)| log);
-        let buffered = |from: MessageRef, to: MessageRef| {
-            let messages = buffer.iter().flat_map(HistoryView::messages);
-            messages.filter(move |message| (from..to).contains(&message.message_ref))
-        };
-        let complete_from = buffer.as_ref().map(start_after_holes);
-        let progress = &mut self.progress;
-        let remaining = || buffered(progress.next, MessageRef::after(progress.until)).count();
-        let is_intact = progress.buffered.is_some_and(|count| count == remaining());
-        progress.buffered = None;
-        let mut buffer_start = complete_from;
-        // Only a listing that has no message yet, or has lost none since its last page, may pass holes.
-        if log.is_none()
-            && (progress.since.is_some() || is_intact)
-            && let Some(oldest) = buffer.iter().flat_map(HistoryView::messages).next()
-        {
-            buffer_start = buffer_start.min(Some(oldest.message_ref));
-        }
-        let oldest = log_start
-            .map(MessageRef::at)
-            .into_iter()
-            .chain(buffer_start)
-            .min()
+        let mut sources = Sources::new(state, buffer, &self.group, self.now, self.trimmed_before)
             .ok_or(PageError::NotKept)?;
-        // `first` is the position from which the application is told that it can list all kept messages. If
-        // there is a retained log, an empty buffer does not count. Its position could lie before the log
-        // start, and would then be refused as soon as the buffer pruned any message, even though the log
-        // still had every message after that position.
-        let counts =
-            |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
-        let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
-        let firsts = log_start.map(before).into_iter().chain(buffer_first);
-        let first = firsts.min().unwrap_or_default();
+        let expected_count = self.progress.buffered.take();
+        let Progress { next, until, .. } = self.progress;
+        let remaining = sources.buffered(next, MessageRef::after(until));
+        let has_lost_none = expected_count.is_some_and(|count| count == remaining.count());
+        // Only a listing that has no message yet, or has lost none since its last page, may pass holes.
+        if self.progress.since.is_some() || has_lost_none {
+            sources.pass_holes();
+        }
         // If the period of log retention grows while the page is being read, expired records become readable
         // again. The page may already have passed over them, so it must not report them as kept.
-        self.first = self.first.max(first);
-        let compacted = PageError::Compacted(Position::new(self.epoch, first));
-        let applied = state.applied().unwrap_or_default();
-        if self.required_offset > applied {
+        self.first = self.first.max(sources.first());
+        let compacted = PageError::Compacted(Position::new(self.epoch, sources.first()));
+        if self.required_offset > sources.applied {
             return Err(compacted);
         }
-        let newest = MessageRef::after(applied);
-        let buffer_start = buffer_start.unwrap_or(newest).min(newest);
-        let now = self.now;
 
-        if progress.search.is_some() {
-            progress.until = progress.until.min(applied);
-            progress.next = progress.next.min(newest);
-            if progress.next > buffer_start {
-                let found = buffered(buffer_start, progress.next).rev().map(|kept| {
-                    Found::new(
-                        kept.message_ref,
-                        &kept.message,
-                        is_expired(kept.expires_at, now),
-                    )
-                });
-                progress.search_in(found, buffer_start);
-            }
-        }
-        let end = self.end.unwrap_or(applied).min(progress.until);
+        self.search_in_buffer(&sources);
+        let end = self.end.unwrap_or(sources.applied).min(self.progress.until);
         self.end = Some(end);
-        if let Some(search) = &progress.search {
-            let to = progress.next;
-            let is_done = search.is_satisfied() && to.part == 0;
-            if let Some(log) = log
-                && to > oldest
-                && !is_done
-            {
-                let from = MessageRef::at(log.offset_before(last_offset(to))).max(oldest);
-                return Ok(self.start_scan(log, from, to));
-            }
-            progress.end_search(to > oldest);
+        if let Some(scan) = self.search_in_log(&sources) {
+            return Ok(self.start_scan(scan));
         }
 
-        if let Some(since) = progress.since {
-            // Skip the spans of the log that are older than `since`. If no readable span is older, don't even
-            // skip to `log_start`: the buffer may have wanted messages from before it.
-            let skip_to = log
-                .map(|log| log.start_since(since))
-                .filter(|offset| Some(*offset) > log_start);
-            progress.next = progress
-                .next
-                .max(oldest)
-                .max(MessageRef::at(skip_to.unwrap_or_default()));
-        }
-        let next = progress.next;
-        if next < oldest && self.runs.is_empty() {
+        self.skip_to_first_message(&sources);
+        let next = self.progress.next;
+        if next < sources.oldest && self.messages.is_empty() {
             return Err(compacted);
         }
         // If `next` is no longer kept, return the messages so far. The next page then fails with `Compacted`.
-        if next < oldest || next >= MessageRef::after(end) || self.is_full {
+        if next < sources.oldest || next >= MessageRef::after(end) || self.is_full {
             return Ok(None);
         }
-        let after_end = MessageRef::after(end);
-        let buffer_start = buffer_start.min(after_end);
-        if let Some(log) = log
-            && next < buffer_start
-        {
-            let to = log
-                .offset_after(next.offset)
-                .map_or(buffer_start, MessageRef::at)
-                .min(buffer_start);
-            return Ok(self.start_scan(log, next, to));
+        if let Some(scan) = sources.scan_from(next, end) {
+            return Ok(self.start_scan(scan));
         }
-        for kept in buffered(next, after_end) {
+        self.take_from_buffer(&sources, end);
+        Ok(None)
+    }
+
+    /// Continues the backward search, if there is one, as far as the buffer reaches.
+    fn search_in_buffer(&mut self, sources: &Sources) {
+        let progress = &mut self.progress;
+        if progress.search.is_none() {
+            return;
+        }
+        progress.until = progress.until.min(sources.applied);
+        progress.next = progress.next.min(MessageRef::after(sources.applied));
+        if progress.next <= sources.buffer_start {
+            return;
+        }
+        let kept = sources.buffered(sources.buffer_start, progress.next).rev();
+        let found = kept.map(|kept| {
+            let is_expired = is_expired(kept.expires_at, self.now);
+            Found::new(kept.message_ref, &kept.message, is_expired)
+        });
+        progress.search_in(found, sources.buffer_start);
+    }
+
+    /// Returns the scan that the backward search needs next. If it needs none, ends it.
+    fn search_in_log(&mut self, sources: &Sources) -> Option<Scan> {
+        let search = self.progress.search.as_ref()?;
+        let to = self.progress.next;
+        let is_done = search.is_satisfied() && to.part == 0;
+        if !is_done && let Some(scan) = sources.scan_before(to) {
+            return Some(scan);
+        }
+        self.progress.end_search(to > sources.oldest);
+        None
+    }
+
+    /// Passes what is too old or no longer kept, while the listing is looking for its first message.
+    fn skip_to_first_message(&mut self, sources: &Sources) {
+        let progress = &mut self.progress;
+        if let Some(since) = progress.since {
+            progress.next = progress.next.max(sources.start_since(since));
+        }
+    }
+
+    /// Adds the buffer's messages through the offset `end`, as far as they fit.
+    fn take_from_buffer(&mut self, sources: &Sources, end: Offset) {
+        let after_end = MessageRef::after(end);
+        for kept in sources.buffered(self.progress.next, after_end) {
             let origin = Origin::Buffer(kept.stream);
-            if !is_expired(kept.expires_at, now)
+            if !is_expired(kept.expires_at, self.now)
                 && !self.push(kept.message_ref, &kept.message, kept.published_at, &origin)
             {
                 break;
@@ -387,29 +351,21 @@ impl PageReader {
         let progress = &mut self.progress;
         if !self.is_full {
             progress.next = after_end;
-        } else if log.is_none() && (progress.until == end || Some(progress.next) < complete_from) {
-            progress.until = end;
-            progress.buffered = Some(buffered(progress.next, after_end).count());
+            return;
         }
-        Ok(None)
+        let has_fixed_end = progress.until == end;
+        if !sources.has_log() && (has_fixed_end || sources.has_holes_after(progress.next)) {
+            progress.until = end;
+            progress.buffered = Some(sources.buffered(progress.next, after_end).count());
+        }
     }
 
-    /// Prepares a scan of the messages `from..to`, and returns its first offset. Returns `None` if the page
-    /// has already read `PAGE_SCAN_BYTES_MAX`.
-    fn start_scan(
-        &mut self,
-        log: &RetainedLog,
-        from: MessageRef,
-        to: MessageRef,
-    ) -> Option<Offset> {
-        let skipped = log.skipped_between(from.offset, to.offset);
-        self.scan = Scan {
-            from,
-            to,
-            skipped,
-            found: Vec::new(),
-        };
-        (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(from.offset)
+    /// Makes `scan` the current one, and returns its first offset. Returns `None` if the page has already read
+    /// `PAGE_SCAN_BYTES_MAX`.
+    fn start_scan(&mut self, scan: Scan) -> Option<Offset> {
+        self.scan = scan;
+        self.found.clear();
+        (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(self.scan.from.offset)
     }
 
     /// Processes the next record of the current scan. Returns true if the scan needs another record. That
@@ -421,7 +377,6 @@ impl PageReader {
             from,
             to,
             ref skipped,
-            ..
         } = self.scan;
         let range = skipped.get(skipped.partition_point(|range| range.end <= offset.0));
         if let Some(record) = OffsetRange::effect_of(range, offset, record)
@@ -443,7 +398,7 @@ impl PageReader {
                 let is_expired = is_expired(expires_at, self.now);
                 if self.progress.search.is_some() {
                     let found = Found::new(message_ref, &message, is_expired);
-                    self.scan.found.push(found);
+                    self.found.push(found);
                 } else if !is_expired && !self.push(message_ref, &message, record.time, &origin) {
                     return false;
                 }
@@ -474,11 +429,13 @@ impl PageReader {
 
     /// Continues the search with the messages of a scan that is complete.
     fn search_in_scan(&mut self) {
-        let Scan { from, found, .. } = &self.scan;
-        self.progress.search_in(found.iter().rev().copied(), *from);
+        let from = self.scan.from;
+        self.progress
+            .search_in(self.found.iter().rev().copied(), from);
         // A listing must not begin at a later part of a stream, because the next older listing would assume that
         // its caller has the earlier parts.
-        let is_within_stream = found
+        let is_within_stream = self
+            .found
             .first()
             .is_some_and(|oldest| oldest.place.offset == from.offset && oldest.is_continuation());
         if let Some(search) = &mut self.progress.search
@@ -504,19 +461,20 @@ impl PageReader {
     /// * Otherwise adds it and returns true.
     fn push(&mut self, place: MessageRef, message: &Message, time: Time, origin: &Origin) -> bool {
         self.progress.next = place;
-        if let Some(run) = self.runs.last_mut()
-            && run.join(message, place.offset, origin)
+        if let Some(last) = self.messages.last_mut()
+            && last.join(message, place.offset, origin)
         {
             self.message_bytes += message.payload.bytes.len();
             return true;
         }
-        self.is_full = self.runs.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
+        self.is_full =
+            self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
         if !self.is_full && self.progress.since.is_none_or(|since| time >= since) {
             // Stop filtering by time after the first message. Gateways' clocks differ, so a later message may
             // have a time before `since`, and must still be listed.
             self.progress.since = None;
             self.message_bytes += message.payload.bytes.len() + message.metadata.bytes();
-            self.runs.push(Run {
+            self.messages.push(Listed {
                 message: Message {
                     revision: Some(place.offset.0),
                     ..message.clone()
@@ -535,7 +493,7 @@ impl PageReader {
             epoch,
             now,
             progress,
-            runs,
+            messages,
             scanned_bytes,
             has_hole,
             ..
@@ -551,7 +509,7 @@ impl PageReader {
         let first = Position::new(epoch, self.first);
         let end = Position::new(epoch, end);
         HistoryPage {
-            messages: runs.into_iter().map(Run::finish).collect(),
+            messages: messages.into_iter().map(Listed::finish).collect(),
             first,
             end,
             before,
@@ -559,24 +517,6 @@ impl PageReader {
             is_complete: !has_hole,
             scanned_bytes,
         }
-    }
-}
-
-/// Returns the place from which a buffer has all of its group's messages. That is the record after its last pruned
-/// message, or a place within that message's record if only some of the record's messages were pruned.
-fn start_after_holes(buffer: &HistoryView<'_>) -> MessageRef {
-    let after = MessageRef::after(buffer.pruned());
-    let mut places = buffer.messages().map(|message| message.message_ref);
-    let oldest = places.find(|place| place.offset >= buffer.pruned());
-    after.min(oldest.unwrap_or(after))
-}
-
-/// Returns the highest offset whose record may have a message before `place`.
-fn last_offset(place: MessageRef) -> Offset {
-    if place.part > 0 {
-        place.offset
-    } else {
-        before(place.offset)
     }
 }
 
