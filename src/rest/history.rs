@@ -63,7 +63,7 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     if let Some(token) = query.get("continuationToken")? {
         let cursor = tokens.verify(token, call.hub.as_str(), group.as_str());
         let cursor = cursor.as_deref().and_then(Cursor::parse);
-        start = PageStart::Continue(cursor.ok_or_else(invalid_token)?);
+        start = PageStart::Continue(Box::new(cursor.ok_or_else(invalid_token)?));
     }
     let messages_max = page_size
         .unwrap_or(PAGE_MESSAGES_MAX)

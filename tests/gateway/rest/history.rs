@@ -286,7 +286,7 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
             .await
             .unwrap();
         (start, count) = (
-            page.next.map(PageStart::Continue),
+            page.next.map(Box::new).map(PageStart::Continue),
             count + page.messages.len(),
         );
     }

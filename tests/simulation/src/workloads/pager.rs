@@ -226,6 +226,7 @@ impl Listing {
             (Some(index) < listed.last() || Some(delivery.offset) <= end)
                 && delivery.expires_at.is_none_or(|expiry| expiry > self.now)
                 && !self.may_be_dropped(all[*index])
+                && !self.may_have_lost_its_start(&all, *index)
         };
         if (0..all.len())
             .filter(is_due)
@@ -285,6 +286,23 @@ impl Listing {
         part_of(&entry.delivery.content).is_some()
             && entry.delivery.offset <= self.first
             && !matches!(self.start, PageStart::After(_))
+    }
+
+    /// Returns true if the message may belong to a stream with an earlier part that is no longer kept.
+    fn may_have_lost_its_start(&self, all: &[&Entry], index: usize) -> bool {
+        if matches!(self.start, PageStart::After(_)) {
+            return false;
+        }
+        let mut part = index;
+        while let Some(earlier) = previous_parts(all, part).next() {
+            let delivery = &all[earlier].delivery;
+            let is_expired = delivery.expires_at.is_some_and(|expiry| expiry <= self.now);
+            if is_expired || delivery.offset <= self.first {
+                return true;
+            }
+            part = earlier;
+        }
+        false
     }
 
     /// Returns true if the retained log has everything after the listing's position.
@@ -439,7 +457,7 @@ impl Workload for Pager {
             Path::PageRefused
         });
         match next {
-            Some(cursor) => listing.next = PageStart::Continue(cursor),
+            Some(cursor) => listing.next = PageStart::Continue(Box::new(cursor)),
             None if result.is_ok()
                 && world.stage == Stage::Faulty
                 && world.random.below(2) == 0 =>

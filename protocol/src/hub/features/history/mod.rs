@@ -7,6 +7,7 @@
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
 //! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
+//! * `whole_streams`: the rules on streams that rewinds and listings share.
 //! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
 
 pub mod buffers;
@@ -18,6 +19,7 @@ pub mod positions;
 pub mod rewind;
 pub mod selection;
 mod state;
+pub mod whole_streams;
 
 pub use buffers::History;
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::buffers::HistoryView;
+use super::whole_streams::{Counter, Filter, Found};
 use crate::log::{
     HistoryMessage, MessageRef, Offset, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, Time,
 };
@@ -122,44 +123,43 @@ fn select_in_group<'a>(
     let first_open = open
         .filter(|first| oldest.is_some_and(|oldest| **first >= oldest))
         .min();
-    let mut messages: Vec<&HistoryMessage> = Vec::new();
-    let mut count = 0;
-    // The streams in `messages`, by the offsets of their first parts.
-    let mut streams = BTreeSet::new();
+    let mut candidates = Vec::new();
+    let mut counter = Counter::new(usize::MAX);
     let mut is_complete = true;
     for kept in view.messages().rev() {
-        let offset = kept.message_ref.offset;
-        let mut firsts = streams.first().into_iter().chain(first_open);
-        let is_within_stream = !may_split && firsts.any(|first| *first <= offset);
-        if !is_within_stream && !is_wanted(kept.message_ref, kept.time, count) {
+        let is_within_open = first_open.is_some_and(|first| *first <= kept.message_ref.offset);
+        let is_within_stream = !may_split && (is_within_open || counter.is_within_stream());
+        if !is_within_stream && !is_wanted(kept.message_ref, kept.time, counter.count()) {
             break;
         }
         *visited += 1;
         if kept.stream.is_some() {
             *visited += kept.message.payload.bytes.len() / JOINED_BYTES_PER_VISIT;
         }
-        if kept.expires_at.is_some_and(|expiry| expiry <= time) {
-            // The rest of a stream could pass for all of it.
-            if !may_split && kept.stream.is_some_and(|first| streams.remove(&first)) {
-                *visited += messages.len();
-                messages.retain(|newer| newer.stream != kept.stream);
-                count -= 1;
-            }
-            continue;
-        }
-        if kept.stream.is_none_or(|stream| streams.insert(stream)) {
-            count += 1;
-        }
+        let found = Found::for_rewind(kept, time);
+        counter.add(&found);
         // A browser that reconnects can't ask for the rest later, so only the plan's limits apply to its event id.
-        if count > REWIND_MESSAGES_MAX && !matches!(start, RewindStart::AfterMessage(_)) {
+        if counter.count() > REWIND_MESSAGES_MAX && !matches!(start, RewindStart::AfterMessage(_)) {
             is_complete = false;
-            messages.retain(|newer| newer.stream.is_none_or(|first| first > offset));
             break;
         }
-        messages.push(kept);
+        candidates.push((&**kept, found));
     }
-    messages.reverse();
-    is_complete &= may_split || view.open_streams.iter().all(|open| streams.contains(open));
+
+    let mut messages = Vec::new();
+    let mut filter = Filter::from_oldest(usize::MAX);
+    let is_continued = may_split && is_complete;
+    for (kept, found) in candidates.into_iter().rev() {
+        if filter.passes(&found) || (is_continued && !found.is_expired) {
+            messages.push(kept);
+        }
+        filter.advance(&found);
+    }
+    if !may_split {
+        let streams: BTreeSet<Offset> = messages.iter().filter_map(|kept| kept.stream).collect();
+        is_complete &= view.open_streams.iter().all(|open| streams.contains(open));
+    }
+    let count = counter.count();
     let may_be_missing = match start {
         RewindStart::Last(_) => view.has_evicted,
         RewindStart::Since(_) | RewindStart::After(_) | RewindStart::AfterMessage(_) => {

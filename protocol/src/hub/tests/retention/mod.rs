@@ -114,7 +114,7 @@ fn texts(page: &HistoryPage) -> Vec<String> {
 fn next_start(page: &HistoryPage) -> Option<PageStart> {
     page.next
         .as_ref()
-        .map(|cursor| PageStart::Continue(Cursor::parse(&cursor.to_string()).unwrap()))
+        .map(|cursor| PageStart::Continue(Cursor::parse(&cursor.to_string()).unwrap().into()))
 }
 
 fn pages(world: &World, start: PageStart, size: usize) -> Vec<HistoryPage> {
@@ -419,7 +419,7 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted() {
     }
     let foreign = Cursor::parse(&page.next.unwrap().to_string().replacen('7', "8", 1)).unwrap();
     assert_eq!(
-        read(&world, PageStart::Continue(foreign), 1).unwrap_err(),
+        read(&world, PageStart::Continue(foreign.into()), 1).unwrap_err(),
         compacted
     );
 }

@@ -1,8 +1,9 @@
 //! Streams in pages of history, and listings before a position.
 
 use super::*;
-use crate::hub::features::history::listing::search::{EXTENSION_BYTES_MAX, FOLLOWED_STREAMS_MAX};
-use crate::hub::tests::streams::{end, part, start};
+use crate::hub::features::history::listing::search::EXTENSION_BYTES_MAX;
+use crate::hub::features::history::whole_streams::FOLLOWED_STREAMS_MAX;
+use crate::hub::tests::streams::{end, part, start, start_with};
 use crate::wire::Upstream;
 use crate::wire::limits::JOINED_BYTES_MAX;
 
@@ -196,4 +197,67 @@ fn more_overlapping_streams_than_a_search_follows_lose_no_part() {
     let newer = "a".repeat(FOLLOWED_STREAMS_MAX) + &"b".repeat(clients.len());
     assert_eq!(listings[0].concat(), newer);
     assert_eq!(listings[1..], [["a"]]);
+}
+
+#[test]
+fn the_rest_of_a_stream_whose_first_part_is_past_its_time_to_live_is_left_out() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        wait_seconds(&mut world, 20);
+        let since = PageStart::Since(world.now);
+        send(&mut world, "g", "question");
+        let brief = start_with("s", None, |options| options.ttl_seconds = 10);
+        let first = write(&mut world, &alice, [brief, part("s", 1, "a")]);
+        wait_seconds(&mut world, 6);
+        write(&mut world, &alice, [start("t"), part("t", 1, "x")]);
+        for (number, text) in [(2, "b"), (3, "c")] {
+            write(&mut world, &alice, [part("s", number, text)]);
+            write(&mut world, &alice, [part("t", number, "y")]);
+        }
+        write(&mut world, &alice, [end("t")]);
+        write(&mut world, &alice, [end("s")]);
+        assert_eq!(list(&world, ALL).concat(), "questionaxbycy");
+        wait_seconds(&mut world, 6);
+        for start in [ALL, since, PageStart::Last(2), PageStart::Last(9)] {
+            let pages = pages(&world, start, 1);
+            let texts = Vec::from_iter(pages.iter().flat_map(texts));
+            assert_eq!(texts, ["question", "xyy", ""]);
+        }
+        assert_eq!(list(&world, PageStart::After(first)).concat(), "xbycy");
+    }
+}
+
+#[test]
+fn the_rest_of_a_stream_whose_first_part_is_past_the_log_s_retention_is_left_out() {
+    let mut world = world(rules(10, 1 << 30, 0));
+    let alice = world.open("alice");
+    write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+    wait_seconds(&mut world, 6);
+    let position = send(&mut world, "g", "1");
+    for (number, text) in [(2, "2"), (3, "3")] {
+        write(&mut world, &alice, [part("s", number, "b")]);
+        send(&mut world, "g", text);
+    }
+    write(&mut world, &alice, [end("s")]);
+    wait_seconds(&mut world, 6);
+    for start in [ALL, PageStart::Last(3)] {
+        assert_eq!(list(&world, start), ["1", "2", "3"]);
+    }
+    assert_eq!(list(&world, PageStart::After(position)).concat(), "b2b3");
+}
+
+#[test]
+fn more_overlapping_streams_than_a_listing_follows_are_all_listed() {
+    let mut world = world(rules(600, 1 << 30, 0));
+    let clients = Vec::from_iter((0..=FOLLOWED_STREAMS_MAX).map(|n| world.open(&format!("c{n}"))));
+    for number in 1..=2 {
+        for (index, client) in clients.iter().enumerate() {
+            let id = index.to_string();
+            if number == 1 {
+                write(&mut world, client, [start(&id)]);
+            }
+            write(&mut world, client, [part(&id, number, "a")]);
+        }
+    }
+    assert_eq!(list(&world, ALL).len(), 2 * clients.len());
 }

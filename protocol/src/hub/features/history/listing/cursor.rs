@@ -3,7 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::search::{Found, Search};
+use super::search::Search;
+use crate::hub::features::history::whole_streams::{Filter, Found};
 use crate::log::{MessageRef, Offset, Position, Time};
 
 /// The state of a listing between two pages. It is valid on every gateway.
@@ -36,6 +37,8 @@ pub(super) struct Progress {
     pub(super) since: Option<Time>,
     /// The backward search, until it has ended.
     pub(super) search: Option<Search>,
+    /// `None` for `PageStart::After`, whose caller may have the earlier parts of any stream.
+    pub(super) filter: Option<Filter>,
     /// The offset at which the search has ended, if older messages may be kept.
     pub(super) older: Option<Offset>,
     /// The last offset that the listing may include. It is `u64::MAX`, unless the listing begins with a search or
@@ -78,8 +81,17 @@ impl Progress {
 impl Cursor {
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
-        let [position, part, since, search, older, until, buffered, now] =
-            text.split(':').collect::<Vec<_>>()[..]
+        let [
+            position,
+            part,
+            since,
+            search,
+            filter,
+            older,
+            until,
+            buffered,
+            now,
+        ] = text.split(':').collect::<Vec<_>>()[..]
         else {
             return None;
         };
@@ -93,6 +105,10 @@ impl Cursor {
             search: match search {
                 "" => None,
                 text => Some(Search::parse(text)?),
+            },
+            filter: match filter {
+                "" => None,
+                text => Some(Filter::parse(text)?),
             },
             older: parse_optional(older)?.map(Offset),
             until: Offset(until.parse().ok()?),
@@ -111,11 +127,12 @@ impl fmt::Display for Cursor {
         let progress = &self.progress;
         let since = optional_text(progress.since.map(|time| time.0));
         let search = optional_text(progress.search.as_ref());
+        let filter = optional_text(progress.filter.as_ref());
         let older = optional_text(progress.older.map(|offset| offset.0));
         let buffered = optional_text(progress.buffered);
         write!(
             f,
-            "{}:{}:{since}:{search}:{older}:{}:{buffered}:{}",
+            "{}:{}:{since}:{search}:{filter}:{older}:{}:{buffered}:{}",
             self.position, progress.next.part, progress.until.0, self.now.0
         )
     }

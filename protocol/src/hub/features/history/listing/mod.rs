@@ -27,11 +27,14 @@ mod sources;
 pub use cursor::Cursor;
 
 use self::cursor::{Progress, before};
-use self::search::{Found, Search};
+use self::search::Search;
 use self::sources::{Scan, Sources};
+use super::whole_streams::{FOLLOWED_STREAMS_MAX, Filter, Found};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HistoryView, HubState};
-use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time};
+use crate::log::{
+    HistoryMessage, LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time,
+};
 use crate::wire::limits::JOINED_BYTES_MAX;
 use crate::wire::{GroupName, Message, MessageDetail};
 
@@ -55,7 +58,7 @@ pub enum PageStart {
     /// between it and the stream's first part, that stream is left out.
     Before(Position, u32),
     /// At the end of an earlier page.
-    Continue(Cursor),
+    Continue(Box<Cursor>),
 }
 
 /// A page of a group's messages.
@@ -182,6 +185,7 @@ impl PageReader {
             next: MessageRef::at(Offset(0)),
             since: Some(Time(0)),
             search: None,
+            filter: Some(Filter::new(FOLLOWED_STREAMS_MAX)),
             older: None,
             until: Offset(u64::MAX),
             buffered: None,
@@ -192,6 +196,7 @@ impl PageReader {
                 Progress {
                     next: MessageRef::after(offset_of(position)),
                     since: None,
+                    filter: None,
                     ..all
                 },
             ),
@@ -310,10 +315,7 @@ impl PageReader {
             return;
         }
         let kept = sources.buffered(sources.buffer_start, progress.next).rev();
-        let found = kept.map(|kept| {
-            let is_expired = is_expired(kept.expires_at, self.now);
-            Found::new(kept.message_ref, &kept.message, is_expired)
-        });
+        let found = kept.map(|kept| found_in_buffer(kept, self.now));
         progress.search_in(found, sources.buffer_start);
     }
 
@@ -332,8 +334,12 @@ impl PageReader {
     /// Passes what is too old or no longer kept, while the listing is looking for its first message.
     fn skip_to_first_message(&mut self, sources: &Sources) {
         let progress = &mut self.progress;
-        if let Some(since) = progress.since {
-            progress.next = progress.next.max(sources.start_since(since));
+        let Some(since) = progress.since else {
+            return;
+        };
+        progress.next = progress.next.max(sources.start_since(since));
+        if progress.next == sources.oldest {
+            progress.filter = Some(Filter::from_oldest(FOLLOWED_STREAMS_MAX));
         }
     }
 
@@ -342,9 +348,8 @@ impl PageReader {
         let after_end = MessageRef::after(end);
         for kept in sources.buffered(self.progress.next, after_end) {
             let origin = Origin::Buffer(kept.stream);
-            if !is_expired(kept.expires_at, self.now)
-                && !self.push(kept.message_ref, &kept.message, kept.published_at, &origin)
-            {
+            let found = found_in_buffer(kept, self.now);
+            if !self.offer(&found, &kept.message, kept.published_at, &origin) {
                 break;
             }
         }
@@ -395,11 +400,10 @@ impl PageReader {
                 let Some((message, expires_at)) = source.message(part, record.time) else {
                     continue;
                 };
-                let is_expired = is_expired(expires_at, self.now);
+                let found = Found::for_listing(message_ref, &message, expires_at, self.now);
                 if self.progress.search.is_some() {
-                    let found = Found::new(message_ref, &message, is_expired);
                     self.found.push(found);
-                } else if !is_expired && !self.push(message_ref, &message, record.time, &origin) {
+                } else if !self.offer(&found, &message, record.time, &origin) {
                     return false;
                 }
             }
@@ -413,6 +417,9 @@ impl PageReader {
     /// Passes damaged records, up to the offset `end`. Returns true if the scan needs the record there.
     pub fn on_hole(&mut self, end: Offset) -> bool {
         self.has_hole = true;
+        if let Some(filter) = &mut self.progress.filter {
+            filter.on_messages_missed();
+        }
         self.advance_to(MessageRef::at(end))
     }
 
@@ -453,7 +460,23 @@ impl PageReader {
         self.trimmed_before = first.max(MessageRef::after(self.scan.from.offset).offset);
     }
 
-    /// Offers the page a message that was published at `time`:
+    /// Offers the page the group's next message. Returns false if the page is full, so that the next page starts
+    /// with this message.
+    fn offer(&mut self, found: &Found, message: &Message, time: Time, origin: &Origin) -> bool {
+        let is_wanted = match &self.progress.filter {
+            Some(filter) => filter.passes(found),
+            None => !found.is_expired,
+        };
+        if is_wanted && !self.push(found.place, message, time, origin) {
+            return false;
+        }
+        if let Some(filter) = &mut self.progress.filter {
+            filter.advance(found);
+        }
+        true
+    }
+
+    /// Adds a message that was published at `time`:
     ///
     /// * If it can be joined to the page's last message, does that and returns true.
     /// * If the page is full, returns false. The next page starts with this message.
@@ -520,6 +543,6 @@ impl PageReader {
     }
 }
 
-fn is_expired(expires_at: Option<Time>, now: Time) -> bool {
-    expires_at.is_some_and(|time| time <= now)
+fn found_in_buffer(kept: &HistoryMessage, now: Time) -> Found {
+    Found::for_listing(kept.message_ref, &kept.message, kept.expires_at, now)
 }
