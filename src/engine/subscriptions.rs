@@ -150,8 +150,10 @@ impl Engine {
 
     /// Returns the free space of the store that has `log`. For a log in memory, it has no limit.
     pub(super) fn space_of(&self, log: &dyn Log) -> Arc<StoreSpace> {
-        let space = self.0.store.space().filter(|_| log.is_persistent());
-        space.unwrap_or_default()
+        if !log.is_persistent() {
+            return Arc::default();
+        }
+        self.0.store.space().unwrap_or_default()
     }
 
     /// Returns the size of the store that has `log`, in bytes. For a log in memory, it is the memory budget.

@@ -267,10 +267,13 @@ impl SegmentList {
                 Some(batch) => Offset(batch.start.number),
                 None => end,
             };
-            if hole_end > next && batches.is_empty() {
-                return Err(hole_until(hole_end));
+            if hole_end > next {
+                if batches.is_empty() {
+                    return Err(hole_until(hole_end));
+                }
+                break;
             }
-            let Some(batch) = batch.filter(|_| hole_end <= next) else {
+            let Some(batch) = batch else {
                 break;
             };
             if batch.end().number > next.0 {
