@@ -373,6 +373,23 @@ async fn a_backup_that_lacks_jobs_is_kept_and_exits_with_1() {
 }
 
 #[tokio::test]
+async fn jobs_keep_their_keys_if_the_last_frame_of_a_backup_s_meta_is_damaged() {
+    let first_key = async |site: &mut Site| {
+        let queue = Queue::at(start_healthy(site).await, HUB);
+        let list = "subscriptions/work/messages?state=waiting";
+        let page = queue.call("GET", list, Value::Null).await;
+        page["value"][0]["key"].as_str().unwrap().to_owned()
+    };
+    let mut site = site_with_pages(100).await;
+    let mut copy = expect_backup(&site, 0).await;
+    let meta = Path::new("hubs").join(HUB).join("meta");
+    let last_frame = copy.snapshot().unwrap().frames(&meta).pop().unwrap();
+    flip_a_bit(&copy, &last_frame);
+    run(&copy, &["repair"], 0).await;
+    assert_eq!(first_key(&mut copy).await, first_key(&mut site).await);
+}
+
+#[tokio::test]
 async fn a_sample_of_the_damage_campaign_passes() {
     let campaign = Campaign {
         binary: BINARY.into(),

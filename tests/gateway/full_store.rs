@@ -1,6 +1,7 @@
 //! Backlogs that fill a store which others use too. These tests need no root: without it, the volume is simulated.
 
 use std::fs::File;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -211,11 +212,22 @@ impl SharedVolume {
     }
 
     async fn start_gateway(&self) -> GatewayProcess {
+        self.start_gateway_with("").await
+    }
+
+    async fn start_gateway_with(&self, settings: &str) -> GatewayProcess {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(settings.as_bytes()).unwrap();
         let size = VOLUME_BYTES.to_string();
         let simulated = [("ONCEWIRE_TEST_VOLUME_BYTES", size.as_str())];
         let variables = if self.is_mounted { &[][..] } else { &simulated };
         let data_dir = self.path("data");
-        let arguments = ["--data-dir", data_dir.to_str().unwrap()];
+        let arguments = [
+            "--data-dir",
+            data_dir.to_str().unwrap(),
+            "--config",
+            file.path().to_str().unwrap(),
+        ];
         GatewayProcess::start_on_with_env("disk", variables, &arguments).await
     }
 
@@ -291,4 +303,37 @@ async fn a_message_is_refused_unless_its_pages_fit_and_limits_follow_the_free_sp
     assert!(!queues.send(0).await);
     queues.job_bytes = 1_000;
     assert!(queues.send(0).await);
+}
+
+#[tokio::test]
+async fn a_hub_is_repaired_on_a_disk_that_others_have_filled() {
+    let volume = SharedVolume::new();
+    let mut gateway = volume.start_gateway().await;
+    let mut queues = Queues::create(gateway.address, &["one"], 1, 50_000).await;
+    queues.fill(10).await;
+    let pages = volume.path("data/hubs/one/pages");
+    let first_page = || std::fs::read_dir(&pages).ok()?.next();
+    wait_until(async || first_page().is_some()).await;
+    gateway.child.kill().await.unwrap();
+    std::fs::write(first_page().unwrap().unwrap().path(), "damaged").unwrap();
+    volume.exhaust();
+
+    let mut repair = Command::new(BINARY);
+    repair.args(["log", "repair", "--data-dir"]);
+    let output = repair.arg(volume.path("data")).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("hub one: repaired"), "{output:?}");
+}
+
+#[tokio::test]
+#[ignore = "takes minutes"]
+async fn manual_workers_drain_small_jobs_on_a_full_disk_with_log_retention() {
+    let volume = SharedVolume::new();
+    let gateway = volume
+        .start_gateway_with("log_retention_seconds = 3600")
+        .await;
+    let mut queues = Queues::create(gateway.address, &["one"], 10, 10).await;
+    queues.fill(10).await;
+    volume.exhaust();
+    queues.complete_all().await;
 }
