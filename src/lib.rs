@@ -63,7 +63,7 @@
 //! 6. `hub::apply::state` validates the record. A duplicate left by a retried append is ignored (R8).
 //! 7. `hub::apply` adds the message to the outbox (the queue of outgoing messages) of each group member.
 //!    The members share one copy, and each outbox assigns its session's next sequence id.
-//! 8. `hub::sessions::requests` sends the ack to the publisher.
+//! 8. `hub::requests` sends the ack to the publisher.
 //! 9. `edge::socket::writer` and `driver::socket::writer` write each outbox to its socket. A reliable session
 //!    keeps the message until its client acknowledges it.
 

@@ -4,11 +4,11 @@
 use super::features::history;
 use super::features::hooks::Batch;
 use super::proposals::Proposal;
-use super::sessions::{end, rate_limit, requests, sockets, token_expiry};
+use super::sessions::{end, rate_limit, sockets, token_expiry};
 use super::timer::APPEND_RETRY_MS;
 use super::{
     AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext,
-    OpenError, Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
+    OpenError, Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, requests, resume,
 };
 use crate::log::{FailureCertainty, Offset};
 

@@ -15,7 +15,8 @@
 //!
 //! * `apply`: validates and applies records, a limited amount of work at a time.
 //! * `dispatch`: routes changes, timers and the outcomes of appends to the live side.
-//! * `sessions`: the session table, and the live side of a session: sockets, requests, expiry and eviction.
+//! * `requests`: validates a client's requests, appends their records, and answers them.
+//! * `sessions`: the session table, and the live side of a session: sockets, limits, expiry and eviction.
 //! * `ownership`: moves sessions between gateways that share a log.
 //! * `commands`: validates the application's requests.
 //! * `features`: the features, their hub-wide state and their hooks. Start here to add one.
@@ -45,6 +46,7 @@ mod output;
 mod ownership;
 mod proposals;
 mod repair;
+mod requests;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -142,7 +144,7 @@ use sessions::expiry::Expiry;
 use sessions::pacing::Pacing;
 use sessions::table::SessionTable;
 use sessions::user_limit::UserLimit;
-use sessions::{end, requests, sockets};
+use sessions::{end, sockets};
 use timer::{Timer, Timers};
 
 /// The state machine of a hub. Applies records to its sessions and proposes new records.

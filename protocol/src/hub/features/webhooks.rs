@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::hooks::Feature;
-use crate::hub::sessions::{end, requests};
+use crate::hub::requests;
+use crate::hub::sessions::end;
 use crate::hub::{
     AppendId, ApplyContext, CallId, Change, EndCause, EndedSession, EventError, HandlerResponse,
     LiveContext, Output, Purpose, SessionKey,

@@ -5,8 +5,9 @@
 //! log never assigned, which would reveal a rollback (R12).
 
 use crate::hub::features::{history, invocations, reports};
+use crate::hub::requests;
 use crate::hub::sessions::user_limit;
-use crate::hub::sessions::{end, expiry, requests};
+use crate::hub::sessions::{end, expiry};
 use crate::hub::{Features, LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, ClusterRecord, NodeGone, Release};
 use crate::session::{Phase, ack_for_applied};

@@ -6,7 +6,6 @@ pub mod eviction;
 pub mod expiry;
 pub mod pacing;
 pub mod rate_limit;
-pub mod requests;
 pub mod sockets;
 pub mod table;
 pub mod token_expiry;

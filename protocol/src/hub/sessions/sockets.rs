@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::user_limit;
-use super::{end, expiry, pacing, rate_limit, requests};
+use super::{end, expiry, pacing, rate_limit};
 use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, presence, retry_guard};
 use crate::hub::proposals::SessionReservation;
+use crate::hub::requests;
 use crate::hub::{
     Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
     Output, Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,

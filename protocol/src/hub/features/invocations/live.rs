@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::hub::features::hooks::Feature;
 use crate::hub::proposals::FeaturePurpose;
-use crate::hub::sessions::requests;
+use crate::hub::requests;
 use crate::hub::{LiveContext, SessionKey, ValidatedRecord};
 use crate::session::MemoryBudget;
 

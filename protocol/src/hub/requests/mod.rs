@@ -5,10 +5,10 @@
 
 use std::cell::Cell;
 
-use super::pacing::{SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
-use super::{end, rate_limit};
 use crate::hub::features::state::NewRecord;
 use crate::hub::features::{history, invocations, reports, streams};
+use crate::hub::sessions::pacing::{SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
+use crate::hub::sessions::{end, rate_limit};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
     SessionKey, Timer, UserEvent, ValidatedRecord, Verdict,
