@@ -55,8 +55,8 @@
 //! 1. `edge::socket::reader` reads WebSocket frames, and `driver::socket::reader` decodes them into requests.
 //! 2. `engine::AttachedSocket` queues the request for its hub. The request counts against the socket's limit
 //!    on pending requests until it is resolved.
-//! 3. `hub` and `session` check the permission, the ack id and the limits. They either refuse the request
-//!    (R4) or propose a record.
+//! 3. `hub::requests` checks the ack id, the permission and the limits. It either refuses the request
+//!    (R4) or proposes a record.
 //! 4. `driver::HubDriver` combines the records proposed in one iteration of its loop into a single append.
 //! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
 //!    before that (R3). The hub then reads the record back in log order.

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use crate::log::{EventId, HandlerState, Record};
-use crate::wire::{EventName, Metadata, Payload, Upstream};
 
 /// A session's connection state and event counters.
 #[derive(Debug, Clone, Default)]
@@ -47,48 +46,11 @@ impl SessionEvents {
         self.boot_count = (self.boot_count + 1).min(EventId::BOOTS_MAX);
     }
 
-    /// Returns the handler call for a request, or `None` if the request is not a user event (an event that
-    /// the client sends). Allocates an event number if the request has no ack id.
-    pub(super) fn build_call(&mut self, message: Upstream) -> Option<EventCall> {
-        let Upstream::Event {
-            event,
-            payload,
-            metadata,
-            ack_id,
-        } = message
-        else {
-            return None;
-        };
-        let id = match ack_id {
-            Some(ack_id) => EventId::FromAckId(ack_id),
-            None => EventId::FromCounter(self.next_number()),
-        };
-        Some(EventCall {
-            id,
-            event,
-            payload,
-            metadata,
-        })
-    }
-
     /// Allocates the next event number.
     pub fn next_number(&mut self) -> u64 {
         self.event_count += 1;
         EventId::number(self.boot_count, self.event_count)
     }
-}
-
-/// A user event to be sent to its handler.
-#[derive(Debug, Clone, PartialEq)]
-pub struct EventCall {
-    /// The event's id.
-    pub id: EventId,
-    /// The event's name.
-    pub event: EventName,
-    /// The event's payload.
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    pub metadata: Metadata,
 }
 
 /// The result of processing an event handler's response.

@@ -1,14 +1,14 @@
 //! The state of one session, and the limits that sessions share.
 //!
 //! * `state`: the [`Session`] type, which holds all the parts below.
-//! * `requests`: queues, validates and batches a client's requests, and detects duplicates.
+//! * `requests`: queues and batches a client's requests, and detects duplicates.
 //! * `outbox`: messages and replies on their way to the client. `ack_floor` tracks how far they are
 //!   acknowledged.
 //! * `memberships` and `permissions`: the session's groups, and the groups and subscriptions that it may use.
 //! * `events`: the session's state for the application's event handlers.
 //! * `invocations`: executed invocations and their responses.
 //! * `receipts`: the positions of joins and publishes in groups with history.
-//! * `streams`: validates stream requests, and remembers the streams that have ended.
+//! * `streams`: the streams that have ended, and the responses that their publisher is owed.
 //! * `retry_guard`: the requests that the client may retry under a new ack id.
 //! * `rates` and `reconnect_loop`: limits on the rates of requests and of resumes.
 //! * `memory`: the process-wide memory budget, and eviction.
@@ -32,7 +32,7 @@ mod streams;
 pub(crate) mod testing;
 
 pub use ack_floor::{AckFloorQueue, AckFloorTracker};
-pub use events::{CallOutcome, EventCall, SessionEvents};
+pub use events::{CallOutcome, SessionEvents};
 pub use invocations::{
     INVOCATION_IDS_MAX, InvocationStatus, Invocations, RESPONSES_BYTES_MAX, RESPONSES_MAX,
     RunningInvocation,
@@ -56,11 +56,11 @@ pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle,
 pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BATCH_WEIGHT_MAX,
-    BacklogCheck, BatchWork, HubChecks, Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection,
-    Request, RequestQueue, ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, WaitingInvocations,
-    ack_for_applied,
+    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, Attempt, BATCH_WEIGHT_MAX,
+    BatchBuilder, RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest,
+    RetryOrder, STRICT_RETRY_WAIT_MS, Slot, WaitingInvocations, ack_for_applied,
+    reused_ack_id_error, rewind_refusal,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
-pub use state::{NextBatch, Phase, Session};
+pub use state::{Phase, Session};
 pub use streams::{ENDED_STREAMS_MAX, SessionStreams, StreamProgress, stream_ack, stream_closed};

@@ -1,27 +1,21 @@
-//! The `Session` type: its creation, its checkpoint, and the batching of its requests.
+//! The `Session` type: its creation and its checkpoint.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::requests::retry_order::{Attempt, RetryOrder};
-use super::requests::rewind_refusal;
-use super::requests::validation::{PendingGroups, RequestValidator, raw_refusal_close, refusal};
-use super::streams::{StreamBatch, StreamStep};
 use super::{
-    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations,
-    Join, JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal,
-    RateLimits, Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue,
-    RetryGuard, SessionCharge, SessionEvents, SessionStreams, SharedMessage, SharedOutbox, Slot,
-    Throttle, membership_bytes,
+    AckWindow, AppendOutcome, AttachId, CallOutcome, Invocations, Memberships, MemoryBudget,
+    Outbox, OutboxLimits, Permissions, Principal, RateLimits, Receipts, ReconnectLoopDetector,
+    RequestLimits, RequestQueue, RetryGuard, RetryOrder, SessionCharge, SessionEvents,
+    SessionStreams, SharedMessage, SharedOutbox, Slot, Throttle, membership_bytes,
 };
 use crate::log::{
-    AckKey, AckRecord, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint,
-    HandlerReply, HandlerState, MemberState, MessageRef, Offset, Opened, Ownership, Permission,
-    ProducerEpoch, Proposer, Record, Rewind, SessionCheckpoint, SessionIdentity, SessionRecord,
-    Time, TokenExpiry, WebhookRecord, chunk_of,
+    Body, DeliveryCounts, Disconnected, EndReason, EventSubject, HandlerReply, HandlerState,
+    MemberState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer,
+    Record, SessionCheckpoint, SessionIdentity, Time, TokenExpiry, WebhookRecord, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, ReconnectionToken, Upstream};
+use crate::wire::{AckError, Downstream, GroupName, ReconnectionToken};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -111,7 +105,7 @@ pub struct Session {
     /// The expected retries: the failed publishes that the client is expected to send again, in their
     /// original order. Later publishes are refused until it has done so or a timeout passes, so that they
     /// can't overtake the failed ones. `None` if no retry is expected.
-    retry_order: Option<Box<RetryOrder>>,
+    pub retry_order: Option<Box<RetryOrder>>,
     /// The memory of the session's state, as charged to the budget.
     charge: SessionCharge,
 }
@@ -448,48 +442,6 @@ impl Session {
         self.outbox.lock().is_current(attach_id)
     }
 
-    /// Handles the definite failure of the current batch's append:
-    ///
-    /// * Later publishes are refused until the client has retried the batch's publishes, or a timeout passes.
-    ///   Only publishes with an ack id are waited for.
-    /// * The retry guard's period restarts, and the suspects that the batch's requests were taken to be
-    ///   retries of can be matched again.
-    pub fn expect_retries(&mut self, now: Time) {
-        let batch = self.requests.batch_number();
-        let attempt =
-            |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
-        let attempts: Vec<_> = self
-            .requests
-            .unresolved_records()
-            .filter_map(attempt)
-            .collect();
-        let claimed = self
-            .requests
-            .unresolved_records()
-            .filter_map(|record| match record.body {
-                Body::Ack(AckRecord::RetrySuppressed { original, .. }) => Some(original),
-                _ => None,
-            });
-        self.retry_guard.on_append_failed(now, claimed);
-        if attempts.is_empty() {
-            return;
-        }
-        let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
-        let order = self
-            .retry_order
-            .get_or_insert_with(|| new_retry_order(&self.outbox, socket, now));
-        order.on_append_failed(now, attempts);
-        self.charge_state();
-    }
-
-    /// Records that all requests of the batch are answered. If the batch had the retry that was expected
-    /// next, this normally restarts the timeout for the remaining retries (see `retry_order`).
-    pub fn on_batch_resolved(&mut self, now: Time) {
-        if let Some(order) = &mut self.retry_order {
-            order.on_batch_resolved(now);
-        }
-    }
-
     /// Records that a socket has resumed the session:
     ///
     /// * The retry guard's period starts.
@@ -514,291 +466,6 @@ impl Session {
     pub fn on_detach(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_detach(now);
-        }
-    }
-
-    /// Turns the waiting requests into the next batch and returns the work that it requires. Duplicates,
-    /// permissions, group limits and publish order are checked here, before the append, against applied state
-    /// and the batch itself (R4). Memory is reserved for the batch's joins. `proposer` supplies each record's
-    /// key and timestamp.
-    pub fn next_batch(
-        &mut self,
-        now: Time,
-        proposer: &mut Proposer,
-        join_limits: JoinLimits<'_>,
-        mut hub: HubChecks<'_>,
-    ) -> NextBatch {
-        let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
-        let mut close = None;
-        let had_retry_order = self.retry_order.is_some();
-        let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
-        self.retry_order
-            .take_if(|order| order.is_finished(now, socket));
-        let Self {
-            requests,
-            identity,
-            permissions,
-            groups,
-            ack_window,
-            outbox,
-            retry_order,
-            retry_guard,
-            producer,
-            streams,
-            resume_token,
-            ..
-        } = self;
-        if let Some(arrival) = requests.oldest_arrival() {
-            retry_guard.switch_socket(arrival.socket);
-        }
-        let batch = requests.batch_number() + 1;
-        let outbox = &*outbox;
-        // Only the first record of a batch carries the ack floor.
-        let mut ack_floor_source = Some(outbox);
-        let validator = RequestValidator {
-            identity,
-            permissions,
-            ack_window,
-            outbox,
-        };
-        let mut append = |ack, body: Body| {
-            let (key, time) = proposer.next_key(now, ack);
-            let sequence_ack = ack_floor_source
-                .take()
-                .and_then(|outbox| outbox.lock().take_ack_floor());
-            let producer = match *producer {
-                Some(epoch) if body.is_fenceable() => Some(epoch),
-                _ => None,
-            };
-            let record = Arc::new(Record {
-                key,
-                time,
-                sequence_ack,
-                producer,
-                body,
-            });
-            Slot::Append {
-                record,
-                outcome: AppendOutcome::Pending,
-            }
-        };
-        let mut pending_groups = PendingGroups::new(groups);
-        let mut stream_batch = None;
-        let steps = |message: &Upstream| {
-            validator
-                .permissions
-                .match_cost_steps(message, hub.open_streams)
-        };
-        let BatchWork { records, call } = requests.next_batch(
-            steps,
-            hub.weigh,
-            hub.must_wait,
-            |message, arrived_at, ack_ids_in_batch, queue| {
-                if close.is_some() {
-                    return Slot::Response(None);
-                }
-                if let Upstream::SequenceAck { sequence_id } = message {
-                    // A sequence ack is queued as a request only if it seemed to name an id that the log
-                    // never assigned (R12). This gateway may just have been behind in reading the log, so
-                    // check again now that it owns the session.
-                    if outbox.lock().rejects_sequence_ack(*sequence_id) {
-                        close = Some(Close::UNKNOWN_SEQUENCE_ID);
-                    }
-                    return Slot::Response(None);
-                }
-                let ack_key = |ack_id| AckKey {
-                    ack_id,
-                    fingerprint: Fingerprint::of(message),
-                };
-                let ack = message.ack_id().map(ack_key);
-                if let Upstream::Stream {
-                    stream_id,
-                    action,
-                    ack_id,
-                } = message
-                {
-                    // `resume_token` is kept for a second `Connected` message, which is needed only for
-                    // streams that an earlier socket started. If this request is from the current socket, all
-                    // requests of earlier sockets are resolved, so the message has been sent if it was
-                    // needed. Drop the token, so that a stream of the current socket does not trigger it.
-                    if resume_token.is_some() && outbox.lock().is_current(socket) {
-                        *resume_token = None;
-                    }
-                    let streams = streams.get_or_insert_default();
-                    let batch = stream_batch.get_or_insert_with(|| {
-                        StreamBatch::new(
-                            identity,
-                            validator.permissions,
-                            hub.open_streams,
-                            socket,
-                            now,
-                        )
-                    });
-                    if let Some(slot) =
-                        ack.and_then(|ack| validator.check_reused_ack_id(ack, ack_ids_in_batch))
-                    {
-                        return batch.answer_reused_ack_id(streams, stream_id, slot);
-                    }
-                    let request = (stream_id, action, *ack_id, arrived_at);
-                    let later = queue.iter().skip(1).map(|(_, request)| &request.message);
-                    return match batch.validate(streams, request, later, &mut *hub.check) {
-                        StreamStep::Append(body) => append(ack, body),
-                        StreamStep::Abort(body) => append(None, body),
-                        StreamStep::Respond(slot) => slot,
-                    };
-                }
-                let is_event = matches!(message, Upstream::Event { .. });
-                if let Some(ack) = ack {
-                    if let Some(slot) = validator.check_reused_ack_id(ack, ack_ids_in_batch) {
-                        retry_guard.on_resent(ack);
-                        return slot;
-                    }
-                    if let Some(original) =
-                        retry_guard.claim(message, ack, arrived_at, hub.guard_period_ms)
-                    {
-                        let connection_id = identity.connection_id.clone();
-                        return append(
-                            Some(ack),
-                            Body::Ack(AckRecord::RetrySuppressed {
-                                connection_id,
-                                original,
-                            }),
-                        );
-                    }
-                }
-                if is_event {
-                    return Slot::Call(ack);
-                }
-                let mut body = match validator.build_body(message) {
-                    Ok(body) => body,
-                    Err(response) => {
-                        if let Some(order) = retry_order
-                            && let Some(ack) = ack
-                        {
-                            order.forget(ack.ack_id);
-                        }
-                        if is_raw {
-                            close = Some(raw_refusal_close(message));
-                        }
-                        return Slot::Response(response);
-                    }
-                };
-                match message {
-                    Upstream::JoinGroup {
-                        group,
-                        rewind,
-                        ack_id,
-                        metadata,
-                    } => {
-                        if let Err(error) = (hub.check_presence_suffix)(group) {
-                            return Slot::Response(refusal(message, error));
-                        }
-                        let is_new = !pending_groups.contains(group);
-                        let rewind = rewind.as_deref().map(Rewind::parse).transpose();
-                        let plan = rewind.and_then(|rewind| {
-                            (hub.plan_rewind)(Join {
-                                group,
-                                rewind,
-                                is_new,
-                                outbox,
-                            })
-                        });
-                        match (plan, &mut body) {
-                            (Ok(plan), Body::Session(SessionRecord::Joined { rewind, .. })) => {
-                                *rewind = plan
-                            }
-                            (Ok(_), _) => {}
-                            (Err(error), _) => {
-                                return Slot::Response(ack_id.map(|id| rewind_refusal(id, error)));
-                            }
-                        }
-                        if let Err(error) = pending_groups.join(group, metadata, join_limits) {
-                            return Slot::Response(refusal(message, error));
-                        }
-                    }
-                    Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
-                    Upstream::Transaction {
-                        sequence_id: Some(id),
-                        ..
-                    } if outbox.lock().rejects_sequence_ack(*id) => {
-                        close = Some(Close::UNKNOWN_SEQUENCE_ID);
-                        return Slot::Response(None);
-                    }
-                    _ => {}
-                }
-                let is_strict = || outbox.lock().is_order_strict;
-                let attempt = || {
-                    let attempt = Attempt::new(ack?.ack_id, &body, batch)?;
-                    Some(if is_strict() {
-                        attempt.ignoring_content()
-                    } else {
-                        attempt
-                    })
-                };
-                let new_order = || new_retry_order(outbox, socket, now);
-                if let Some(order) = retry_order
-                    && attempt().is_some_and(|attempt| !order.admit(attempt))
-                {
-                    return Slot::Response(refusal(message, order.refusal()));
-                }
-                let Err(rejection) = (hub.check)(&body) else {
-                    let verdict = hub
-                        .check_backlog
-                        .as_mut()
-                        .map(|check| check(&body, ack.is_some()));
-                    let Some(Err(error)) = verdict else {
-                        return append(ack, body);
-                    };
-                    // A full backlog refuses publishes only to its subscription's groups, and many clients
-                    // don't retry after that error. So later publishes wait for the retry of this one only
-                    // if the client has asked for strict order, by which it promises to retry, or if the
-                    // session is already waiting for the retry of another publish.
-                    let holds_order = is_strict()
-                        || retry_order
-                            .as_ref()
-                            .is_some_and(|order| !order.is_finished(now, socket));
-                    if holds_order && let Some(attempt) = attempt() {
-                        retry_order.get_or_insert_with(new_order).on_backlog_full(
-                            now,
-                            attempt,
-                            error.clone(),
-                        );
-                    }
-                    if is_raw {
-                        close = Some(Close::NOT_STORED);
-                    }
-                    return Slot::Response(refusal(message, error));
-                };
-                if rejection == Rejection::NoMemory
-                    && let Some(attempt) = attempt()
-                {
-                    // The client will retry, so later publishes must wait for that, as after a failed append.
-                    retry_order
-                        .get_or_insert_with(new_order)
-                        .on_append_failed(now, vec![attempt]);
-                }
-                if is_raw && rejection == Rejection::CompanionGroup {
-                    close = Some(Close::RAW_SEND_REFUSED);
-                }
-                let original = (hub.original_position)(&body, rejection);
-                Slot::Response(
-                    message
-                        .ack_id()
-                        .map(|ack_id| rejection.to_ack(ack_id, &body, original)),
-                )
-            },
-        );
-        if let Some(reservation) = pending_groups.reservation {
-            requests.hold_for_batch(reservation);
-        }
-        if had_retry_order || self.retry_order.is_some() {
-            self.charge_state();
-        }
-        let call = call.and_then(|message| self.events.build_call(message));
-        NextBatch {
-            records,
-            call,
-            close,
         }
     }
 
@@ -880,30 +547,6 @@ impl Session {
             });
         outcome
     }
-}
-
-/// Creates a `RetryOrder` that expects no retries yet. `socket` is the socket that the failed publishes came
-/// from.
-fn new_retry_order(outbox: &SharedOutbox, socket: AttachId, now: Time) -> Box<RetryOrder> {
-    let outbox = outbox.lock();
-    Box::new(RetryOrder::new(
-        now,
-        outbox.is_attached(),
-        outbox.is_order_strict.then_some(socket),
-    ))
-}
-
-/// The result of [`Session::next_batch`].
-#[derive(Debug)]
-pub struct NextBatch {
-    /// The records to append.
-    pub records: Vec<Arc<Record>>,
-    /// The user event whose handler is to be called, if the batch consists of one.
-    pub call: Option<EventCall>,
-    /// Set if the socket must be closed: a raw client's frame was refused, which no ack can report, or the
-    /// client acknowledged a sequence id that the log never assigned (R12). The batch's requests after the
-    /// offending one are dropped: they get neither a record nor a response.
-    pub close: Option<Close>,
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use minicbor::{Decode, Encode};
 
 use super::{
-    AckError, ConnectionId, Delivery, EventName, GroupName, Metadata, Payload, PayloadKind, Settle,
-    StreamAction, StreamId, StreamPart, UserId,
+    AckError, ConnectionId, Delivery, ErrorName, EventName, GroupName, Metadata, Payload,
+    PayloadKind, Settle, StreamAction, StreamId, StreamPart, UserId,
 };
 use crate::cbor;
 
@@ -303,6 +303,17 @@ pub enum Downstream {
 }
 
 impl Downstream {
+    /// Returns true if this is an ack with the error `Duplicate`.
+    pub fn is_duplicate_ack(&self) -> bool {
+        let Self::Ack {
+            error: Some(error), ..
+        } = self
+        else {
+            return false;
+        };
+        error.name == ErrorName::Duplicate
+    }
+
     /// Creates the ack of a request that has failed.
     pub fn error_ack(ack_id: AckId, error: AckError) -> Self {
         Self::Ack {

@@ -8,11 +8,16 @@
 use std::sync::Arc;
 
 use super::reports;
+use super::rules::HubRules;
 use crate::hub::features::hooks::Feature;
+use crate::hub::requests::batch::Batch;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer, ValidatedRecord};
-use crate::log::{AckRecord, Body, Confirmation, MessageRecord, Offset, WebhookRecord};
-use crate::session::{MemoryBudget, Ping};
+use crate::log::{
+    AckKey, AckRecord, Body, Confirmation, MessageRecord, Offset, Time, WebhookRecord,
+};
+use crate::session::{MemoryBudget, Ping, Session, Slot};
+use crate::wire::Upstream;
 
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
@@ -137,6 +142,65 @@ impl Feature for GuardUpkeep {
         session.charge_state();
         reports::add_confirmation(ctx, confirmation);
     }
+}
+
+/// Tells the guard whether the requests that have just arrived stop the gateway from reading the socket.
+#[inline]
+pub fn on_received(session: &mut Session, now: Time, rules: &HubRules) {
+    if session.retry_guard.is_empty() {
+        return;
+    }
+    let is_stopped = !session.outbox.lock().is_within_request_limits();
+    session
+        .retry_guard
+        .set_reading_stopped(now, is_stopped, rules.guard_period_ms());
+}
+
+/// Turns the unconfirmed requests into suspects, if `batch` is the first of a new socket.
+#[inline]
+pub fn on_batch_begun(batch: &mut Batch) {
+    batch
+        .session
+        .retry_guard
+        .switch_socket(batch.slots.socket());
+}
+
+/// Notes a request that was resent under its original ack id.
+pub fn on_resent(batch: &mut Batch, ack: AckKey) {
+    batch.session.retry_guard.on_resent(ack);
+}
+
+/// If `request` is the retry of a suspect, returns a slot whose record logs that instead of executing it.
+#[inline]
+pub fn suppress_retry(
+    batch: &mut Batch,
+    request: &Upstream,
+    ack: AckKey,
+    arrived_at: Time,
+) -> Option<Slot> {
+    let guard = &mut batch.session.retry_guard;
+    if guard.is_empty() {
+        return None;
+    }
+    let period_ms = batch.state.rules.guard_period_ms();
+    let original = guard.claim(request, ack, arrived_at, period_ms)?;
+    let record = AckRecord::RetrySuppressed {
+        connection_id: batch.session.identity.connection_id.clone(),
+        original,
+    };
+    Some(batch.append(Some(ack), Body::Ack(record)))
+}
+
+/// Handles the definite failure of the append of the session's batch. The guard period restarts, and the suspects
+/// that the batch has claimed can be claimed again.
+pub fn on_batch_failed(session: &mut Session, now: Time) {
+    let claimed = session.requests.unresolved_records().filter_map(|record| {
+        let Body::Ack(AckRecord::RetrySuppressed { original, .. }) = record.body else {
+            return None;
+        };
+        Some(original)
+    });
+    session.retry_guard.on_append_failed(now, claimed);
 }
 
 /// Returns true if the guard tracks this kind of request while it is on.

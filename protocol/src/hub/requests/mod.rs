@@ -2,23 +2,27 @@
 //! finishing session accepts no new requests, and ends once its pending ones are resolved. An ending
 //! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
 //! expensive to validate, so that other sessions get their turn. `pacing` has the other causes of a pause.
+//!
+//! * `validation`: checks each request, and builds its record or refusal.
+//! * `batch`: the batch that is being validated, through which the checks see the session and the hub.
+//! * `groups`: the limits on a session's groups.
+//! * `order`: keeps publishes in order after one has failed.
 
-use std::cell::Cell;
+pub mod batch;
+mod groups;
+mod order;
+mod validation;
 
-use crate::hub::features::state::NewRecord;
-use crate::hub::features::{history, invocations, reports, streams};
-use crate::hub::sessions::pacing::{SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
+use crate::hub::features::{history, invocations, reports, retry_guard, streams};
 use crate::hub::sessions::{end, rate_limit};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
-    SessionKey, Timer, UserEvent, ValidatedRecord, Verdict,
+    SessionKey, UserEvent, ValidatedRecord, Verdict,
 };
-use crate::log::{Body, FailureCertainty};
-use crate::session::{
-    AppendOutcome, Arrival, BATCH_WEIGHT_MAX, BacklogCheck, CloseRequest, EventCall, HubChecks,
-    Join, JoinLimits, NextBatch, Phase, Request, Session,
-};
-use crate::wire::{Close, Downstream, Encoding, ErrorName};
+use crate::log::{EventId, FailureCertainty};
+use crate::session::{AppendOutcome, Arrival, CloseRequest, Phase, Request, Session};
+use crate::wire::{Close, Encoding, Upstream};
+use batch::Batch;
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
 /// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the
@@ -41,14 +45,7 @@ pub fn receive(
             .lock()
             .resolve_requests(requests.len(), bytes);
     }
-    if !session.retry_guard.is_empty() {
-        let is_stopped = !session.outbox.lock().is_within_request_limits();
-        session.retry_guard.set_reading_stopped(
-            ctx.now,
-            is_stopped,
-            ctx.state.rules.guard_period_ms(),
-        );
-    }
+    retry_guard::on_received(session, ctx.now, &ctx.state.rules);
     let arrival = Arrival {
         time: ctx.now,
         socket: handle.attach_id,
@@ -77,188 +74,124 @@ pub fn receive(
 /// if validation was expensive, or close the socket to refuse a request.
 ///
 /// Does nothing while the socket is unconfirmed: its `Attached` record has not been applied yet. Otherwise
-/// first starts the waiting invocations, which are not part of any batch. Then no batch starts in these
-/// cases, of which the first that matches applies:
-///
-/// * Another batch is in flight, or the session is ending.
-/// * This boot is not both holder and owner. If it is still the owner of a session that has moved to another
-///   gateway, and no invocation is running, it queues the session's release.
-/// * No request is queued. The requests that a rate limit has delayed are then served, which may start a
-///   batch after all. If there are none of those either, a finishing session is ended.
-/// * The session is paused, or has to pause because the batches in flight are too heavy.
+/// first starts the waiting invocations, which are not part of any batch.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
     invocations::start_waiting(ctx, key);
-    let rewinds = ctx.rewind_check();
-    let Some((session, groups)) = ctx.sessions.get_with_groups(key) else {
-        return;
-    };
-    if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
+    if !prepare_batch(ctx, key) {
         return;
     }
-    if !session.ownership.is_held_and_owned_by(ctx.boot) {
-        let is_invoking = session
-            .invocations
-            .as_ref()
-            .is_some_and(|invocations| !invocations.running.is_empty());
-        if session.ownership.is_owned_by(ctx.boot)
-            && session.ownership.holder.is_some()
-            && !is_invoking
-        {
-            ctx.handoffs
-                .queue_release(key, session.ownership.attach_offset);
-        }
+    let Some(mut batch) = Batch::begin(ctx, key) else {
         return;
-    }
-    if session.requests.is_empty() {
-        if session.throttled_count() > 0 {
-            if rate_limit::serve_throttled(ctx, key) {
-                append_next_batch(ctx, key);
-            }
-        } else if let Phase::Finishing(reason) = session.phase {
-            end::end_session(ctx, key, reason, None);
-        }
-        return;
-    }
-    if session.requests.is_paused() {
-        return;
-    }
-    let principal = session.principal();
-    let account = ctx.budget.account(principal);
-    if !ctx.pacing.admit_batch(key, account) {
-        return session.requests.pause();
-    }
-    let groups_max = ctx.config.groups_per_session_max;
-    let join_limits = JoinLimits {
-        groups_max,
-        budget: ctx.budget,
-        principal,
     };
-    let producer = session.producer;
-    let mut check = |body: &Body| {
-        let request = NewRecord {
-            body,
-            producer,
-            principal,
-            now: ctx.now,
-            budget: ctx.budget,
-        };
-        ctx.state
-            .admit(&request)
-            .inspect_err(|why| ctx.stats.record_rejection(*why))
-    };
-    let user_id = session.identity.user_id.as_ref();
-    let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
-    let mut paused_until = None;
-    let visits = Cell::new(0);
-    let mut must_wait = |request: &Request| {
-        if let Some(cost) = membership_cost(&ctx.state.rules, user_bytes, request) {
-            paused_until = ctx.pacing.charge_changes(ctx.now, principal, cost);
-        }
-        paused_until.is_some() || visits.get() * VISIT_WEIGHT >= BATCH_WEIGHT_MAX
-    };
-    let plan_rewind = |join: Join<'_>| {
-        rewinds.plan(
-            join.rewind,
-            std::slice::from_ref(join.group),
-            |_| join.is_new || join.rewind.is_some(),
-            || join.outbox.lock().free_capacity(),
-            &visits,
-        )
-    };
-    let admission = ctx
-        .backpressure
-        .admission(ctx.state, ctx.proposer, ctx.config);
-    let mut check_backlog = admission.map(|mut admission| {
-        move |body: &Body, has_ack_id: bool| {
-            admission
-                .admit(body, has_ack_id)
-                .map_err(|(subscription, limit)| limit.to_ack_error(subscription.name()))
-        }
-    });
-    let hub = HubChecks {
-        check: &mut check,
-        check_backlog: check_backlog
-            .as_mut()
-            .map(|check| check as &mut BacklogCheck),
-        weigh: &|body| record_weight(groups, body),
-        must_wait: &mut must_wait,
-        check_presence_suffix: &|group| ctx.state.rules.check_presence_suffix(group),
-        plan_rewind: &plan_rewind,
-        original_position: &|body, why| {
-            history::positions::of_original(rewinds.state, *rewinds.epoch, body, producer, why)
-        },
-        guard_period_ms: ctx.state.rules.guard_period_ms(),
-        open_streams: ctx.state.streams.of(&session.identity.connection_id),
-    };
-    let NextBatch {
-        records,
-        call,
-        close,
-    } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
-    if let Some(deadline) = paused_until {
-        ctx.stats.throttled += 1;
-        ctx.timers.set(deadline, Timer::Pause(key));
-    } else if session.requests.is_paused() {
-        ctx.timers.set_pause(ctx.now, key);
-    }
-    let weight = session.requests.batch_weight();
-    let mut lasting_weight = visits.get() * VISIT_WEIGHT;
-    if ctx.budget.is_exceeded_by_hub() {
-        lasting_weight += SHORTAGE_FACTOR * weight;
-    }
-    ctx.pacing
-        .charge_lasting(ctx.now, ctx.timers, account, lasting_weight);
-    let batch = session.requests.batch_number();
-    if let Some(last) = records.last() {
+    validation::fill(&mut batch);
+    let work = batch.finish();
+
+    if let Some(last) = work.records.last() {
         ctx.backpressure.on_append(last.key.append.counter);
-        if let Some(charge) = ctx.pacing.charge_batch(account, weight) {
-            session.requests.hold_for_batch(charge);
-        }
     }
-    ctx.append(
-        AppendId::Batch {
-            session: key,
-            number: batch,
-        },
-        records,
-    );
-    if let Some(EventCall {
-        id,
-        event,
-        payload,
-        metadata,
-    }) = call
-    {
-        let subject = ctx.sessions[key].event_subject();
-        let event = Box::new(UserEvent {
-            subject,
-            id,
-            time: ctx.now,
-            event,
-            payload,
-            metadata,
-        });
-        ctx.outputs.push_back(Output::Call {
-            call: CallId {
-                session: key,
-                kind: CallKind::Event,
-                number: batch,
-            },
-            event,
-        });
-        end_if_awaiting_call(ctx, key);
+    let append = AppendId::Batch {
+        session: key,
+        number: work.number,
+    };
+    ctx.append(append, work.records);
+    if let Some(event) = work.event {
+        call_handler(ctx, key, work.number, event);
     }
-    if let Some(close) = close {
+    if let Some(close) = work.close {
         ctx.stats.ended_for_rollback += u64::from(close == Close::UNKNOWN_SEQUENCE_ID);
         end::close_for_refusal(ctx, key, CloseRequest::Now(close));
     }
-    // Requests at the front of the batch that need no record can be answered now.
     if !ctx.sessions[key].requests.is_awaiting_append() {
         respond_to_resolved(ctx, key);
     }
+}
+
+/// Returns true if the session may begin a batch now. Otherwise does what is due instead, if anything.
+fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> bool {
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return false;
+    };
+    if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
+        return false;
+    }
+    if !session.ownership.is_held_and_owned_by(ctx.boot) {
+        release_if_moved(ctx, key);
+        return false;
+    }
+    if session.requests.is_empty() {
+        on_queue_empty(ctx, key);
+        return false;
+    }
+    if session.requests.is_paused() {
+        return false;
+    }
+    let account = ctx.budget.account(session.principal());
+    if !ctx.pacing.admit_batch(key, account) {
+        session.requests.pause();
+        return false;
+    }
+    true
+}
+
+/// Queues the release of a session that has moved to another gateway, if this boot still owns it and no invocation
+/// is running (R7).
+fn release_if_moved(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &ctx.sessions[key];
+    let ownership = session.ownership;
+    if ownership.is_owned_by(ctx.boot)
+        && ownership.holder.is_some()
+        && !invocations::is_running(session)
+    {
+        ctx.handoffs.queue_release(key, ownership.attach_offset);
+    }
+}
+
+/// Serves the requests that a rate limit has delayed. If there are none, ends a finishing session.
+fn on_queue_empty(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &ctx.sessions[key];
+    if session.throttled_count() > 0 {
+        if rate_limit::serve_throttled(ctx, key) {
+            append_next_batch(ctx, key);
+        }
+    } else if let Phase::Finishing(reason) = session.phase {
+        end::end_session(ctx, key, reason, None);
+    }
+}
+
+/// Calls the event handler for the user event that forms the session's batch number `batch`.
+fn call_handler(ctx: &mut LiveContext, key: SessionKey, batch: u64, request: Upstream) {
+    let Upstream::Event {
+        event,
+        payload,
+        metadata,
+        ack_id,
+    } = request
+    else {
+        return;
+    };
+    let session = &mut ctx.sessions[key];
+    let id = match ack_id {
+        Some(ack_id) => EventId::FromAckId(ack_id),
+        None => EventId::FromCounter(session.events.next_number()),
+    };
+    let event = Box::new(UserEvent {
+        subject: session.event_subject(),
+        id,
+        time: ctx.now,
+        event,
+        payload,
+        metadata,
+    });
+    let call = CallId {
+        session: key,
+        kind: CallKind::Event,
+        number: batch,
+    };
+    ctx.outputs.push_back(Output::Call { call, event });
+    end_if_awaiting_call(ctx, key);
 }
 
 /// Continues a paused session.
@@ -347,7 +280,8 @@ pub fn on_batch_failed(
     {
         session.outbox.lock().on_ack_floor_lost();
     }
-    session.expect_retries(ctx.now);
+    retry_guard::on_batch_failed(session, ctx.now);
+    order::on_batch_failed(session, ctx.now);
     streams::on_batch_failed(ctx, key);
     let session = &mut ctx.sessions[key];
     let failed: Vec<_> = session
@@ -402,8 +336,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
                 &session.ack_window,
                 ctx.epoch,
             );
-            let is_duplicate = matches!(&response, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
-            unlogged_duplicates += usize::from(is_duplicate && !resolved.has_record);
+            unlogged_duplicates += usize::from(response.is_duplicate_ack() && !resolved.has_record);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }
@@ -416,7 +349,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
                 ctx.wakers.extend(session.outbox.lock().reply(response))
             });
         }
-        session.on_batch_resolved(ctx.now);
+        if let Some(order) = &mut session.retry_order {
+            order.on_batch_resolved(ctx.now);
+        }
         append_next_batch(ctx, key);
     }
     for _ in 0..unlogged_duplicates {

@@ -201,9 +201,13 @@ pub fn record_weight(groups: &BTreeMap<GroupName, Group>, body: &Body) -> usize 
 }
 
 /// Returns the number of changes that a request counts as, or `None` unless it is a join or leave that is passed
-/// on or rewinds. `user_bytes` is the length of its user's id.
+/// on or rewinds. `identity` is that of its session.
 #[inline]
-pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -> Option<u64> {
+pub fn membership_cost(
+    rules: &HubRules,
+    identity: &SessionIdentity,
+    request: &Request,
+) -> Option<u64> {
     let has_rate = if let Upstream::JoinGroup { group, rewind, .. } = &request.message {
         is_costly_join(rules, group, rewind.is_some())
     } else if let Upstream::LeaveGroup { group, .. } = &request.message {
@@ -211,7 +215,7 @@ pub fn membership_cost(rules: &HubRules, user_bytes: usize, request: &Request) -
     } else {
         false
     };
-    has_rate.then(|| cost_of(request.bytes + user_bytes))
+    has_rate.then(|| cost_of(request.bytes + user_bytes(identity)))
 }
 
 /// Returns the number of changes that joining a new session's groups counts as, or `None` if neither joining nor
@@ -260,9 +264,12 @@ fn is_passed_on(rules: &HubRules, group: &GroupName, is_join: bool) -> bool {
 }
 
 fn cost_without_request(identity: &SessionIdentity, group: &GroupName) -> u64 {
+    cost_of(group.as_str().len() + user_bytes(identity))
+}
+
+fn user_bytes(identity: &SessionIdentity) -> usize {
     let user_id = identity.user_id.as_ref();
-    let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
-    cost_of(group.as_str().len() + user_bytes)
+    user_id.map_or(0, |user_id| user_id.as_str().len())
 }
 
 fn cost_of(bytes: usize) -> u64 {

@@ -105,7 +105,7 @@ impl Permissions {
 
     /// Returns the text for a request that lacks `permission` for `group`. It names the narrowest role that
     /// gives it. `verb` is what the request does, such as "join group".
-    pub(super) fn describe_refusal(
+    pub(crate) fn describe_refusal(
         permission: Permission,
         verb: &str,
         group: &GroupName,
@@ -176,7 +176,7 @@ impl Permissions {
 
     /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds. `open`
     /// holds the session's open streams, because a stream's later requests don't name its group.
-    pub(super) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
+    pub(crate) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
         let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
             patterns
                 .iter()

@@ -19,23 +19,24 @@
 //! never enter a batch.
 
 mod ack_window;
-pub(super) mod retry_order;
+mod builder;
+mod rejection;
+mod retry_order;
 #[cfg(test)]
 mod tests;
-pub(super) mod validation;
-mod workers;
 
 pub use ack_window::{AckIdStatus, AckWindow};
-pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};
-pub use validation::{BacklogCheck, HubChecks, Join, JoinLimits, Rejection};
+pub use builder::BatchBuilder;
+pub use rejection::Rejection;
+pub use retry_order::{Attempt, RETRIES_MAX, RETRY_WAIT_MS, RetryOrder, STRICT_RETRY_WAIT_MS};
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::{AttachId, Charge};
 use crate::log::{
-    AckKey, AckRecord, AppendKey, Body, FailureCertainty, MessageRecord, Position, Record,
-    ReserveClass, RewindError, Time,
+    AckKey, AckRecord, AppendKey, Body, FailureCertainty, Position, Record, ReserveClass,
+    RewindError, Time,
 };
 use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
@@ -82,9 +83,6 @@ pub struct Arrival {
     /// The socket.
     pub socket: AttachId,
 }
-
-/// The requests that wait for a batch, oldest first.
-pub type QueuedRequests = VecDeque<(Arrival, Request)>;
 
 /// The state of one request in a batch.
 #[derive(Debug)]
@@ -143,15 +141,6 @@ pub struct ResolvedRequest {
     pub has_record: bool,
 }
 
-/// The work that a new batch requires: records to append, or an event handler to call.
-#[derive(Debug)]
-pub struct BatchWork {
-    /// The records to append.
-    pub records: Vec<Arc<Record>>,
-    /// The user event whose handler must be called. If set, `records` is empty.
-    pub call: Option<Upstream>,
-}
-
 /// The invocations of a session that have not started.
 #[derive(Debug, Default)]
 pub struct WaitingInvocations {
@@ -179,7 +168,8 @@ struct Batch {
 /// A session's queued requests and its batch in flight. Without either, it holds no buffer.
 #[derive(Debug, Default)]
 pub struct RequestQueue {
-    queue: QueuedRequests,
+    /// The requests that wait for a batch, oldest first.
+    queue: VecDeque<(Arrival, Request)>,
     /// Created by the first invocation.
     invocations: Option<Box<WaitingInvocations>>,
     batch: Option<Box<Batch>>,
@@ -262,123 +252,77 @@ impl RequestQueue {
         self.batch_number
     }
 
-    /// Moves queued requests into the next batch, and returns the work that it requires. No batch may be
-    /// in flight. The batch ends:
-    ///
-    /// * when the session has spent so much time on costly requests that it must pause (see `is_paused`);
-    /// * before a request for which `must_wait` returns true. The session then pauses too;
-    /// * when its weight has reached [`BATCH_WEIGHT_MAX`];
-    /// * before and after a user event, which forms a batch of its own;
-    /// * before a request from another socket than the batch's first request, because after a resume the
-    ///   client may repeat a request that is in this batch;
-    /// * after a join with a rewind, because the next rewind is limited by the space that this one leaves in
-    ///   the outbox;
-    /// * after a record that ends a stream, so that a stream id names only one stream within a batch;
-    /// * between a worker's requests (subscribe, unsubscribe, settle) and other requests, while the log may
-    ///   be full. A full log still accepts a worker's requests, but a batch fails as a whole if it also has a
-    ///   publish, for example;
-    /// * before a request that would take it over `APPEND_BYTES_MAX`, while the log may be full.
-    ///
-    /// `steps` returns the cost of validating a request, and `weigh` the weight of a record, without its bytes.
-    /// `classify` returns a request's slot. Its arguments are the request, its arrival time, the ack ids of the
-    /// records that are already in the batch, and the queue, which still has the request at its front.
-    pub fn next_batch(
-        &mut self,
-        steps: impl Fn(&Upstream) -> usize,
-        weigh: impl Fn(&Body) -> usize,
-        mut must_wait: impl FnMut(&Request) -> bool,
-        mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot,
-    ) -> BatchWork {
+    /// Iterates over the requests that wait for a batch, oldest first.
+    pub fn queued(&self) -> impl Iterator<Item = &Upstream> {
+        self.queue.iter().map(|(_, request)| &request.message)
+    }
+
+    /// Begins the next batch. No batch may be in flight. Fill it from [`RequestQueue::pop_for`], and pass it to
+    /// [`RequestQueue::finish_batch`].
+    pub fn begin_batch(&mut self) -> BatchBuilder {
         debug_assert!(!self.has_batch());
-        let mut slots = VecDeque::new();
-        let mut records = Vec::new();
-        let mut ack_ids = BTreeSet::new();
         self.batch_number += 1;
         self.is_in_doubt = false;
-        let batch_arrival = self.oldest_arrival().unwrap_or_default();
-        let mut call = None;
-        let only_from_worker = match self.queue.front() {
-            Some((_, request)) if self.may_be_full => Some(request.message.is_from_worker()),
-            _ => None,
-        };
-        let mut batch_bytes = 0;
-        let mut weight = 0;
-        while !self.is_paused()
-            && weight < BATCH_WEIGHT_MAX
-            && let Some((arrival, request @ Request { message, bytes })) = self.queue.front()
-            && arrival.socket == batch_arrival.socket
-            && only_from_worker.is_none_or(|only| only == message.is_from_worker())
-        {
-            batch_bytes += bytes;
-            if self.may_be_full && batch_bytes > APPEND_BYTES_MAX && !slots.is_empty() {
-                break;
-            }
-            if !std::mem::take(&mut self.has_waited) && must_wait(request) {
-                self.has_waited = true;
-                self.pause();
-                break;
-            }
-            let steps = steps(message);
-            if steps > CHEAP_STEPS_MAX {
-                self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
-            }
-            if self.queue.len() > BULK_QUEUE_LEN
-                && matches!(
-                    message,
-                    Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. }
-                )
-            {
-                self.steps += if self.has_paused {
-                    MEMBERSHIP_STEPS
-                } else {
-                    FIRST_MEMBERSHIP_STEPS
-                };
-            }
-            let slot = classify(message, arrival.time, &ack_ids, &self.queue);
-            let is_call = matches!(slot, Slot::Call(_));
-            if is_call && !slots.is_empty() {
-                break;
-            }
-            let Some((_, Request { message, bytes })) = self.queue.pop_front() else {
-                break;
-            };
-            let mut is_last = false;
-            if let Slot::Append { record, .. } = &slot {
-                is_last = record
-                    .body
-                    .rewind()
-                    .is_some_and(|(plan, _)| plan.is_wanted())
-                    || matches!(&record.body, Body::Message(MessageRecord::Streamed(streamed)) if streamed.is_end());
-                // Only later requests of the batch look at `ack_ids`. Skip the insertion if none is queued,
-                // so that the usual batch of one request allocates no set.
-                if let Some(ack) = record.key.ack
-                    && !self.queue.is_empty()
-                {
-                    ack_ids.insert(ack.ack_id);
-                }
-                weight += bytes + weigh(&record.body);
-                records.push(Arc::clone(record));
-            }
-            slots.push_back((slot, bytes));
-            if is_call {
-                call = Some(message);
-            }
-            if is_call || is_last {
-                break;
-            }
+        BatchBuilder::new(self.queue.front(), self.may_be_full)
+    }
+
+    /// Removes and returns the first queued request, unless `batch` must end before it: the session is paused,
+    /// or the [`BatchBuilder`] does not accept the request.
+    #[inline]
+    pub fn pop_for(&mut self, batch: &mut BatchBuilder) -> Option<(Arrival, Request)> {
+        let (arrival, request) = self.queue.front()?;
+        if self.is_paused() || !batch.accepts(*arrival, request) {
+            return None;
         }
+        batch.index_last_ack_id();
+        self.queue.pop_front()
+    }
+
+    /// Returns the request from `pop_for` to the front of the queue.
+    pub fn put_back(&mut self, arrival: Arrival, request: Request) {
+        self.queue.push_front((arrival, request));
+    }
+
+    /// Like `put_back`, and pauses the session for that request.
+    pub fn pause_for(&mut self, arrival: Arrival, request: Request) {
+        self.put_back(arrival, request);
+        self.has_waited = true;
+        self.pause();
+    }
+
+    /// Returns true, once, if the session has already paused for the request from `pop_for`.
+    pub fn take_has_waited(&mut self) -> bool {
+        std::mem::take(&mut self.has_waited)
+    }
+
+    /// Counts the request from `pop_for` towards the next pause, if it is costly. Validating it takes `steps`.
+    #[inline]
+    pub fn count_steps(&mut self, request: &Upstream, steps: usize) {
+        if steps > CHEAP_STEPS_MAX {
+            self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
+        }
+        let changes_membership = matches!(
+            request,
+            Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. }
+        );
+        if changes_membership && self.queue.len() + 1 > BULK_QUEUE_LEN {
+            self.steps += if self.has_paused {
+                MEMBERSHIP_STEPS
+            } else {
+                FIRST_MEMBERSHIP_STEPS
+            };
+        }
+    }
+
+    /// Makes `batch` the batch in flight, unless it is empty. Returns the records to append.
+    #[inline]
+    pub fn finish_batch(&mut self, batch: BatchBuilder) -> Vec<Arc<Record>> {
         if self.queue.is_empty() {
             self.queue = VecDeque::new();
         }
-        if !slots.is_empty() {
-            self.batch = Some(Box::new(Batch {
-                slots,
-                arrival: batch_arrival,
-                weight,
-                charges: Vec::new(),
-            }));
-        }
-        BatchWork { records, call }
+        let (batch, records) = batch.build();
+        self.batch = batch;
+        records
     }
 
     /// Keeps `charge` until the whole batch in flight is resolved.
@@ -596,7 +540,7 @@ pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
 }
 
 /// Returns the ack for a join that is refused because of its rewind.
-pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
+pub fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
     let (name, position) = match error {
         RewindError::Compacted(first) => (
             ErrorName::Compacted,
@@ -618,7 +562,7 @@ pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
 
 /// Returns the error for a reused ack id, given the id's `status` in the ack window. `AckIdStatus::New` means
 /// that the earlier request with this id was not executed, so the client may retry.
-pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
+pub fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
     match status {
         AckIdStatus::Duplicate => AckError {
             name: ErrorName::Duplicate,

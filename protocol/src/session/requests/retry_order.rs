@@ -242,6 +242,7 @@ impl RetryOrder {
         }
     }
 
+    /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.expected_retries.capacity() * size_of::<Attempt>()
     }

@@ -6,9 +6,7 @@ use crate::wire::{ConnectionId, GroupName};
 fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1), Some(2)]);
-    let first = requests
-        .next_batch(|_| 0, |_| 0, |_| false, append_all())
-        .records;
+    let first = next_batch(&mut requests, append_all());
     assert_eq!((first.len(), requests.batch_number()), (2, 1));
     push(&mut requests, [Some(3)]);
     for record in &first {
@@ -19,10 +17,7 @@ fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
     assert!(!requests.has_batch() && !requests.is_empty());
     assert_eq!(
         (
-            requests
-                .next_batch(|_| 0, |_| 0, |_| false, append_all())
-                .records
-                .len(),
+            next_batch(&mut requests, append_all()).len(),
             requests.batch_number()
         ),
         (1, 2)
@@ -34,15 +29,10 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1), Some(2), Some(3), Some(4)]);
     let mut append = append_all();
-    let BatchWork { records, .. } = requests.next_batch(
-        |_| 0,
-        |_| 0,
-        |_| false,
-        |message, _, batch_ack_ids, _| match message.ack_id() {
-            Some(1 | 3) => Slot::Response(Some(Downstream::Pong)),
-            _ => append(message, Time(0), batch_ack_ids, &QueuedRequests::new()),
-        },
-    );
+    let records = next_batch(&mut requests, |message, batch| match message.ack_id() {
+        Some(1 | 3) => Slot::Response(Some(Downstream::Pong)),
+        _ => append(message, batch),
+    });
     assert_eq!(resolve_all(&mut requests), ["pong"]);
     assert!(requests.set_outcome(&records[1].key.append, AppendOutcome::Applied));
     assert_eq!(resolve_all(&mut requests), Vec::<String>::new());
@@ -58,9 +48,7 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
 fn an_outcome_is_set_only_once_and_only_for_its_own_record() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests
-        .next_batch(|_| 0, |_| 0, |_| false, append_all())
-        .records;
+    let records = next_batch(&mut requests, append_all());
     let other = AppendKey {
         counter: 99,
         ..records[0].key.append
@@ -73,24 +61,20 @@ fn an_outcome_is_set_only_once_and_only_for_its_own_record() {
 }
 
 #[test]
-fn classify_receives_the_ack_ids_already_in_the_batch() {
+fn a_batch_knows_the_ack_ids_of_its_earlier_records() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1), None, Some(2), Some(3)]);
     let mut received = Vec::new();
     let mut append = append_all();
-    requests.next_batch(
-        |_| 0,
-        |_| 0,
-        |_| false,
-        |message, _, batch_ack_ids, _| {
-            received.push(batch_ack_ids.iter().copied().collect::<Vec<_>>());
-            if message.ack_id() == Some(2) {
-                Slot::Response(None)
-            } else {
-                append(message, Time(0), batch_ack_ids, &QueuedRequests::new())
-            }
-        },
-    );
+    next_batch(&mut requests, |message, batch| {
+        let ack_ids = (1..=3).filter(|id| batch.has_ack_id(*id));
+        received.push(ack_ids.collect::<Vec<_>>());
+        if message.ack_id() == Some(2) {
+            Slot::Response(None)
+        } else {
+            append(message, batch)
+        }
+    });
     assert_eq!(received, [vec![], vec![1], vec![1], vec![1]]);
 }
 
@@ -112,21 +96,16 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
         let mut requests = RequestQueue::default();
         push(&mut requests, [Some(1), Some(1)]);
         let mut append = append_all();
-        let BatchWork { records, .. } = requests.next_batch(
-            |_| 0,
-            |_| 0,
-            |_| false,
-            |message, _, batch_ack_ids, _| {
-                if batch_ack_ids.contains(&1) {
-                    Slot::Duplicate(AckKey {
-                        ack_id: 1,
-                        fingerprint: duplicate_fingerprint,
-                    })
-                } else {
-                    append(message, Time(0), batch_ack_ids, &QueuedRequests::new())
-                }
-            },
-        );
+        let records = next_batch(&mut requests, |message, batch| {
+            if batch.has_ack_id(1) {
+                Slot::Duplicate(AckKey {
+                    ack_id: 1,
+                    fingerprint: duplicate_fingerprint,
+                })
+            } else {
+                append(message, batch)
+            }
+        });
         let mut window = AckWindow::new(9);
         assert!(requests.resolve_next(&window).is_none());
         requests.set_outcome(&records[0].key.append, outcome);
@@ -151,10 +130,7 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
             },
         );
     }
-    for record in requests
-        .next_batch(|_| 0, |_| 0, |_| false, append_all())
-        .records
-    {
+    for record in next_batch(&mut requests, append_all()) {
         requests.set_outcome(&record.key.append, AppendOutcome::Applied);
     }
     let resolved: Vec<ResolvedRequest> =
@@ -170,9 +146,7 @@ fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response(
 fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_not() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
-    let records = requests
-        .next_batch(|_| 0, |_| 0, |_| false, append_all())
-        .records;
+    let records = next_batch(&mut requests, append_all());
     assert!(requests.record_failure(FailureCertainty::Definite));
     assert!(!requests.record_failure(FailureCertainty::Indefinite));
     assert!(!requests.record_failure(FailureCertainty::Definite));
@@ -181,7 +155,7 @@ fn a_batch_stays_in_doubt_after_an_indefinite_failure_but_the_next_batch_does_no
     assert_eq!(requests.unresolved_records().count(), 0);
     resolve_all(&mut requests);
     push(&mut requests, [Some(2)]);
-    requests.next_batch(|_| 0, |_| 0, |_| false, append_all());
+    next_batch(&mut requests, append_all());
     assert!(requests.record_failure(FailureCertainty::Definite));
 }
 
@@ -191,10 +165,7 @@ fn queue_memory_is_released_after_a_burst() {
     push(&mut requests, (0..1_000).map(Some));
     let mut responses = 0;
     while requests.has_queued() {
-        for record in requests
-            .next_batch(|_| 0, |_| 0, |_| false, append_all())
-            .records
-        {
+        for record in next_batch(&mut requests, append_all()) {
             requests.set_outcome(&record.key.append, AppendOutcome::Applied);
         }
         responses += resolve_all(&mut requests).len();
@@ -225,10 +196,24 @@ fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<Ac
     });
 }
 
+/// Starts the next batch with the slots that `validate` returns. Returns its records.
+fn next_batch(
+    requests: &mut RequestQueue,
+    mut validate: impl FnMut(&Upstream, &BatchBuilder) -> Slot,
+) -> Vec<Arc<Record>> {
+    let mut batch = requests.begin_batch();
+    while let Some((_, request)) = requests.pop_for(&mut batch) {
+        requests.count_steps(&request.message, 0);
+        let slot = validate(&request.message, &batch);
+        batch.push(slot, request.bytes);
+    }
+    requests.finish_batch(batch)
+}
+
 /// Returns a validator that appends every request, each under a new key.
-fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot {
+fn append_all() -> impl FnMut(&Upstream, &BatchBuilder) -> Slot {
     let mut counter = 0;
-    move |message, _, _, _| {
+    move |message, _| {
         counter += 1;
         let boot = AppendKey {
             boot: BootId(1),

@@ -37,7 +37,7 @@ use crate::hub::{
     SessionKey, UserEvent,
 };
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
-use crate::session::{InvocationStatus, Request, RunningInvocation, WaitingInvocations};
+use crate::session::{InvocationStatus, Request, RunningInvocation, Session, WaitingInvocations};
 use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
 };
@@ -95,6 +95,12 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
         let not_started = start(ctx, key, request);
         waiting(ctx, key).requests.extend(not_started);
     }
+}
+
+/// Returns true if a handler call or an `Invoked` record of the session is in flight.
+pub fn is_running(session: &Session) -> bool {
+    let invocations = session.invocations.as_ref();
+    invocations.is_some_and(|invocations| !invocations.running.is_empty())
 }
 
 fn waiting<'a>(ctx: &'a mut LiveContext, key: SessionKey) -> &'a mut WaitingInvocations {

@@ -2,7 +2,7 @@
 //! one end.
 //!
 //! ```text
-//! a client's frame --> session::streams --+--> `Streamed` record --> OpenStreams --> the group's members
+//! a client's frame --> requests ----------+--> `Streamed` record --> OpenStreams --> the group's members
 //! a REST request   --> append ------------'                          checks the number
 //! ```
 //! A gateway also ends streams by itself. The gateway that is responsible for a session (R5) ends a stream if
@@ -17,6 +17,8 @@
 
 pub mod append;
 pub mod ends;
+pub mod pending;
+pub mod requests;
 mod state;
 
 pub use state::OpenStreams;

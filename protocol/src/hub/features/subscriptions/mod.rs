@@ -40,6 +40,7 @@ pub mod pulls;
 pub mod queue;
 pub mod read;
 pub mod rebuild;
+pub mod requests;
 pub mod settings;
 pub mod sockets;
 pub mod space;

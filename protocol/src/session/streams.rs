@@ -1,21 +1,16 @@
 //! A session's side of its streams: the ends that it remembers, and the responses that its client is owed.
 //!
-//! The open streams themselves are hub-wide state. The `batch` module validates the client's requests against
-//! them.
+//! The open streams themselves are hub-wide state. The hub validates the client's requests against them.
 //!
 //! A client must learn of each end, or it would wait forever or publish the stream again. So an end is
 //! reported, with a `StreamClosed` message, on every new socket until it is confirmed: a pong has
 //! answered a ping that followed the report.
-
-mod batch;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Arrival, AttachId};
 use crate::log::{EndedStream, OpenStream, OpenStreamsById, Time};
 use crate::wire::{Downstream, StreamError, StreamId};
-
-pub(super) use batch::{StreamBatch, StreamStep};
 
 /// The maximum number of ended streams that a session remembers. The fold depends on it, so changing it
 /// requires a new record version.
@@ -31,7 +26,7 @@ pub struct SessionStreams {
     /// The error ack for a start request that named an open stream and was refused, for example because its
     /// options differ. Such a refusal also ends the open stream. The ack is held here until the batch, with
     /// the record of that end, is resolved.
-    refusal: Option<Downstream>,
+    pub refusal: Option<Downstream>,
     /// The time of the last ping that was sent to confirm ends.
     pub pinged_at: Time,
     /// The deadline of the hub's timer for this session's streams, if it is set.
@@ -56,9 +51,9 @@ pub struct StreamProgress {
     pub reported_to: Option<AttachId>,
     /// The highest number of a part that was refused as out of order, or 0. Until a part with that number has
     /// been accepted, the stream is incomplete, and a request to end it normally ends it with an error.
-    highest_refused: u64,
+    pub highest_refused: u64,
     /// The socket of the stream's last request.
-    socket: Option<AttachId>,
+    pub socket: Option<AttachId>,
 }
 
 #[derive(Debug)]
@@ -144,6 +139,22 @@ impl SessionStreams {
             report: Report::Unknown,
             socket: None,
         });
+    }
+
+    /// Returns the ended stream with this id, if it is remembered.
+    pub fn ended(&self, id: &StreamId) -> Option<&EndedStream> {
+        self.find_ended(id).map(|ended| &ended.stream)
+    }
+
+    /// Returns true if a request to start the stream `id`, which arrived at `start`, is a retry of the ended stream
+    /// with that id.
+    pub fn is_repeated_start(&self, id: &StreamId, start: Arrival) -> bool {
+        self.find_ended(id)
+            .is_some_and(|ended| ended.is_repeated_by(start))
+    }
+
+    fn find_ended(&self, id: &StreamId) -> Option<&Ended> {
+        self.ended.iter().find(|ended| ended.stream.id == *id)
     }
 
     /// Returns this gateway's view of a stream that is open or being started. Creates the view if there is

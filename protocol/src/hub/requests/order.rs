@@ -1,0 +1,102 @@
+//! Keeps a session's publishes in order after one of them has failed (R7). [`RetryOrder`] explains how.
+
+use super::batch::{Batch, Refusal};
+use crate::log::{AckKey, Body, Time};
+use crate::session::{AttachId, Attempt, RetryOrder, Session};
+use crate::wire::{AckError, AckId};
+
+/// Forgets the session's expected retries, if they no longer hold back the requests of `batch`.
+#[inline]
+pub fn forget_if_finished(batch: &mut Batch) {
+    let socket = batch.slots.socket();
+    let order = &mut batch.session.retry_order;
+    order.take_if(|order| order.is_finished(batch.now, socket));
+}
+
+/// Refuses a publish that would overtake an expected retry.
+#[inline]
+pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), Refusal> {
+    if batch.session.retry_order.is_some()
+        && let Some(attempt) = attempt(batch.session, ack, body)
+        && let Some(order) = &mut batch.session.retry_order
+        && !order.admit(attempt)
+    {
+        return Err(Refusal::OutOfOrder(order.refusal()));
+    }
+    Ok(())
+}
+
+/// Stops expecting the retry of a request that has been refused for good.
+pub fn forget(session: &mut Session, ack_id: Option<AckId>) {
+    if let Some(order) = &mut session.retry_order
+        && let Some(ack_id) = ack_id
+    {
+        order.forget(ack_id);
+    }
+}
+
+/// Expects the retry of a publish that was refused for lack of memory, as after a failed append.
+pub fn on_no_memory(batch: &mut Batch, ack: Option<AckKey>, body: &Body) {
+    if let Some(attempt) = attempt(batch.session, ack, body) {
+        let order = expected_retries(batch.session, batch.slots.socket(), batch.now);
+        order.on_append_failed(batch.now, vec![attempt]);
+    }
+}
+
+/// Handles a publish that a subscription's backlog has refused with `error`.
+///
+/// A full backlog refuses publishes only to its subscription's groups, and many clients don't retry after that
+/// error. So the retry is expected only if the client has asked for strict order, by which it promises to retry, or
+/// if the session is already waiting for the retry of another publish.
+pub fn on_backlog_full(batch: &mut Batch, ack: Option<AckKey>, body: &Body, error: &AckError) {
+    let socket = batch.slots.socket();
+    let order = batch.session.retry_order.as_ref();
+    let is_waiting = order.is_some_and(|order| !order.is_finished(batch.now, socket));
+    if !is_waiting && !is_strict(batch.session) {
+        return;
+    }
+    if let Some(attempt) = attempt(batch.session, ack, body) {
+        let order = expected_retries(batch.session, socket, batch.now);
+        order.on_backlog_full(batch.now, attempt, error.clone());
+    }
+}
+
+/// Expects the retries of the publishes in the session's batch, whose append has definitely failed. Only publishes
+/// with an ack id are waited for.
+pub fn on_batch_failed(session: &mut Session, now: Time) {
+    let number = session.requests.batch_number();
+    let mut attempts = Vec::new();
+    for record in session.requests.unresolved_records() {
+        if let Some(ack) = record.key.ack {
+            attempts.extend(Attempt::new(ack.ack_id, &record.body, number));
+        }
+    }
+    if attempts.is_empty() {
+        return;
+    }
+    let socket = session.requests.oldest_arrival().unwrap_or_default().socket;
+    expected_retries(session, socket, now).on_append_failed(now, attempts);
+    session.charge_state();
+}
+
+/// Returns a request of the batch that is being validated as an attempt, if its order is kept.
+fn attempt(session: &Session, ack: Option<AckKey>, body: &Body) -> Option<Attempt> {
+    let attempt = Attempt::new(ack?.ack_id, body, session.requests.batch_number())?;
+    if is_strict(session) {
+        return Some(attempt.ignoring_content());
+    }
+    Some(attempt)
+}
+
+fn is_strict(session: &Session) -> bool {
+    session.outbox.lock().is_order_strict
+}
+
+/// Returns the session's expected retries, which may be none yet. The failed publishes came from `socket`.
+fn expected_retries(session: &mut Session, socket: AttachId, now: Time) -> &mut RetryOrder {
+    session.retry_order.get_or_insert_with(|| {
+        let outbox = session.outbox.lock();
+        let strict_socket = outbox.is_order_strict.then_some(socket);
+        Box::new(RetryOrder::new(now, outbox.is_attached(), strict_socket))
+    })
+}
