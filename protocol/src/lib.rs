@@ -14,7 +14,7 @@
 //! * [`wire`]: encodes and decodes client messages; defines limits, error names and close codes.
 //! * [`filter`]: the filter language, evaluated against one session.
 //! * [`log`]: records, checkpoints and their stable encoding, independent of where they are stored.
-//! * [`session`]: the state of one session.
+//! * [`session`]: the parts of a session that need no hub, such as its outbox and its queue of requests.
 //! * [`hub`]: a hub's state machine, with its sessions, group and user indexes, and timers.
 //! * [`driver`]: sequences the appends, reads and checkpoints of a hub, and the reads and writes of a
 //!   socket.

@@ -24,13 +24,14 @@ use super::{
     IgnoreReason, LiveContext, MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable,
     ValidatedRecord, Verdict,
 };
+use crate::hub::Session;
 use crate::log::{
     Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, ProducerEpoch,
     Record, Refusal, RewindError, RewindPlan, Selection, SessionRecord,
 };
 use crate::session::{
-    Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, Session,
-    group_name_bytes, membership_bytes, permission_entry_bytes,
+    Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, group_name_bytes,
+    membership_bytes, permission_entry_bytes,
 };
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{ConnectionId, GroupName};

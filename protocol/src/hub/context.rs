@@ -25,12 +25,13 @@ use super::{
     AppendId, HubConfig, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose,
     Role, SessionKey, SessionTable, Stats, Timers, ValidatedRecord,
 };
+use crate::hub::Session;
 use crate::log::{
     Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
     Proposer, Record, RewindError, Time,
 };
 use crate::session::{
-    Account, MemoryBudget, Outbox, RateLimits, Session, SharedMessage, SharedOutbox, UserRates,
+    Account, MemoryBudget, Outbox, RateLimits, SharedMessage, SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 

@@ -63,16 +63,19 @@ pub use features::history::listing::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
+pub use features::invocations::session::{INVOCATION_IDS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX};
 pub use features::message_ids::state::MESSAGE_ID_BYTES;
 pub use features::presence::away::{AWAY_AFTER_MS, AWAY_MEMBERSHIPS_IN_FLIGHT_MAX};
 pub use features::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
+pub use features::retry_guard::session::UNCONFIRMED_MAX;
 pub use features::rules::{RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
 pub use features::streams::append::{AppendError, AppendStep, StreamAppend};
 pub use features::streams::ends::REMEMBERED_STREAMS_BYTES_MAX;
+pub use features::streams::session::ENDED_STREAMS_MAX;
 pub use features::subscriptions::EXTENT_BYTES;
 pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
 pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
@@ -107,6 +110,7 @@ pub use output::{
 };
 pub use ownership::counts::HolderCounts;
 pub use repair::{Repair, RepairError, RepairReport, RepairedSubscription, Search, StoredParts};
+pub use requests::retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};
 pub use sessions::SessionKey;
 pub use sessions::pacing::{
     BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LASTING_CHARGE_MS, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
@@ -142,6 +146,7 @@ use proposals::{Proposals, Purpose};
 use sessions::eviction::Eviction;
 use sessions::expiry::Expiry;
 use sessions::pacing::Pacing;
+use sessions::state::{Phase, Session};
 use sessions::table::SessionTable;
 use sessions::user_limit::UserLimit;
 use sessions::{end, sockets};

@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use super::features::{ack_floor, invocations, retry_guard, streams, subscriptions, webhooks};
 use super::{ApplyContext, Features, HubState, RecordClass, SessionKey, SessionTable, classify};
+use crate::hub::Session;
 use crate::log::{AckRecord, Body, MessageRecord, Offset, Receipt, Record, WebhookRecord};
-use crate::session::Session;
 use messages::MessageSource;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 

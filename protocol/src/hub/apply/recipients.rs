@@ -12,9 +12,8 @@ use indexmap::IndexMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::filter::{Filter, IndexLookup, SUBJECTS_MAX, Subject, set_bit_indexes};
-use crate::hub::{SessionKey, SessionTable};
+use crate::hub::{Session, SessionKey, SessionTable};
 use crate::log::{Audience, Selection};
-use crate::session::Session;
 
 /// The number of sessions in a window: a run of sessions whose group memberships are looked up together.
 /// Each group that the filter names is scanned once per window, and the result is kept as one bit per session

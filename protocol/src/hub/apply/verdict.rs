@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::hub::SessionKey;
+use crate::hub::{Session, SessionKey};
 use crate::log::{BootId, Offset, Proposer, Record, Refusal};
-use crate::session::{Rejection, Session};
+use crate::session::Rejection;
 use crate::wire::Subprotocol;
 
 /// A record with its verdict and the sessions that it concerns.

@@ -14,8 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Hub;
+use crate::hub::Session;
 use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
-use crate::session::{Session, SharedMessage};
+use crate::session::SharedMessage;
 
 impl Hub {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, for tests to

@@ -14,9 +14,11 @@ use std::sync::Arc;
 
 use crate::hub::features::hooks::Feature;
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{AppendId, ApplyContext, Change, LiveContext, Timer, ValidatedRecord};
+use crate::hub::{
+    AppendId, ApplyContext, Change, LiveContext, Phase, Session, Timer, ValidatedRecord,
+};
 use crate::log::{AckFloor, AckRecord, Body, FailureCertainty, Offset, Record, Time};
-use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget, Phase, Session};
+use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget};
 
 /// The maximum number of ack floors in one record.
 pub const ACK_FLOORS_PER_RECORD_MAX: usize = 4096;

@@ -22,9 +22,11 @@ use std::sync::Arc;
 
 use crate::hub::features::hooks::Feature;
 use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{ApplyContext, Change, EndedSession, HubState, IgnoreReason, SessionTable};
+use crate::hub::{
+    ApplyContext, Change, EndedSession, HubState, IgnoreReason, Session, SessionTable,
+};
 use crate::log::{AckRecord, Body, ChunkCheckpoint, DeliveryCounts, HubCheckpoint};
-use crate::session::{MemoryBudget, Rejection, Session};
+use crate::session::{MemoryBudget, Rejection};
 
 /// Limits the work of one batch of an audit (R15). Once a batch has visited this many sessions and group
 /// memberships in total, it stops at the end of the current chunk.

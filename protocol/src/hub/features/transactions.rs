@@ -5,13 +5,12 @@
 //! record is applied in between, which keeps each receiver's messages contiguous.
 
 use super::subscriptions;
-use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::requests::batch::{Batch, Refusal};
+use crate::hub::{ApplyContext, Session};
 use crate::log::{
     Audience, Body, MessageRecord, Permission, Selection, Sent, Transaction, TransactionItem,
 };
-use crate::session::Session;
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 use crate::wire::{SequenceId, Settle, TransactionMessage};
 

@@ -16,19 +16,17 @@ use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::hooks::Feature;
-use crate::hub::requests;
 use crate::hub::sessions::end;
 use crate::hub::{
     AppendId, ApplyContext, CallId, Change, EndCause, EndedSession, EventError, HandlerResponse,
     LiveContext, Output, Purpose, SessionKey,
 };
+use crate::hub::{Phase, Session, requests};
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
     WebhookRecord, chunk_of,
 };
-use crate::session::{
-    CallOutcome, CloseRequest, Holdings, MemoryBudget, Phase, Principal, Session,
-};
+use crate::session::{CallOutcome, CloseRequest, Holdings, MemoryBudget, Principal};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
 
 /// Handles the result of a user event's call:

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::hub::Hub;
+use crate::hub::{Hub, Phase, Session};
 use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
-use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`

@@ -5,12 +5,12 @@
 //! log never assigned, which would reveal a rollback (R12).
 
 use crate::hub::features::{history, invocations, reports};
-use crate::hub::requests;
 use crate::hub::sessions::user_limit;
 use crate::hub::sessions::{end, expiry};
 use crate::hub::{Features, LiveContext, Purpose, SessionKey, ValidatedRecord};
+use crate::hub::{Phase, requests};
 use crate::log::{Body, BootId, ClusterRecord, NodeGone, Release};
-use crate::session::{Phase, ack_for_applied};
+use crate::session::ack_for_applied;
 
 /// The maximum number of sessions in one `Released` record.
 pub const RELEASES_PER_RECORD_MAX: usize = 1_000;

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::{ResumeRequest, SessionKey};
+use crate::hub::{ResumeRequest, Session, SessionKey};
 use crate::log::Offset;
-use crate::session::Session;
 use crate::wire::ConnectionId;
 
 /// A hub's pending attachments, releases and ownership changes.

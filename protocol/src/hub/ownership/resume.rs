@@ -26,9 +26,10 @@ use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
 use crate::hub::features::streams;
 use crate::hub::sessions::{end, expiry, sockets};
-use crate::hub::{LiveContext, OpenError, Purpose, ResumeRequest, SessionKey, ValidatedRecord};
+use crate::hub::{
+    LiveContext, OpenError, Phase, Purpose, ResumeRequest, SessionKey, ValidatedRecord,
+};
 use crate::log::{Body, ClusterRecord, SessionIdentity};
-use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Handles a request to resume a session. The first case that applies decides:

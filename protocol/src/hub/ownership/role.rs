@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::hub::{HubState, Output, PendingHandoffs, SessionTable, ValidatedRecord};
+use crate::hub::{HubState, Output, PendingHandoffs, Session, SessionTable, ValidatedRecord};
 use crate::log::{AppendKey, Body, BootId, ClusterRecord, Offset};
-use crate::session::Session;
 
 /// This boot's liveness and leadership, according to the records so far.
 #[derive(Debug)]

@@ -12,11 +12,11 @@ use crate::hub::sessions::pacing::{
     Pacing, SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight,
 };
 use crate::hub::sessions::table::Group;
-use crate::hub::{HubConfig, HubState, LiveContext, SessionKey, Stats, Timer, Timers};
+use crate::hub::{HubConfig, HubState, LiveContext, Session, SessionKey, Stats, Timer, Timers};
 use crate::log::{AckKey, Body, LogEpoch, Permission, Proposer, Record, RewindError, Time};
 use crate::session::{
     AppendOutcome, BATCH_WEIGHT_MAX, BatchBuilder, MemoryBudget, Permissions, Rejection, Request,
-    Session, Slot,
+    Slot,
 };
 use crate::wire::{AckError, Close, Downstream, ErrorName, GroupName, SequenceId, Upstream};
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::session::{
-    Charge, Memberships, MemoryBudget, Session, member_metadata_bytes, membership_bytes,
-};
+use crate::hub::Session;
+use crate::session::{Charge, Memberships, MemoryBudget, member_metadata_bytes, membership_bytes};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{AckError, ErrorName, GroupName, Metadata};
 

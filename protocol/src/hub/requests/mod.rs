@@ -6,21 +6,22 @@
 //! * `validation`: checks each request, and builds its record or refusal.
 //! * `batch`: the batch that is being validated, through which the checks see the session and the hub.
 //! * `groups`: the limits on a session's groups.
-//! * `order`: keeps publishes in order after one has failed.
+//! * `order` and `retry_order`: keep publishes in order after one has failed.
 
 pub mod batch;
 mod groups;
 mod order;
+pub mod retry_order;
 mod validation;
 
 use crate::hub::features::{history, invocations, reports, retry_guard, streams};
 use crate::hub::sessions::{end, rate_limit};
 use crate::hub::{
-    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
-    SessionKey, UserEvent, ValidatedRecord, Verdict,
+    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, Phase, Session,
+    SessionHandle, SessionKey, UserEvent, ValidatedRecord, Verdict,
 };
 use crate::log::{EventId, FailureCertainty};
-use crate::session::{AppendOutcome, Arrival, CloseRequest, Phase, Request, Session};
+use crate::session::{AppendOutcome, Arrival, CloseRequest, Request};
 use crate::wire::{Close, Encoding, Upstream};
 use batch::Batch;
 

@@ -1,8 +1,10 @@
 //! Keeps a session's publishes in order after one of them has failed (R7). [`RetryOrder`] explains how.
 
 use super::batch::{Batch, Refusal};
+use super::retry_order::{Attempt, RetryOrder};
+use crate::hub::Session;
 use crate::log::{AckKey, Body, Time};
-use crate::session::{AttachId, Attempt, RetryOrder, Session};
+use crate::session::AttachId;
 use crate::wire::{AckError, AckId};
 
 /// Forgets the session's expected retries, if they no longer hold back the requests of `batch`.

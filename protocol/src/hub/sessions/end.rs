@@ -6,10 +6,11 @@
 use super::pacing;
 use crate::hub::context::RecordOptions;
 use crate::hub::{
-    EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer,
+    EndCause, EndedSession, LiveContext, Output, Phase, Purpose, Session, SessionEnded, SessionKey,
+    Timer,
 };
 use crate::log::{Body, EndReason, EventId, Offset, SessionRecord};
-use crate::session::{CloseRequest, Phase, Session};
+use crate::session::CloseRequest;
 use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests

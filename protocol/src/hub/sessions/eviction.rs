@@ -13,11 +13,11 @@ use std::sync::Arc;
 use slotmap::{Key as _, KeyData};
 
 use super::end;
-use crate::hub::{LiveContext, SessionKey, Timer};
+use crate::hub::{LiveContext, Phase, SessionKey, Timer};
 use crate::log::EndReason;
 use crate::session::{
-    AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Phase,
-    Usage, UsageReport,
+    AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Usage,
+    UsageReport,
 };
 use crate::wire::{Close, ConnectionId};
 

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::end;
-use crate::hub::{LiveContext, PendingHandoffs, Purpose, SessionKey, Timer};
+use crate::hub::{LiveContext, PendingHandoffs, Phase, Purpose, Session, SessionKey, Timer};
 use crate::log::{BootId, EndReason, Time};
-use crate::session::{Phase, Session};
 use crate::wire::ConnectionId;
 
 /// The maximum number of group memberships, summed over the expired sessions whose `Ended` record is in

@@ -7,6 +7,7 @@ pub mod expiry;
 pub mod pacing;
 pub mod rate_limit;
 pub mod sockets;
+pub mod state;
 pub mod table;
 pub mod token_expiry;
 pub mod user_limit;

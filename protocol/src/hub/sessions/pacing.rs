@@ -13,13 +13,11 @@ use std::sync::Arc;
 
 use super::SessionKey;
 use super::table::Group;
-use crate::hub::Timer;
 use crate::hub::features::rules::HubRules;
 use crate::hub::timer::Timers;
+use crate::hub::{Session, Timer};
 use crate::log::{Audience, Body, MessageRecord, SessionIdentity, Time};
-use crate::session::{
-    Account, BATCH_WEIGHT_MAX, Charge, Holdings, Pool, Principal, Request, Session,
-};
+use crate::session::{Account, BATCH_WEIGHT_MAX, Charge, Holdings, Pool, Principal, Request};
 use crate::wire::{GroupName, Upstream};
 
 /// The number of changes that a principal may make at once. That is twice a session's default limit on groups,

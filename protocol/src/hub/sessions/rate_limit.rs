@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use super::end;
 use crate::hub::features::{history, invocations};
-use crate::hub::{LiveContext, SessionKey, Timer};
-use crate::session::{Arrival, Backlog, CloseRequest, Request, Session, Throttle};
+use crate::hub::{LiveContext, Session, SessionKey, Timer};
+use crate::session::{Arrival, Backlog, CloseRequest, Request, Throttle};
 use crate::wire::{Close, Upstream};
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.

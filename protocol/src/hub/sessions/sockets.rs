@@ -9,15 +9,13 @@ use super::{end, expiry, pacing, rate_limit};
 use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, presence, retry_guard};
 use crate::hub::proposals::SessionReservation;
-use crate::hub::requests;
 use crate::hub::{
     Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
     Output, Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
+use crate::hub::{Phase, Session, requests};
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
-use crate::session::{
-    AttachId, CloseRequest, Phase, Principal, Session, SessionCharge, is_within_group_limits,
-};
+use crate::session::{AttachId, CloseRequest, Principal, SessionCharge, is_within_group_limits};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the hub does

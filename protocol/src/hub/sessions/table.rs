@@ -13,14 +13,12 @@ use indexmap::IndexMap;
 use slotmap::SlotMap;
 
 use crate::hub::ownership::counts::OwnershipTracker;
-use crate::hub::{HubConfig, SessionKey};
+use crate::hub::{HubConfig, Phase, Session, SessionKey};
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
     PresenceKind, SessionCheckpoint, chunk_of,
 };
-use crate::session::{
-    MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
-};
+use crate::session::{MemoryBudget, OutboxLimits, RequestLimits, SharedMessage, SharedOutbox};
 use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 
 /// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A

@@ -5,9 +5,9 @@
 //! that is responsible for the session (R5) ends it with [`EndReason::Expired`].
 
 use super::{end, expiry};
-use crate::hub::{LiveContext, SessionKey, Timer};
+use crate::hub::{LiveContext, Phase, SessionKey, Timer};
 use crate::log::EndReason;
-use crate::session::{CloseRequest, Phase};
+use crate::session::CloseRequest;
 use crate::wire::Close;
 
 /// The interval at which the timer fires again while a session with an expired token still exists, in

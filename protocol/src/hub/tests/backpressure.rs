@@ -2,11 +2,13 @@
 
 use super::harness::*;
 use super::workers::{put, settle, settling, status, subscribe, world_with};
-use crate::hub::{Action, BacklogFull, BacklogLimit, CommandError, HubConfig};
+use crate::hub::{
+    Action, BacklogFull, BacklogLimit, CommandError, HubConfig, STRICT_RETRY_WAIT_MS,
+};
 use crate::log::{
     FailureCertainty, MessageState, Permission, PurgeTarget, ReserveClass, SubscriptionSettings,
 };
-use crate::session::{Account, HubId, STRICT_RETRY_WAIT_MS};
+use crate::session::{Account, HubId};
 use crate::wire::{
     HubName, Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream,
 };

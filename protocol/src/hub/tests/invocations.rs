@@ -2,12 +2,12 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{EventError, HandlerResponse, Input, RUNNING_INVOCATIONS_MAX, SocketEnd};
-use crate::log::{FailureCertainty, HandlerState, Rules};
-use crate::session::{
-    INVOCATION_IDS_MAX, RATE_WAIT_MS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX, RateLimits,
-    RatesPerSecond,
+use crate::hub::{
+    EventError, HandlerResponse, INVOCATION_IDS_MAX, Input, RESPONSES_BYTES_MAX, RESPONSES_MAX,
+    RUNNING_INVOCATIONS_MAX, SocketEnd,
 };
+use crate::log::{FailureCertainty, HandlerState, Rules};
+use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond};
 use crate::wire::Upstream;
 
 fn world() -> (World, Client) {

@@ -1,8 +1,8 @@
 //! The order of a session's publishes after one of them could not be stored.
 
 use super::harness::*;
+use crate::hub::{RETRIES_MAX, RETRY_WAIT_MS};
 use crate::log::FailureCertainty::Definite;
-use crate::session::{RETRIES_MAX, RETRY_WAIT_MS};
 use crate::wire::Upstream;
 
 /// Returns a world, a publisher whose requests have failed, and a subscriber.

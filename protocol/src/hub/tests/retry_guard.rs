@@ -2,11 +2,10 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{GUARD_PING_INTERVAL_MS, HubConfig, Input, REPORT_DELAY_MS};
+use crate::hub::features::retry_guard::session::RetryGuard;
+use crate::hub::{GUARD_PING_INTERVAL_MS, HubConfig, Input, REPORT_DELAY_MS, UNCONFIRMED_MAX};
 use crate::log::{AckKey, FailureCertainty, Fingerprint, Offset, Time};
-use crate::session::{
-    Ping, RateLimits, RatesPerSecond, RequestLimits, RetryGuard, UNCONFIRMED_MAX,
-};
+use crate::session::{Ping, RateLimits, RatesPerSecond, RequestLimits};
 use crate::wire::{Subprotocol, Upstream};
 
 const PERIOD_MS: u64 = 10_000;

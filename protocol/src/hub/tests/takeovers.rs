@@ -3,12 +3,14 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
-use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, HubConfig, Input, SocketEnd};
+use crate::hub::{
+    Action, CommandError, CommandOutcome, HolderCounts, HubConfig, Input, RETRY_WAIT_MS, SocketEnd,
+};
 use crate::log::{
     Audience, Body, ClusterRecord, EndReason, FailureCertainty, IdempotencyKey, RequestDigest,
     Selection,
 };
-use crate::session::{OutboxLimits, RETRY_WAIT_MS};
+use crate::session::OutboxLimits;
 use crate::wire::Close;
 
 fn cluster_with_handlers(nodes: usize) -> Cluster {

@@ -21,14 +21,12 @@
 mod ack_window;
 mod builder;
 mod rejection;
-mod retry_order;
 #[cfg(test)]
 mod tests;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use builder::BatchBuilder;
 pub use rejection::Rejection;
-pub use retry_order::{Attempt, RETRIES_MAX, RETRY_WAIT_MS, RetryOrder, STRICT_RETRY_WAIT_MS};
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -16,6 +16,7 @@ pub mod check;
 pub mod listing;
 pub mod pages;
 pub mod positions;
+pub mod receipts;
 pub mod requests;
 pub mod rewind;
 pub mod selection;

@@ -1,11 +1,12 @@
 //! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
 
-use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, classify};
+use super::receipts::Receipts;
+use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, Session, classify};
 use crate::log::{
     Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, ProducerEpoch,
     Receipt,
 };
-use crate::session::{AckWindow, Receipts, Rejection, Session};
+use crate::session::{AckWindow, Rejection};
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
 /// Returns the fields of the `connected` message of the session that the record `opened` has just opened, if

@@ -22,6 +22,7 @@
 //! session that has moved away.
 
 mod live;
+pub mod session;
 
 pub use live::InvocationUpkeep;
 
@@ -34,13 +35,14 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::proposals::FeaturePurpose;
 use crate::hub::{
     ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose,
-    SessionKey, UserEvent,
+    Session, SessionKey, UserEvent,
 };
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
-use crate::session::{InvocationStatus, Request, RunningInvocation, Session, WaitingInvocations};
+use crate::session::{Request, WaitingInvocations};
 use crate::wire::{
     AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
 };
+use session::{InvocationStatus, RunningInvocation};
 
 /// The maximum number of a session's invocations in flight. Further ones wait in order. A cancelled one counts
 /// until its call has ended, because the handler may well go on working on it.

@@ -9,9 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Purpose, SessionKey, Timer};
+use crate::hub::{LiveContext, Phase, Purpose, Session, SessionKey, Timer};
 use crate::log::{Body, SessionRecord, Time};
-use crate::session::{Phase, Session};
 use crate::wire::ConnectionId;
 
 /// The time without a socket after which a session is away, in milliseconds.

@@ -34,12 +34,12 @@ use std::sync::Arc;
 
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{ApplyContext, Change, LiveContext, SessionKey, ValidatedRecord};
+use crate::hub::{ApplyContext, Change, LiveContext, Session, SessionKey, ValidatedRecord};
 use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, MemberState, NotificationKey, Offset,
     PresenceKind, PresenceNotification, SessionRecord,
 };
-use crate::session::{MemoryBudget, Session};
+use crate::session::MemoryBudget;
 use crate::wire::GroupName;
 use away::AwayReporter;
 use events::EventSender;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use crate::hub::Session;
 use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
-use crate::session::{Holdings, HubId, Pool, Principal, Session};
+use crate::session::{Holdings, HubId, Pool, Principal};
 use crate::wire::ConnectionId;
 
 /// The approximate memory per notification, in bytes, without its group name and its session's identity and

@@ -19,6 +19,7 @@ pub mod append;
 pub mod ends;
 pub mod pending;
 pub mod requests;
+pub mod session;
 mod state;
 
 pub use state::OpenStreams;
@@ -30,15 +31,16 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    AppendId, ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose,
+    AppendId, ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose, Session,
     SessionHandle, SessionKey, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
     Body, EndedStream, FailureCertainty, MessageRecord, Offset, OpenStream, OpenStreamsById,
     SessionIdentity, StreamChange, Streamed, Time,
 };
-use crate::session::{MemoryBudget, Ping, Rejection, Session, stream_closed};
+use crate::session::{MemoryBudget, Ping, Rejection};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
+use session::stream_closed;
 
 /// The time from sending a `StreamClosed` to the ping whose pong confirms it, in milliseconds. Also the
 /// interval between such pings.

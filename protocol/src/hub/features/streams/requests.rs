@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::pending::PendingStream;
+use super::session::{StreamProgress, stream_closed};
+use crate::hub::Session;
 use crate::hub::requests::batch::Batch;
 use crate::log::{
     AckKey, Body, MessageRecord, OpenStream, Permission, Stream, StreamChange, Streamed, Time,
 };
-use crate::session::{Arrival, Permissions, Session, Slot, StreamProgress, stream_closed};
+use crate::session::{Arrival, Permissions, Slot};
 use crate::wire::limits::{
     OPEN_STREAMS_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_RANGE, STREAM_RECORD_BYTES_MAX,
     STREAM_RECORD_PARTS_MAX,

@@ -4,11 +4,11 @@
 //! because the client may have learned of the subscription or lease from a gateway that has read more of the
 //! log.
 
+use crate::hub::Session;
 use crate::hub::requests::batch::Refusal;
 use crate::log::{
     Body, DeliveryId, MessageRecord, Settlement, SubscriptionRecord, Transaction, WorkerChange,
 };
-use crate::session::Session;
 use crate::wire::{AckError, ErrorName, Settle, SubscriptionName, WorkerName};
 
 /// Validates a `subscribe` request, and returns its record. `credit` is the number of leases that the client asks

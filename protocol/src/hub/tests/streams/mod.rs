@@ -6,11 +6,11 @@ mod cluster;
 mod resumes;
 
 use super::harness::*;
-use crate::hub::{Action, CommandOutcome, NewSession, SocketEnd, StreamStats};
+use crate::hub::{Action, CommandOutcome, ENDED_STREAMS_MAX, NewSession, SocketEnd, StreamStats};
 use crate::log::{
     Audience, Body, FailureCertainty, Permission, Producer, ProducerEpoch, Selection,
 };
-use crate::session::{ENDED_STREAMS_MAX, Principal};
+use crate::session::Principal;
 use crate::wire::limits::{
     OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT,
 };

@@ -3,7 +3,9 @@
 //!
 //! A ping follows the acks on the same socket, so its pong proves that the client has received them. The
 //! client will not retry those requests, and the guard can forget them.
-//! [`RetryGuard`](crate::session::RetryGuard) explains the whole mechanism.
+//! [`RetryGuard`](session::RetryGuard) explains the whole mechanism.
+
+pub mod session;
 
 use std::sync::Arc;
 
@@ -12,11 +14,13 @@ use super::rules::HubRules;
 use crate::hub::features::hooks::Feature;
 use crate::hub::requests::batch::Batch;
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer, ValidatedRecord};
+use crate::hub::{
+    ApplyContext, LiveContext, Session, SessionHandle, SessionKey, Timer, ValidatedRecord,
+};
 use crate::log::{
     AckKey, AckRecord, Body, Confirmation, MessageRecord, Offset, Time, WebhookRecord,
 };
-use crate::session::{MemoryBudget, Ping, Session, Slot};
+use crate::session::{MemoryBudget, Ping, Slot};
 use crate::wire::Upstream;
 
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.

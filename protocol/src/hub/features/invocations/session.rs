@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{AckIdStatus, AckWindow, SharedMessage};
 use crate::log::{AckKey, MessageRef};
+use crate::session::{AckIdStatus, AckWindow, SharedMessage};
 
 /// The maximum number of executed invocation ids that a session remembers. The fold's result depends on this
 /// limit and on the two below, so none of the three may change within a record version.

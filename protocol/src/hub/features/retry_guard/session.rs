@@ -23,8 +23,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::{Arrival, AttachId, Ping};
 use crate::log::{AckKey, Fingerprint, Offset, Time};
+use crate::session::{Arrival, AttachId, Ping};
 use crate::wire::{AckId, Upstream};
 
 /// The maximum number of suspects, and also of unconfirmed requests on the current socket. The oldest are

@@ -4,16 +4,21 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{
-    AckWindow, AppendOutcome, AttachId, CallOutcome, Invocations, Memberships, MemoryBudget,
-    Outbox, OutboxLimits, Permissions, Principal, RateLimits, Receipts, ReconnectLoopDetector,
-    RequestLimits, RequestQueue, RetryGuard, RetryOrder, SessionCharge, SessionEvents,
-    SessionStreams, SharedMessage, SharedOutbox, Slot, Throttle, membership_bytes,
-};
+use crate::hub::features::history::receipts::Receipts;
+use crate::hub::features::invocations::session::Invocations;
+use crate::hub::features::retry_guard::session::RetryGuard;
+use crate::hub::features::streams::session::SessionStreams;
+use crate::hub::requests::retry_order::RetryOrder;
 use crate::log::{
     Body, DeliveryCounts, Disconnected, EndReason, EventSubject, HandlerReply, HandlerState,
     MemberState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer,
     Record, SessionCheckpoint, SessionIdentity, Time, TokenExpiry, WebhookRecord, chunk_of,
+};
+use crate::session::{
+    AckWindow, AppendOutcome, AttachId, CallOutcome, Memberships, MemoryBudget, Outbox,
+    OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector, RequestLimits,
+    RequestQueue, SessionCharge, SessionEvents, SharedMessage, SharedOutbox, Slot, Throttle,
+    membership_bytes,
 };
 use crate::wire::{AckError, Downstream, GroupName, ReconnectionToken};
 

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use super::AckWindow;
 use crate::log::{Offset, Receipt, ReceiptsCheckpoint};
+use crate::session::AckWindow;
 use crate::wire::AckId;
 
 /// The maximum number of receipts that a session keeps for joins without an ack id. The oldest is dropped

@@ -85,26 +85,27 @@ impl Attempt {
         let hash = |seed, group: &str, payload: &[u8]| {
             xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()))
         };
-        let content_hash = match body {
-            Body::Message(MessageRecord::Published(published)) => hash(
-                0,
-                published.groups.first()?.as_str(),
-                &published.payload.bytes,
-            ),
-            Body::Message(MessageRecord::Transaction(transaction))
-                if transaction.settlements.is_empty() =>
-            {
-                let seed = transaction.sequence_id.unwrap_or_default();
-                transaction.items.iter().fold(seed, |seed, item| {
-                    match &item.message.selection.audience {
-                        Audience::Group(group) => {
-                            hash(seed, group.as_str(), &item.message.payload.bytes)
-                        }
-                        _ => seed,
-                    }
-                })
+        let Body::Message(record) = body else {
+            return None;
+        };
+        let content_hash = match record {
+            MessageRecord::Published(published) => {
+                let group = published.groups.first()?;
+                hash(0, group.as_str(), &published.payload.bytes)
             }
-            _ => return None,
+            MessageRecord::Transaction(transaction) if transaction.settlements.is_empty() => {
+                let mut content_hash = transaction.sequence_id.unwrap_or_default();
+                for item in &transaction.items {
+                    let message = &item.message;
+                    if let Audience::Group(group) = &message.selection.audience {
+                        content_hash = hash(content_hash, group.as_str(), &message.payload.bytes);
+                    }
+                }
+                content_hash
+            }
+            MessageRecord::Transaction(_) | MessageRecord::Sent(_) | MessageRecord::Streamed(_) => {
+                return None;
+            }
         };
         Some(Self {
             ack_id,

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Arrival, AttachId};
 use crate::log::{EndedStream, OpenStream, OpenStreamsById, Time};
+use crate::session::{Arrival, AttachId};
 use crate::wire::{Downstream, StreamError, StreamId};
 
 /// The maximum number of ended streams that a session remembers. The fold depends on it, so changing it
