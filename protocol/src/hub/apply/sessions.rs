@@ -79,7 +79,7 @@ fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
         return;
     };
     session.last_active_at = ctx.record.time;
-    session.producer = ctx.record.producer;
+    session.producer = ctx.record.producer.map(Box::new);
     let key = session.key();
     ctx.report(Change::Added(key));
     history::rewind::apply(ctx, key);

@@ -168,7 +168,7 @@ impl<'a> Batch<'a> {
     pub fn admit(&mut self, body: &Body) -> Result<(), Rejection> {
         let record = NewRecord {
             body,
-            producer: self.session.producer,
+            producer: self.session.producer(),
             principal: self.session.principal(),
             now: self.now,
             budget: self.budget,
@@ -189,7 +189,7 @@ impl<'a> Batch<'a> {
         } else {
             self.session.outbox.lock().take_ack_floor()
         };
-        let producer = self.session.producer.filter(|_| body.is_fenceable());
+        let producer = self.session.producer().filter(|_| body.is_fenceable());
         self.slots.add_weight(record_weight(self.members, &body));
         let record = Arc::new(Record {
             key,

@@ -256,7 +256,7 @@ fn check_features(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     if rejection == Rejection::NoMemory {
         order::on_no_memory(batch, ack, body);
     }
-    let producer = batch.session.producer;
+    let producer = batch.session.producer();
     let original =
         history::positions::of_original(batch.state, *batch.epoch, body, producer, rejection);
     let response = ack.map(|ack| rejection.to_ack(ack.ack_id, body, original));

@@ -85,8 +85,8 @@ pub struct Session {
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
     /// The producer epoch that the session's publishes carry. Set if one of the session's roles makes it an
-    /// instance of a producer.
-    pub producer: Option<ProducerEpoch>,
+    /// instance of a producer. Boxed, because most sessions have none.
+    pub producer: Option<Box<ProducerEpoch>>,
     /// The number of messages that were addressed to the session, for the delivery audit.
     ///
     /// While the session is in a hub's `SessionTable`, read that number with `SessionTable::owed_to`. The
@@ -244,6 +244,11 @@ impl Session {
         self.charge.principal()
     }
 
+    /// Returns the producer epoch that the session's publishes carry, if any.
+    pub fn producer(&self) -> Option<ProducerEpoch> {
+        self.producer.as_deref().copied()
+    }
+
     /// Returns the approximate size of the session's state as of the last `charge_state`, in bytes, without
     /// its outbox.
     pub fn state_bytes(&self) -> usize {
@@ -315,7 +320,7 @@ impl Session {
             opened_offset: self.opened_offset,
             ownership: self.ownership,
             counts,
-            producer: self.producer,
+            producer: self.producer(),
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
             responses,
@@ -401,7 +406,7 @@ impl Session {
             streams: SessionStreams::restore(stored.ended_streams),
             resume_token: None,
             retry_guard: RetryGuard::restore(stored.unconfirmed),
-            producer: stored.producer,
+            producer: stored.producer.map(Box::new),
             owed,
             reconnect_loop: ReconnectLoopDetector::default(),
             counts_against_user_limit: false,
