@@ -116,14 +116,9 @@ pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
             session.last_active_at = record.time;
             if has_receipt {
-                let Session {
-                    receipts,
-                    ack_window,
-                    ..
-                } = &mut **session;
-                receipts
-                    .get_or_insert_default()
-                    .insert_for_ack(ack_window, Receipt { offset, rewind });
+                let session = &mut **session;
+                let receipts = session.features.receipts.get_or_insert_default();
+                receipts.insert_for_ack(&session.ack_window, Receipt { offset, rewind });
             }
         }
         session.charge_state();

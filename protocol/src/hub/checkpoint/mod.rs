@@ -82,10 +82,7 @@ impl Hub {
         {
             let outbox = session.outbox.lock();
             let messages = outbox.unacknowledged().map(|(_, message)| message);
-            let responses = session
-                .invocations
-                .iter()
-                .flat_map(|invocations| invocations.bodies());
+            let responses = session.features.messages();
             let is_old = |message: &&Arc<SharedMessage>| {
                 let place = message.message_ref();
                 Some(place.offset) <= up_to || place.is_joined()

@@ -7,7 +7,10 @@
 //! * A [`Feature`] reacts to records, changes and timers on this gateway, and proposes records. It may
 //!   also keep shared state that belongs to a chunk of sessions.
 //!
-//! A feature never sees the whole hub, only `HubState`, an `ApplyContext` or a `LiveContext`.
+//! Its state for one session is a field of [`SessionFeatures`](session::SessionFeatures). Its checks of a client's
+//! requests are called from `hub::requests::validation`.
+//!
+//! A feature never sees the whole hub, only `HubState`, an `ApplyContext`, a `LiveContext` or a `Batch`.
 
 pub mod ack_floor;
 pub mod audit;
@@ -22,6 +25,7 @@ pub mod reports;
 pub mod retention;
 pub mod retry_guard;
 pub mod rules;
+pub mod session;
 pub mod starts;
 pub mod state;
 pub mod streams;

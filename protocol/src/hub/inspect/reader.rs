@@ -22,7 +22,7 @@ impl Hub {
     pub fn reader_start(&self, key: SessionKey) -> Option<ReaderStart> {
         let session = self.sessions.get(key)?;
         let opened = session.opened_offset;
-        let receipts = session.receipts.as_ref();
+        let receipts = session.features.receipts.as_ref();
         let rewind = receipts.and_then(|receipts| receipts.join_without_ack_at(opened)?.rewind);
         let outbox = session.outbox.lock();
         let after = match outbox.first_unacknowledged() {

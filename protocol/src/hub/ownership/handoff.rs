@@ -178,12 +178,7 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         && !ctx.handoffs.is_attaching(session)
     {
         let mut response = ack_for_applied(ack.ack_id, &record.body);
-        history::positions::add_to_ack(
-            &mut response,
-            session.receipts.as_deref(),
-            &session.ack_window,
-            ctx.epoch,
-        );
+        history::positions::add_to_ack(&mut response, session, ctx.epoch);
         ctx.wakers.extend(session.outbox.lock().reply(response));
     }
 }

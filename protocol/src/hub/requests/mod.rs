@@ -331,12 +331,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
             ctx.wakers.extend(outbox.reply(*response));
         }
         if !is_unconfirmed && let Some(mut response) = resolved.response {
-            history::positions::add_to_ack(
-                &mut response,
-                session.receipts.as_deref(),
-                &session.ack_window,
-                ctx.epoch,
-            );
+            history::positions::add_to_ack(&mut response, session, ctx.epoch);
             unlogged_duplicates += usize::from(response.is_duplicate_ack() && !resolved.has_record);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
@@ -344,12 +339,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     }
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
-        if let Some(streams) = &mut session.streams {
-            let open = ctx.state.streams.of(&session.identity.connection_id);
-            streams.finish_batch(open, |response| {
-                ctx.wakers.extend(session.outbox.lock().reply(response))
-            });
-        }
+        streams::on_batch_resolved(session, ctx.state, ctx.wakers);
         if let Some(order) = &mut session.retry_order {
             order.on_batch_resolved(ctx.now);
         }

@@ -171,10 +171,7 @@ fn scan_batch(
         if matches!(session.phase, Phase::Ending(_)) {
             continue;
         }
-        let response_bytes = session
-            .invocations
-            .as_ref()
-            .map_or(0, |invocations| invocations.response_bytes());
+        let response_bytes = session.features.message_bytes();
         let outbox = session.outbox.lock();
         let state_bytes = session.state_bytes();
         steps += outbox.message_count();

@@ -46,7 +46,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         throttle: Some(throttle),
         ack_window,
         requests,
-        retry_guard,
+        features,
         ownership,
         ..
     }) = ctx.sessions.get_mut(key)
@@ -59,13 +59,15 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         // than the original. So tell it which socket the oldest delayed request arrived on. Otherwise it
         // would learn that only when the request is put into a batch.
         if let Some(arrival) = throttle.oldest_arrival() {
-            retry_guard.switch_socket(arrival.socket);
+            features.retry_guard.switch_socket(arrival.socket);
         }
     }
     let period_ms = ctx.state.rules.guard_period_ms();
     let mut claimed_ahead = BTreeSet::new();
     let is_retry = |request: &Upstream, arrival| {
-        retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead)
+        features
+            .retry_guard
+            .will_claim(request, arrival, period_ms, &mut claimed_ahead)
     };
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
@@ -97,29 +99,22 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     invocations::start_waiting(ctx, key);
-    let Session {
-        throttle,
-        ack_window,
-        receipts,
-        requests,
-        outbox,
-        ..
-    } = &mut ctx.sessions[key];
+    let session = &mut ctx.sessions[key];
+    let requests = &session.requests;
     if !requests.is_empty() || backlog != Backlog::TooLong {
         // The backlog may now be empty although `requests` got nothing. That happens when it held only
         // invocations, which go to a queue of their own.
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
-    while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {
-        let mut outbox = outbox.lock();
+    while let Some(request) = session
+        .throttle
+        .as_mut()
+        .and_then(|throttle| throttle.pop())
+    {
+        let mut outbox = session.outbox.lock();
         outbox.resolve_requests(1, request.bytes);
-        if let Some(mut response) = Throttle::refusal(&request, ack_window) {
-            history::positions::add_to_ack(
-                &mut response,
-                receipts.as_deref(),
-                ack_window,
-                ctx.epoch,
-            );
+        if let Some(mut response) = Throttle::refusal(&request, &session.ack_window) {
+            history::positions::add_to_ack(&mut response, session, ctx.epoch);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }

@@ -225,7 +225,6 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     }
     count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
-    session.retry_guard.is_off = options.is_guard_off;
     if options.acknowledges_slowly {
         session.outbox.lock().expect_slow_ack();
     }
@@ -237,7 +236,9 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
         .map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
-    session.resume_token = Some(Box::new(token));
+    session
+        .features
+        .on_resume(ctx.now, token, options.is_guard_off);
     retry_guard::schedule_ping(ctx, key);
 }
 

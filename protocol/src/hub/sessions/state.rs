@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::hub::features::history::receipts::Receipts;
-use crate::hub::features::invocations::session::Invocations;
-use crate::hub::features::retry_guard::session::RetryGuard;
-use crate::hub::features::streams::session::SessionStreams;
+use crate::hub::features::session::SessionFeatures;
 use crate::hub::requests::retry_order::RetryOrder;
 use crate::log::{
     Body, DeliveryCounts, Disconnected, EndReason, EventSubject, HandlerReply, HandlerState,
@@ -20,7 +17,7 @@ use crate::session::{
     RequestQueue, SessionCharge, SessionEvents, SharedMessage, SharedOutbox, Slot, Throttle,
     membership_bytes,
 };
-use crate::wire::{AckError, Downstream, GroupName, ReconnectionToken};
+use crate::wire::{AckError, Downstream, GroupName};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -40,16 +37,8 @@ pub struct Session {
     pub groups: Memberships,
     /// True if the session's watchers know it as away, according to its `Away` records.
     pub is_away: bool,
-    /// The time from which the session counts as away. Set while it has no socket and is not `is_away`, if the
-    /// hub has presence rules and this boot is responsible for the session (R5).
-    pub away_at: Option<Time>,
-    /// True while this boot has an `Away` record in flight for the session.
-    pub is_reporting_away: bool,
     /// The ack ids of recently executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
-    /// The offsets at which the session's joins and publishes took effect in groups with history, and the
-    /// outcomes of its rewinds. They are kept to answer duplicates. `None` until there is one.
-    pub receipts: Option<Box<Receipts>>,
     /// Requests that are queued or being appended.
     pub requests: RequestQueue,
     /// Messages and replies queued for the client.
@@ -66,24 +55,12 @@ pub struct Session {
     /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
     /// eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
-    /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
-    /// ends, the session must be removed from the workers of its subscriptions.
-    pub has_workers: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
     /// The session's connection state, and the counters that number its events for event handlers.
     pub events: SessionEvents,
-    /// The session's invocations. Created by the first one.
-    pub invocations: Option<Box<Invocations>>,
-    /// The session's state for its streams. Created by the first stream request.
-    pub streams: Option<Box<SessionStreams>>,
-    /// The token with which the current socket resumed the session, kept for a second `Connected` message.
-    /// That message is sent if the session has an open stream from an earlier socket, or a stream whose end
-    /// the client may have missed. The official JavaScript client waits for it before it continues its
-    /// streams. `None` once the message is sent or can no longer be needed.
-    pub resume_token: Option<Box<ReconnectionToken>>,
-    /// The requests that the client may retry under a new ack id.
-    pub retry_guard: RetryGuard,
+    /// The state of each feature.
+    pub features: SessionFeatures,
     /// The producer epoch that the session's publishes carry. Set if one of the session's roles makes it an
     /// instance of a producer. Boxed, because most sessions have none.
     pub producer: Option<Box<ProducerEpoch>>,
@@ -157,23 +134,16 @@ impl Session {
             permissions: Permissions::from_roles(&opened.roles),
             groups: opened.groups.iter().cloned().collect(),
             is_away: false,
-            away_at: None,
-            is_reporting_away: false,
             ack_window: AckWindow::new(opened.ack_window_size as usize),
-            receipts: None,
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
             token_expiry: opened.token_expiry,
             expires_at: None,
             was_end_cancelled: false,
-            has_workers: false,
             phase: Phase::Live,
             events: SessionEvents::new(opened.state.clone(), 0),
-            invocations: None,
-            streams: None,
-            resume_token: None,
-            retry_guard: RetryGuard::default(),
+            features: SessionFeatures::default(),
             producer: None,
             owed: 0,
             reconnect_loop: ReconnectLoopDetector::default(),
@@ -195,19 +165,7 @@ impl Session {
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
-            + self
-                .receipts
-                .as_ref()
-                .map_or(0, |receipts| receipts.memory_bytes())
-            + self.retry_guard.memory_bytes()
-            + self
-                .invocations
-                .as_ref()
-                .map_or(0, |invocations| invocations.memory_bytes())
-            + self
-                .streams
-                .as_ref()
-                .map_or(0, |streams| streams.memory_bytes())
+            + self.features.memory_bytes()
             + self
                 .retry_order
                 .as_ref()
@@ -256,7 +214,7 @@ impl Session {
     }
 
     /// Returns the state that results from the session's records, for a checkpoint. An unreliable session's
-    /// messages and invocations are omitted, because that session ends with the boot that holds it. `owed` is
+    /// messages are omitted, because that session ends with the boot that holds it. `owed` is
     /// the total of messages addressed to the session.
     pub fn to_checkpoint(&self, owed: u64) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
@@ -272,10 +230,6 @@ impl Session {
         if !has_revision.contains(&true) {
             has_revision = Vec::new();
         }
-        let receipts = self
-            .receipts
-            .as_ref()
-            .map(|receipts| receipts.to_checkpoint(&self.ack_window));
         let mut counts = DeliveryCounts {
             owed,
             ..outbox.counts()
@@ -289,11 +243,7 @@ impl Session {
         } else {
             counts.acknowledged += omitted;
         }
-        let (invocations, responses) = match &self.invocations {
-            Some(invocations) if is_reliable => invocations.to_checkpoint(),
-            _ => Default::default(),
-        };
-        SessionCheckpoint {
+        let mut checkpoint = SessionCheckpoint {
             identity: self.identity.clone(),
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
             send: self.permissions.to_checkpoint(Permission::SendToGroup),
@@ -321,28 +271,28 @@ impl Session {
             ownership: self.ownership,
             counts,
             producer: self.producer(),
-            unconfirmed: self.retry_guard.to_checkpoint(),
-            invocations,
-            responses,
             has_revision,
-            receipts: receipts.unwrap_or_default(),
-            ended_streams: self
-                .streams
-                .as_deref()
-                .map(SessionStreams::to_checkpoint)
-                .unwrap_or_default(),
-        }
+            // The features fill in the rest.
+            unconfirmed: Vec::new(),
+            invocations: Vec::new(),
+            responses: Vec::new(),
+            receipts: Default::default(),
+            ended_streams: Vec::new(),
+        };
+        self.features.save(&self.ack_window, &mut checkpoint);
+        checkpoint
     }
 
     /// Restores a session from a checkpoint, with no socket attached. `find` returns the messages that the
     /// checkpoint refers to. A message that it can't find is left out of the outbox.
     pub fn restore(
-        stored: SessionCheckpoint,
+        mut stored: SessionCheckpoint,
         find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
         limits: OutboxLimits,
         request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
+        let features = SessionFeatures::restore(&mut stored, &find);
         let SessionCheckpoint {
             identity,
             groups,
@@ -368,12 +318,6 @@ impl Session {
         let owed = counts.owed;
         outbox.restore_counts(&counts);
         outbox.charge_to(budget);
-        let responses = stored
-            .responses
-            .iter()
-            .map(|(id, body)| (*id, body.and_then(&find)))
-            .collect();
-        let has_invocations = !stored.invocations.is_empty();
         if stored.end_reason.is_some() {
             outbox.free();
         }
@@ -389,10 +333,7 @@ impl Session {
             ),
             groups,
             is_away: stored.is_away,
-            away_at: None,
-            is_reporting_away: false,
             ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
-            receipts: Receipts::restore(stored.receipts),
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
@@ -401,16 +342,11 @@ impl Session {
             was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
             events: SessionEvents::new(stored.state, stored.boot_count),
-            invocations: has_invocations
-                .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
-            streams: SessionStreams::restore(stored.ended_streams),
-            resume_token: None,
-            retry_guard: RetryGuard::restore(stored.unconfirmed),
+            features,
             producer: stored.producer.map(Box::new),
             owed,
             reconnect_loop: ReconnectLoopDetector::default(),
             counts_against_user_limit: false,
-            has_workers: false,
             throttle: None,
             last_active_at: Time(0),
             lost_attachment: None,
@@ -454,12 +390,10 @@ impl Session {
 
     /// Records that a socket has resumed the session:
     ///
-    /// * The retry guard's period starts.
     /// * The timeout for retries of failed publishes, which `on_detach` paused, continues.
     /// * If `rates` has limits, the client may catch up with what they would have let it send while it was
     ///   offline.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
-        self.retry_guard.on_resume(now);
         if let Some(order) = &mut self.retry_order {
             order.on_attach(now);
         }

@@ -384,6 +384,7 @@ fn state(hub: &Hub) -> SessionStates {
         let session = &hub.sessions[key];
         let outbox = session.outbox.lock();
         let responses = session
+            .features
             .invocations
             .iter()
             .flat_map(|invocations| invocations.bodies());

@@ -95,13 +95,14 @@ fn outcome(hub: &Hub) -> Outcome {
         );
         let name = &session.identity.connection_id;
         let unconfirmed = session
+            .features
             .retry_guard
             .to_checkpoint()
             .into_iter()
             .map(|(offset, _)| offset.0);
         outcome.insert(format!("unconfirmed {name}"), list(unconfirmed));
         let invocations =
-            session.invocations.iter().flat_map(|invocations| {
+            session.features.invocations.iter().flat_map(|invocations| {
                 invocations.to_checkpoint().0.into_iter().map(|key| {
                     match invocations.look_up(key) {
                         InvocationStatus::Answered(body) => {

@@ -1,12 +1,11 @@
 //! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
 
-use super::receipts::Receipts;
 use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, Session, classify};
 use crate::log::{
     Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, ProducerEpoch,
     Receipt,
 };
-use crate::session::{AckWindow, Rejection};
+use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
 /// Returns the fields of the `connected` message of the session that the record `opened` has just opened, if
@@ -16,7 +15,7 @@ pub fn of_new_session(
     session: &Session,
     opened: &Body,
 ) -> Option<Box<PositionFields>> {
-    let receipts = session.receipts.as_ref()?;
+    let receipts = session.features.receipts.as_ref()?;
     let receipt = receipts.join_without_ack_at(session.opened_offset)?;
     let mut fields = to_fields(receipt, *ctx.epoch);
     if let Some((plan, groups)) = opened.rewind()
@@ -41,17 +40,9 @@ fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
 
 /// Adds the receipt of the acknowledged request, if it has one, to an ack that reports success or a
 /// duplicate. Leaves other responses unchanged, and also an ack that already has a position.
-///
-/// `receipts` are the session's receipts. `window` holds its executed ack ids, through which a receipt is
-/// looked up.
 #[inline]
-pub fn add_to_ack(
-    response: &mut Downstream,
-    receipts: Option<&Receipts>,
-    window: &AckWindow,
-    epoch: &LogEpoch,
-) {
-    if let Some(receipts) = receipts
+pub fn add_to_ack(response: &mut Downstream, session: &Session, epoch: &LogEpoch) {
+    if let Some(receipts) = &session.features.receipts
         && let Downstream::Ack {
             ack_id,
             error,
@@ -62,7 +53,7 @@ pub fn add_to_ack(
             .is_none_or(|error| error.name == ErrorName::Duplicate)
     {
         *position = receipts
-            .for_ack(window, *ack_id)
+            .for_ack(&session.ack_window, *ack_id)
             .map(|receipt| to_fields(receipt, *epoch));
     }
 }
@@ -112,7 +103,7 @@ pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome
         let receipts = ctx
             .sessions
             .key_of(id)
-            .and_then(|key| ctx.sessions[key].receipts.as_ref());
+            .and_then(|key| ctx.sessions[key].features.receipts.as_ref());
         receipts.and_then(|receipts| receipts.join_without_ack_at(offset)?.rewind)
     } else if let RecordClass::Delivery(source) = classify(body)
         && source

@@ -71,6 +71,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         };
     if needs_receipt_without_ack {
         session
+            .features
             .receipts
             .get_or_insert_default()
             .insert_join_without_ack(Receipt {

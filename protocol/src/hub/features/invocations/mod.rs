@@ -58,6 +58,7 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
     ctx.update_session(|session| {
         let response = (!invoked.is_reply_dropped).then_some(body);
         session
+            .features
             .invocations
             .get_or_insert_default()
             .insert(invoked.invocation, response);
@@ -101,7 +102,7 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Returns true if a handler call or an `Invoked` record of the session is in flight.
 pub fn is_running(session: &Session) -> bool {
-    let invocations = session.invocations.as_ref();
+    let invocations = session.features.invocations.as_ref();
     invocations.is_some_and(|invocations| !invocations.running.is_empty())
 }
 
@@ -133,7 +134,7 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         fingerprint: Fingerprint::of(&request.message),
     };
     let session = &mut ctx.sessions[key];
-    let invocations = session.invocations.get_or_insert_default();
+    let invocations = session.features.invocations.get_or_insert_default();
     let status = match invocations
         .running
         .iter_mut()
@@ -198,7 +199,7 @@ pub fn on_call_done(
     let Some(session) = ctx.sessions.get_mut(call.session) else {
         return;
     };
-    let invocations = session.invocations.get_or_insert_default();
+    let invocations = session.features.invocations.get_or_insert_default();
     let mut running = invocations.running.iter_mut();
     let Some(running) = running.find(|running| running.call == Some(call.number)) else {
         invocations.abandoned_calls = invocations.abandoned_calls.saturating_sub(1);
@@ -253,7 +254,7 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
     let Some(invocations) = ctx
         .sessions
         .get_mut(key)
-        .and_then(|session| session.invocations.as_mut())
+        .and_then(|session| session.features.invocations.as_mut())
     else {
         return;
     };
@@ -316,7 +317,7 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
             .resolve_requests(1, request.bytes);
         false
     });
-    if let Some(invocations) = &ctx.sessions[key].invocations {
+    if let Some(invocations) = &ctx.sessions[key].features.invocations {
         cancels.retain(|id, _| !invocations.is_answered(xxh3_64(id.as_bytes())));
     }
     let mut cancelled = abandon_calls(ctx, key, |id| cancels.contains_key(id));
@@ -369,7 +370,7 @@ fn abandon_calls(
     key: SessionKey,
     is_selected: impl Fn(&str) -> bool,
 ) -> Vec<(String, usize)> {
-    let Some(invocations) = &mut ctx.sessions[key].invocations else {
+    let Some(invocations) = &mut ctx.sessions[key].features.invocations else {
         return Vec::new();
     };
     let mut requests = Vec::new();

@@ -54,7 +54,7 @@ impl AwayReporter {
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, id: &ConnectionId) {
         self.memberships -= self.in_flight.remove(id).unwrap_or_default();
         if let Some(key) = ctx.sessions.key_of(id) {
-            ctx.sessions[key].is_reporting_away = false;
+            ctx.sessions[key].features.is_reporting_away = false;
             review(ctx, key);
         }
         self.report_due(ctx);
@@ -67,7 +67,7 @@ impl AwayReporter {
             let Some(session) = ctx.sessions.get(key) else {
                 continue;
             };
-            let is_due = session.away_at.is_some_and(|time| time <= ctx.now);
+            let is_due = session.features.away_at.is_some_and(|time| time <= ctx.now);
             if !is_due || !may_report(ctx, session) || !is_watched(ctx, session) {
                 continue;
             }
@@ -92,7 +92,7 @@ pub fn review(ctx: &mut LiveContext, key: SessionKey) {
         && session.identity.subprotocol.is_reliable()
         && ctx.role.is_responsible_for(session)
         && !ctx.state.rules.current().presence.is_empty();
-    let deadline = match session.away_at {
+    let deadline = match session.features.away_at {
         Some(deadline) => deadline.max(ctx.now),
         None => ctx.now.plus_ms(AWAY_AFTER_MS),
     };
@@ -110,7 +110,7 @@ pub fn cancel_timer(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 }
 
 fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
-    let previous = std::mem::replace(&mut ctx.sessions[key].away_at, deadline);
+    let previous = std::mem::replace(&mut ctx.sessions[key].features.away_at, deadline);
     cancel_timer(ctx, key, previous);
     if let Some(deadline) = deadline {
         ctx.timers.set(deadline, timer(key));
@@ -122,7 +122,7 @@ fn timer(key: SessionKey) -> Timer {
 }
 
 fn may_report(ctx: &LiveContext, session: &Session) -> bool {
-    !session.is_reporting_away
+    !session.features.is_reporting_away
         && session.phase == Phase::Live
         && ctx.role.is_responsible_for(session)
 }
@@ -134,7 +134,7 @@ fn is_watched(ctx: &LiveContext, session: &Session) -> bool {
 
 fn propose(ctx: &mut LiveContext, key: SessionKey, is_away: bool) {
     let session = &mut ctx.sessions[key];
-    session.is_reporting_away = true;
+    session.features.is_reporting_away = true;
     let record = SessionRecord::Away {
         connection_id: session.identity.connection_id.clone(),
         is_away,

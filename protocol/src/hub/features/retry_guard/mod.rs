@@ -56,10 +56,10 @@ impl Feature for GuardUpkeep {
             if let Some(ack) = record.key.ack
                 && session.identity.subprotocol.is_reliable()
             {
-                session.retry_guard.insert(offset, ack);
+                session.features.retry_guard.insert(offset, ack);
             }
             if let Some(original) = original {
-                session.retry_guard.remove(original..=original);
+                session.features.retry_guard.remove(original..=original);
             }
         });
     }
@@ -87,13 +87,13 @@ impl Feature for GuardUpkeep {
         let Some(session) = ctx.sessions.get_mut(key) else {
             return;
         };
-        session.retry_guard.has_timer = false;
+        session.features.retry_guard.has_timer = false;
         let has_no_pending_request = session.oldest_pending_arrival().is_none();
         let mut outbox = session.outbox.lock();
         let Some(socket) = outbox.attached_socket() else {
             return;
         };
-        session.retry_guard.set_reading_stopped(
+        session.features.retry_guard.set_reading_stopped(
             ctx.now,
             !outbox.is_within_request_limits(),
             period_ms,
@@ -102,10 +102,10 @@ impl Feature for GuardUpkeep {
             if has_no_pending_request {
                 // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
                 // first request, but the client may never send one.
-                session.retry_guard.switch_socket(socket);
+                session.features.retry_guard.switch_socket(socket);
             }
-            if let Some(ping) = session.retry_guard.next_ping(ctx.now, period_ms)
-                && session.retry_guard.is_serving(socket)
+            if let Some(ping) = session.features.retry_guard.next_ping(ctx.now, period_ms)
+                && session.features.retry_guard.is_serving(socket)
             {
                 ctx.wakers.extend(outbox.ping(ping));
             }
@@ -123,16 +123,16 @@ impl Feature for GuardUpkeep {
         };
         // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
         // unless the guard tracks this socket, and this gateway holds and owns the session.
-        if !session.retry_guard.is_serving(handle.attach_id)
+        if !session.features.retry_guard.is_serving(handle.attach_id)
             || !session.ownership.is_held_and_owned_by(ctx.boot)
         {
             return;
         }
-        let Some(offsets) =
-            session
-                .retry_guard
-                .confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
-        else {
+        let Some(offsets) = session.features.retry_guard.confirmed_by(
+            ping,
+            session.oldest_pending_arrival(),
+            period_ms,
+        ) else {
             return;
         };
         let after = offsets.start().0 - 1;
@@ -142,7 +142,7 @@ impl Feature for GuardUpkeep {
             after,
             through,
         };
-        session.retry_guard.remove(offsets);
+        session.features.retry_guard.remove(offsets);
         session.charge_state();
         reports::add_confirmation(ctx, confirmation);
     }
@@ -151,11 +151,12 @@ impl Feature for GuardUpkeep {
 /// Tells the guard whether the requests that have just arrived stop the gateway from reading the socket.
 #[inline]
 pub fn on_received(session: &mut Session, now: Time, rules: &HubRules) {
-    if session.retry_guard.is_empty() {
+    if session.features.retry_guard.is_empty() {
         return;
     }
     let is_stopped = !session.outbox.lock().is_within_request_limits();
     session
+        .features
         .retry_guard
         .set_reading_stopped(now, is_stopped, rules.guard_period_ms());
 }
@@ -165,13 +166,14 @@ pub fn on_received(session: &mut Session, now: Time, rules: &HubRules) {
 pub fn on_batch_begun(batch: &mut Batch) {
     batch
         .session
+        .features
         .retry_guard
         .switch_socket(batch.slots.socket());
 }
 
 /// Notes a request that was resent under its original ack id.
 pub fn on_resent(batch: &mut Batch, ack: AckKey) {
-    batch.session.retry_guard.on_resent(ack);
+    batch.session.features.retry_guard.on_resent(ack);
 }
 
 /// If `request` is the retry of a suspect, returns a slot whose record logs that instead of executing it.
@@ -182,7 +184,7 @@ pub fn suppress_retry(
     ack: AckKey,
     arrived_at: Time,
 ) -> Option<Slot> {
-    let guard = &mut batch.session.retry_guard;
+    let guard = &mut batch.session.features.retry_guard;
     if guard.is_empty() {
         return None;
     }
@@ -204,7 +206,7 @@ pub fn on_batch_failed(session: &mut Session, now: Time) {
         };
         Some(original)
     });
-    session.retry_guard.on_append_failed(now, claimed);
+    session.features.retry_guard.on_append_failed(now, claimed);
 }
 
 /// Returns true if the guard tracks this kind of request while it is on.
@@ -234,6 +236,7 @@ pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation
     {
         if let Some(mut session) = ctx.sessions.find_by_opened_offset(Offset(session)) {
             session
+                .features
                 .retry_guard
                 .remove(Offset(after.saturating_add(1))..=Offset(through));
             session.charge_state();
@@ -245,11 +248,11 @@ pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation
 #[inline]
 pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(session) = ctx.sessions.get_mut(key)
-        && !session.retry_guard.is_empty()
-        && !session.retry_guard.has_timer
+        && !session.features.retry_guard.is_empty()
+        && !session.features.retry_guard.has_timer
         && session.outbox.lock().is_attached()
     {
-        session.retry_guard.has_timer = true;
+        session.features.retry_guard.has_timer = true;
         ctx.timers.set(
             ctx.now.plus_ms(GUARD_PING_INTERVAL_MS),
             Timer::Feature(FeatureTimer::Ping(key)),

@@ -26,13 +26,14 @@ pub use state::OpenStreams;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::task::Waker;
 
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::hooks::{Batch, Feature};
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    AppendId, ApplyContext, Change, EndedSession, IgnoreReason, LiveContext, Purpose, Session,
-    SessionHandle, SessionKey, Timer, ValidatedRecord, Verdict,
+    AppendId, ApplyContext, Change, EndedSession, HubState, IgnoreReason, LiveContext, Purpose,
+    Session, SessionHandle, SessionKey, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
     Body, EndedStream, FailureCertainty, MessageRecord, Offset, OpenStream, OpenStreamsById,
@@ -88,6 +89,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
     let record_time = ctx.record.time;
     ctx.update_session(|session| match change {
         StreamChange::Start => session
+            .features
             .streams
             .get_or_insert_default()
             .apply_start(&stream.id),
@@ -99,7 +101,11 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
                 time,
                 delivery: stream.delivery(),
             };
-            session.streams.get_or_insert_default().apply_end(ended);
+            session
+                .features
+                .streams
+                .get_or_insert_default()
+                .apply_end(ended);
         }
     });
     true
@@ -176,7 +182,7 @@ impl Feature for StreamEnds {
         };
         let oldest_pending = session.oldest_pending_arrival();
         let is_responsible = ctx.role.is_responsible_for(session);
-        let streams = session.streams.get_or_insert_default();
+        let streams = session.features.streams.get_or_insert_default();
         streams.deadline = None;
         if self.is_isolated {
             streams.reset_idle_timeouts();
@@ -187,6 +193,7 @@ impl Feature for StreamEnds {
         let open_streams = ctx.state.streams.of(&session.identity.connection_id);
         for open in open_streams.values() {
             let progress = ctx.sessions[key]
+                .features
                 .streams
                 .get_or_insert_default()
                 .progress(&open.stream.id);
@@ -213,7 +220,7 @@ impl Feature for StreamEnds {
         // A pending request may have been sent before the client learned of the ends. So a start request that has
         // arrived by now may still be a retry for an ended stream, and not a new stream with the same id.
         let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
-        if let Some(streams) = &mut session.streams {
+        if let Some(streams) = &mut session.features.streams {
             streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
         }
     }
@@ -228,6 +235,7 @@ impl Feature for StreamEnds {
                     continue;
                 };
                 ctx.sessions[key]
+                    .features
                     .streams
                     .get_or_insert_default()
                     .reset_idle_timeouts();
@@ -300,6 +308,7 @@ impl StreamEnds {
             let open = ctx.state.streams.get(stream);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key]
+                    .features
                     .streams
                     .get_or_insert_default()
                     .progress(&stream.id)
@@ -320,9 +329,11 @@ impl StreamEnds {
             }
             StreamChange::End { .. } => {
                 let Session {
-                    streams, ownership, ..
+                    features,
+                    ownership,
+                    ..
                 } = &mut ctx.sessions[key];
-                let streams = streams.get_or_insert_default();
+                let streams = features.streams.get_or_insert_default();
                 let progress = streams.remove_progress(&stream.id);
                 if ownership.is_held_by(ctx.boot) {
                     streams.on_ended_here(&progress, ctx.now);
@@ -343,6 +354,7 @@ impl StreamEnds {
         EndedSession { key, session, .. }: &EndedSession,
     ) {
         if let Some(deadline) = session
+            .features
             .streams
             .as_ref()
             .and_then(|streams| streams.deadline)
@@ -422,13 +434,14 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     let open = ctx.state.streams.of(&session.identity.connection_id);
-    if open.is_empty() && session.streams.is_none() {
+    if open.is_empty() && session.features.streams.is_none() {
         return;
     }
     let is_responsible = ctx.role.is_responsible_for(session);
     let mut deadline = update_socket(ctx, key, !open.is_empty());
     for open in open.values() {
         let progress = ctx.sessions[key]
+            .features
             .streams
             .get_or_insert_default()
             .progress(&open.stream.id);
@@ -452,7 +465,11 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
             deadline = Some(deadline.map_or(due, |other| other.min(due)));
         }
     }
-    let current = &mut ctx.sessions[key].streams.get_or_insert_default().deadline;
+    let current = &mut ctx.sessions[key]
+        .features
+        .streams
+        .get_or_insert_default()
+        .deadline;
     if let Some(deadline) = deadline {
         ctx.timers.set_earlier(
             current,
@@ -469,13 +486,12 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Session {
         identity,
-        streams,
-        resume_token,
+        features,
         outbox,
         retention_seconds,
         ..
     } = &mut ctx.sessions[key];
-    let streams = streams.get_or_insert_default();
+    let streams = features.streams.get_or_insert_default();
     let mut outbox = outbox.lock();
     let socket = outbox.attached_socket()?;
     let retention_start = Time(
@@ -485,7 +501,7 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     );
     streams.confirm_old_ends(retention_start);
     let has_streams = streams.has_unconfirmed_end() || has_open_streams;
-    if has_streams && let Some(token) = resume_token.take() {
+    if has_streams && let Some(token) = features.resume_token.take() {
         let SessionIdentity {
             connection_id,
             user_id,
@@ -552,6 +568,18 @@ pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
+/// Sends the stream responses that are due once the session's batch is resolved. Adds the writers to wake to `wakers`.
+#[inline]
+pub fn on_batch_resolved(session: &mut Session, state: &HubState, wakers: &mut Vec<Waker>) {
+    let Some(streams) = &mut session.features.streams else {
+        return;
+    };
+    let open = state.streams.of(&session.identity.connection_id);
+    streams.finish_batch(open, |response| {
+        wakers.extend(session.outbox.lock().reply(response))
+    });
+}
+
 /// Fails a stream because one of its records could not be stored or was rejected. If that record was the start,
 /// the stream never opened. Otherwise the stream accepts no more requests, and is ended with `error`. The
 /// publisher is sent `StreamClosed` at once, because the log may be unable to store that end for a while.
@@ -564,9 +592,9 @@ fn fail(
     let closed = stream_closed(&stream.id, Some(&error));
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Session {
-        streams, outbox, ..
+        features, outbox, ..
     } = &mut ctx.sessions[key];
-    let streams = streams.get_or_insert_default();
+    let streams = features.streams.get_or_insert_default();
     if *change == StreamChange::Start {
         streams.remove_progress(&stream.id);
         reply(ctx, key, closed);

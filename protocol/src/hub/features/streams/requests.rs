@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::pending::PendingStream;
 use super::session::{StreamProgress, stream_closed};
-use crate::hub::Session;
 use crate::hub::requests::batch::Batch;
 use crate::log::{
     AckKey, Body, MessageRecord, OpenStream, Permission, Stream, StreamChange, Streamed, Time,
@@ -36,7 +35,7 @@ pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
     };
     let socket = batch.slots.socket();
     let session = &mut *batch.session;
-    let streams = session.streams.get_or_insert_default();
+    let streams = session.features.streams.get_or_insert_default();
     let progress = streams.progress(request.id);
     progress.socket = Some(socket);
     let applied = batch.streams.applied.get(request.id);
@@ -88,7 +87,7 @@ pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
 ///   the stream ended, if the session remembers it. Otherwise it has the error `StreamNotFound`.
 pub fn answer_reused_ack_id(batch: &mut Batch, id: &StreamId, slot: Slot) -> Slot {
     drop_resume_token(batch);
-    let streams = batch.session.streams.get_or_insert_default();
+    let streams = batch.session.features.streams.get_or_insert_default();
     let Slot::Response(Some(ack)) = slot else {
         return slot;
     };
@@ -112,19 +111,16 @@ pub fn answer_reused_ack_id(batch: &mut Batch, id: &StreamId, slot: Slot) -> Slo
 /// That message is needed only for streams that an earlier socket started. All requests of earlier sockets are
 /// resolved by now, so it has been sent if it was needed. A stream of the current socket must not trigger it.
 fn drop_resume_token(batch: &mut Batch) {
-    let Session {
-        resume_token,
-        outbox,
-        ..
-    } = batch.session;
-    if resume_token.is_some() && outbox.lock().is_current(batch.slots.socket()) {
+    let resume_token = &mut batch.session.features.resume_token;
+    let socket = batch.slots.socket();
+    if resume_token.is_some() && batch.session.outbox.lock().is_current(socket) {
         *resume_token = None;
     }
 }
 
 /// Validates a request for a stream that is not open.
 fn validate_not_open(batch: &mut Batch, request: StreamRequest) -> Slot {
-    let streams = batch.session.streams.get_or_insert_default();
+    let streams = batch.session.features.streams.get_or_insert_default();
     let ended = streams.ended(request.id);
     let options = match (request.action, ended) {
         (StreamAction::Start(options), _) => options,
@@ -204,7 +200,7 @@ fn start(
         let AckError { name, message } = rejection.to_ack_error();
         return Err(StreamError::new(name, message));
     }
-    let streams = batch.session.streams.get_or_insert_default();
+    let streams = batch.session.features.streams.get_or_insert_default();
     streams.progress(request.id).socket = Some(batch.slots.socket());
     batch.streams.push(&record);
     Ok(batch.append(request.ack, body))

@@ -268,7 +268,7 @@ impl SessionStreams {
 }
 
 /// Returns the message that acknowledges all applied parts of a stream.
-pub fn stream_ack(open: &OpenStream) -> Downstream {
+fn stream_ack(open: &OpenStream) -> Downstream {
     Downstream::StreamAck {
         stream_id: open.stream.id.clone(),
         next_number: open.next_number,

@@ -133,7 +133,7 @@ impl Feature for SubscriptionUpkeep {
 
     fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
         if let Change::Ended(ended) = change
-            && ended.session.has_workers
+            && ended.session.features.has_workers
         {
             sockets::remove_workers(ctx, &ended.session.identity.connection_id);
         }
@@ -240,7 +240,7 @@ impl Feature for SubscriptionUpkeep {
 
     fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
         let session = &ctx.sessions[key];
-        if session.has_workers && !session.outbox.lock().is_attached() {
+        if session.features.has_workers && !session.outbox.lock().is_attached() {
             sockets::on_socket_ended(ctx, key);
         }
     }

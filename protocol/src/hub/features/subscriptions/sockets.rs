@@ -41,7 +41,7 @@ pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             .oldest_arrival()
             .is_some_and(|arrival| session.is_attached_to(arrival.socket))
     {
-        session.has_workers = true;
+        session.features.has_workers = true;
     } else {
         propose_leave(ctx, subscription.clone(), validated.offset);
     }
@@ -71,7 +71,7 @@ pub fn tell_dismissed(ctx: &mut LiveContext) {
 /// Makes a session's workers leave, because its socket has ended or is being replaced.
 #[inline]
 pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
-    if std::mem::take(&mut ctx.sessions[key].has_workers) {
+    if std::mem::take(&mut ctx.sessions[key].features.has_workers) {
         let id = ctx.sessions[key].identity.connection_id.clone();
         remove_workers(ctx, &id);
     }

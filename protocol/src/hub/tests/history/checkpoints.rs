@@ -139,6 +139,7 @@ impl Stored {
                 (
                     messages,
                     session
+                        .features
                         .receipts
                         .as_ref()
                         .map(|receipts| receipts.to_checkpoint(&session.ack_window)),

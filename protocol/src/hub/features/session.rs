@@ -1,0 +1,115 @@
+//! The state that the features keep in each session.
+
+use std::sync::Arc;
+
+use super::history::receipts::Receipts;
+use super::invocations::session::Invocations;
+use super::retry_guard::session::RetryGuard;
+use super::streams::session::SessionStreams;
+use crate::log::{MessageRef, SessionCheckpoint, Time};
+use crate::session::{AckWindow, SharedMessage};
+use crate::wire::ReconnectionToken;
+
+/// Each feature's state for one session. `save` decides which of it is stored.
+#[derive(Debug, Default)]
+pub struct SessionFeatures {
+    /// The offsets at which the session's joins and publishes took effect in groups with history, and the
+    /// outcomes of its rewinds. They are kept to answer duplicates. `None` until there is one.
+    pub receipts: Option<Box<Receipts>>,
+    /// The session's invocations. Created by the first one.
+    pub invocations: Option<Box<Invocations>>,
+    /// The requests that the client may retry under a new ack id.
+    pub retry_guard: RetryGuard,
+    /// The session's state for its streams. Created by the first stream request.
+    pub streams: Option<Box<SessionStreams>>,
+    /// The token with which the current socket resumed the session, kept for a second `Connected` message.
+    /// That message is sent if the session has an open stream from an earlier socket, or a stream whose end
+    /// the client may have missed. The official JavaScript client waits for it before it continues its
+    /// streams. `None` once the message is sent or can no longer be needed.
+    pub resume_token: Option<Box<ReconnectionToken>>,
+    /// The time from which the session counts as away. Set while it has no socket and is not away yet, if the
+    /// hub has presence rules and this boot is responsible for the session (R5).
+    pub away_at: Option<Time>,
+    /// True while this boot has an `Away` record in flight for the session.
+    pub is_reporting_away: bool,
+    /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
+    /// ends, the session must be removed from the workers of its subscriptions.
+    pub has_workers: bool,
+}
+
+impl SessionFeatures {
+    /// Takes the features' state out of a session's checkpoint. `find` returns the messages that it refers to.
+    pub fn restore(
+        stored: &mut SessionCheckpoint,
+        find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
+    ) -> Self {
+        let responses = stored
+            .responses
+            .iter()
+            .map(|(id, body)| (*id, body.and_then(&find)))
+            .collect();
+        let has_invocations = !stored.invocations.is_empty();
+        Self {
+            receipts: Receipts::restore(std::mem::take(&mut stored.receipts)),
+            invocations: has_invocations
+                .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
+            retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
+            streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the features' state to the checkpoint of a session whose executed ack ids are in `ack_window`. An
+    /// unreliable session's invocations are omitted, because that session ends with the boot that holds it.
+    pub fn save(&self, ack_window: &AckWindow, checkpoint: &mut SessionCheckpoint) {
+        if let Some(receipts) = &self.receipts {
+            checkpoint.receipts = receipts.to_checkpoint(ack_window);
+        }
+        if let Some(invocations) = &self.invocations
+            && checkpoint.identity.subprotocol.is_reliable()
+        {
+            (checkpoint.invocations, checkpoint.responses) = invocations.to_checkpoint();
+        }
+        checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
+        if let Some(streams) = &self.streams {
+            checkpoint.ended_streams = streams.to_checkpoint();
+        }
+    }
+
+    /// Returns the approximate size in memory, in bytes, without `messages`.
+    #[inline]
+    pub fn memory_bytes(&self) -> usize {
+        let mut bytes = self.retry_guard.memory_bytes();
+        if let Some(receipts) = &self.receipts {
+            bytes += receipts.memory_bytes();
+        }
+        if let Some(invocations) = &self.invocations {
+            bytes += invocations.memory_bytes();
+        }
+        if let Some(streams) = &self.streams {
+            bytes += streams.memory_bytes();
+        }
+        bytes
+    }
+
+    /// Iterates over the messages that the features keep outside the session's outbox, oldest first.
+    pub fn messages(&self) -> impl Iterator<Item = &Arc<SharedMessage>> {
+        self.invocations
+            .iter()
+            .flat_map(|invocations| invocations.bodies())
+    }
+
+    /// Returns the size of the payloads and metadata of `messages`, in bytes.
+    pub fn message_bytes(&self) -> usize {
+        let invocations = self.invocations.as_ref();
+        invocations.map_or(0, |invocations| invocations.response_bytes())
+    }
+
+    /// Records that a socket has resumed the session with `token`. `is_guard_off` is true if its client has asked to
+    /// turn the retry guard off.
+    pub fn on_resume(&mut self, now: Time, token: ReconnectionToken, is_guard_off: bool) {
+        self.retry_guard.is_off = is_guard_off;
+        self.retry_guard.on_resume(now);
+        self.resume_token = Some(Box::new(token));
+    }
+}
