@@ -4,9 +4,7 @@
 //! successful response is recorded in the log with the event's ack id, if it has one. A resent event is then
 //! recognised as a duplicate, while a failed event can be retried.
 
-use std::sync::Arc;
-
-use crate::log::{EventId, HandlerState, Record};
+use crate::log::{EventId, HandlerState};
 
 /// A session's connection state and event counters.
 #[derive(Debug, Clone, Default)]
@@ -51,17 +49,4 @@ impl SessionEvents {
         self.event_count += 1;
         EventId::number(self.boot_count, self.event_count)
     }
-}
-
-/// The result of processing an event handler's response.
-#[derive(Debug)]
-pub enum CallOutcome {
-    /// The session no longer waits for this call, so the response is ignored.
-    NotPending,
-    /// The call succeeded, and there is nothing to append.
-    Resolved,
-    /// The call succeeded, and this record must be appended.
-    Append(Arc<Record>),
-    /// The call failed. The client may retry the event.
-    Failed,
 }

@@ -23,7 +23,7 @@ mod requests;
 pub(crate) mod testing;
 
 pub use ack_floor::{AckFloorQueue, AckFloorTracker};
-pub use events::{CallOutcome, SessionEvents};
+pub use events::SessionEvents;
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{
     Memberships, group_name_bytes, is_within_group_limits, member_metadata_bytes, membership_bytes,

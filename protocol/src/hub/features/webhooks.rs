@@ -24,10 +24,12 @@ use crate::hub::{
 use crate::hub::{Phase, Session, requests};
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
-    WebhookRecord, chunk_of,
+    Record, WebhookRecord, chunk_of,
 };
-use crate::session::{CallOutcome, CloseRequest, Holdings, MemoryBudget, Principal};
-use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
+use crate::session::{AppendOutcome, CloseRequest, Holdings, MemoryBudget, Principal, Slot};
+use crate::wire::{
+    AckError, Close, ConnectionId, Downstream, Encoding, ErrorName, allocation_bytes,
+};
 
 /// Handles the result of a user event's call:
 ///
@@ -52,37 +54,59 @@ pub fn on_call_done(
     if matches!(session.phase, Phase::Ending(_)) {
         return;
     }
-    let bytes_max = ctx.config.outbox.bytes_max;
-    let fits =
-        |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
-    let response = match response {
-        // The reply would overflow the outbox and end the session, so refuse it before the append (R4).
-        Ok(HandlerResponse {
-            reply: Some(reply), ..
-        }) if !fits(&reply) => Err(EventError::Failed),
-        other => other.map(|HandlerResponse { reply, state }| (reply, state)),
+    let Some(slot) = session.requests.first_slot_of(batch) else {
+        return;
     };
-    let close = response
-        .as_ref()
-        .err()
-        .map_or(Close::INTERNAL_ERROR, |error| error.close_frame());
-    match session.complete_call(
-        ctx.now,
-        batch,
-        response.map_err(EventError::to_ack_error),
-        ctx.proposer,
-    ) {
-        CallOutcome::NotPending => {}
-        CallOutcome::Resolved => requests::respond_to_resolved(ctx, key),
-        CallOutcome::Append(record) => ctx.append(
-            AppendId::Batch {
-                session: key,
-                number: batch,
-            },
-            vec![record],
-        ),
-        CallOutcome::Failed => on_event_failed(ctx, key, close),
+    let Slot::Call(ack) = *slot else {
+        return;
+    };
+    let bytes_max = ctx.config.outbox.bytes_max;
+    let HandlerResponse { reply, state } = match response
+        .and_then(|response| check_size(response, bytes_max))
+    {
+        Ok(response) => response,
+        Err(error) => {
+            let response = ack.map(|ack| Downstream::error_ack(ack.ack_id, error.to_ack_error()));
+            *slot = Slot::Response(response);
+            return on_event_failed(ctx, key, error.close_frame());
+        }
+    };
+    if reply.is_none() && state.is_none() && ack.is_none() {
+        *slot = Slot::Response(None);
+        return requests::respond_to_resolved(ctx, key);
     }
+    let (record_key, time) = ctx.proposer.next_key(ctx.now, ack);
+    let handled = WebhookRecord::Handled {
+        connection_id: session.identity.connection_id.clone(),
+        reply,
+        state,
+    };
+    let record = Arc::new(Record {
+        key: record_key,
+        time,
+        sequence_ack: None,
+        producer: None,
+        body: Body::Webhook(handled),
+    });
+    *slot = Slot::Append {
+        record: Arc::clone(&record),
+        outcome: AppendOutcome::Pending,
+    };
+    let append = AppendId::Batch {
+        session: key,
+        number: batch,
+    };
+    ctx.append(append, vec![record]);
+}
+
+/// Refuses a reply above `bytes_max` before the append (R4), because it would overflow the outbox and end the session.
+fn check_size(response: HandlerResponse, bytes_max: usize) -> Result<HandlerResponse, EventError> {
+    if let Some(reply) = &response.reply
+        && reply.payload.bytes.len() + reply.metadata.bytes() > bytes_max
+    {
+        return Err(EventError::Failed);
+    }
+    Ok(response)
 }
 
 /// Answers a failed user event. Also ends the session with `close` if the client is raw, or if

@@ -7,17 +7,16 @@ use parking_lot::Mutex;
 use crate::hub::features::session::SessionFeatures;
 use crate::hub::requests::retry_order::RetryOrder;
 use crate::log::{
-    Body, DeliveryCounts, Disconnected, EndReason, EventSubject, HandlerReply, HandlerState,
-    MemberState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer,
-    Record, SessionCheckpoint, SessionIdentity, Time, TokenExpiry, WebhookRecord, chunk_of,
+    DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset, Opened,
+    Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, TokenExpiry,
+    chunk_of,
 };
 use crate::session::{
-    AckWindow, AppendOutcome, AttachId, CallOutcome, Memberships, MemoryBudget, Outbox,
-    OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector, RequestLimits,
-    RequestQueue, SessionCharge, SessionEvents, SharedMessage, SharedOutbox, Slot, Throttle,
-    membership_bytes,
+    AckWindow, AttachId, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal,
+    RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue, SessionCharge, SessionEvents,
+    SharedMessage, SharedOutbox, Throttle, membership_bytes,
 };
-use crate::wire::{AckError, Downstream, GroupName};
+use crate::wire::GroupName;
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -438,58 +437,6 @@ impl Session {
             time,
             reason,
         }
-    }
-
-    /// Processes the event handler's response to the event in batch `batch_number`. A successful `response`
-    /// holds the handler's reply to the client and the session's new connection state, both optional.
-    /// Returns:
-    ///
-    /// * `Append`, with a `Handled` record for the caller to append, if the handler succeeded and there is a
-    ///   reply, a new state or an ack id to store.
-    /// * `Resolved` if the handler succeeded and there is nothing to store.
-    /// * `Failed` if `response` is an error. The error goes into the event's ack, if the event has an ack id.
-    /// * `NotPending` if that batch no longer waits for its handler. Nothing changes then.
-    pub fn complete_call(
-        &mut self,
-        now: Time,
-        batch_number: u64,
-        response: Result<(Option<HandlerReply>, Option<HandlerState>), AckError>,
-        proposer: &mut Proposer,
-    ) -> CallOutcome {
-        let mut outcome = CallOutcome::NotPending;
-        let connection_id = &self.identity.connection_id;
-        self.requests
-            .complete_call(batch_number, |ack| match response {
-                Ok((None, None)) if ack.is_none() => {
-                    outcome = CallOutcome::Resolved;
-                    Slot::Response(None)
-                }
-                Ok((reply, state)) => {
-                    let (key, time) = proposer.next_key(now, ack);
-                    let body = Body::Webhook(WebhookRecord::Handled {
-                        connection_id: connection_id.clone(),
-                        reply,
-                        state,
-                    });
-                    let record = Arc::new(Record {
-                        key,
-                        time,
-                        sequence_ack: None,
-                        producer: None,
-                        body,
-                    });
-                    outcome = CallOutcome::Append(Arc::clone(&record));
-                    Slot::Append {
-                        record,
-                        outcome: AppendOutcome::Pending,
-                    }
-                }
-                Err(error) => {
-                    outcome = CallOutcome::Failed;
-                    Slot::Response(ack.map(|ack| Downstream::error_ack(ack.ack_id, error)))
-                }
-            });
-        outcome
     }
 }
 

@@ -397,22 +397,12 @@ impl RequestQueue {
         self.pop_slot().map(|(_, bytes)| bytes)
     }
 
-    /// Replaces the slot of the user event that waits for its handler with the result of `resolve`, which
-    /// gets the event's ack id and fingerprint, if any. Does nothing unless `batch_number` is the current
-    /// batch and is still waiting for its handler.
-    pub fn complete_call(
-        &mut self,
-        batch_number: u64,
-        resolve: impl FnOnce(Option<AckKey>) -> Slot,
-    ) {
+    /// Returns the first slot of batch `batch_number`, or `None` unless that batch is in flight.
+    pub fn first_slot_of(&mut self, batch_number: u64) -> Option<&mut Slot> {
         if self.batch_number != batch_number {
-            return;
+            return None;
         }
-        if let Some(slot) = self.slots_mut().next()
-            && let Slot::Call(ack) = *slot
-        {
-            *slot = resolve(ack);
-        }
+        self.slots_mut().next()
     }
 
     /// Iterates over the batch's records whose outcome is not known yet.
