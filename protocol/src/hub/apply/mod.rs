@@ -114,7 +114,7 @@ pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
     ctx.update_session(|session| {
         if let Some(ack) = record.key.ack {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
-            session.last_active_at = record.time;
+            session.local.last_active_at = record.time;
             if has_receipt {
                 let session = &mut **session;
                 let receipts = session.features.receipts.get_or_insert_default();

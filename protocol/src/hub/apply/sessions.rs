@@ -78,7 +78,7 @@ fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else {
         return;
     };
-    session.last_active_at = ctx.record.time;
+    session.local.last_active_at = ctx.record.time;
     session.producer = ctx.record.producer.map(Box::new);
     let key = session.key();
     ctx.report(Change::Added(key));
@@ -93,7 +93,7 @@ pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
         ctx.fan_out(MessageSource::Published(published), part, group, excluded);
     }
     let time = ctx.record.time;
-    ctx.update_session(|publisher| publisher.last_active_at = time);
+    ctx.update_session(|publisher| publisher.local.last_active_at = time);
 }
 
 /// Applies the start of a gateway on a log that is not shared. The new boot takes over the reliable sessions

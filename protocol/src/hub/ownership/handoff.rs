@@ -70,7 +70,7 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     let session = &mut ctx.sessions[key];
     // This gateway may have tried to end the session to make space for another of the same user, and stopped
     // counting it then. The resume reached the log first, so count the session again.
-    session.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
+    session.local.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
     let is_held_here = session.ownership.is_held_by(ctx.boot);
     let mut outbox = session.outbox.lock();
     if !is_held_here {
@@ -139,7 +139,7 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
 ///
 /// * It is a `Released` record in which a session's holder names the session's current attachment. The
 ///   session has not moved, and the holder is reporting that it has lost the socket. This is noted in
-///   `Session::lost_attachment`, so that any gateway may end the session to make space for its user (R5).
+///   `LocalState::lost_attachment`, so that any gateway may end the session to make space for its user (R5).
 /// * It is a `Released` record that this gateway proposed. Its releases are no longer tracked as in flight.
 /// * It is a client's request that takes effect, and another boot appended it before handing the session over
 ///   to this one. The request's ack is sent from here, unless this boot has an `Attached` record in flight
@@ -162,7 +162,7 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             let is_own_attachment =
                 ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
             if is_own_attachment && validated.takes_effect() {
-                ctx.sessions[key].lost_attachment = Some(attach_offset);
+                ctx.sessions[key].local.lost_attachment = Some(attach_offset);
             }
             if validated.resolves_append_of(ctx.proposer) {
                 ctx.handoffs.resolve_release(key, attach_offset);
@@ -220,7 +220,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
         if ctx.role.is_responsible_for(session) {
             // The session may have exceeded a limit while another boot was responsible for it.
             ctx.overflowed.push(key);
-            if session.expires_at.is_none() && !session.outbox.lock().is_attached() {
+            if session.local.expires_at.is_none() && !session.outbox.lock().is_attached() {
                 // Start the retention now, not at the record's timestamp: a slow append would otherwise
                 // shorten it.
                 expiry::start_retention(ctx, key, ctx.now);

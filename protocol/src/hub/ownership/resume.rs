@@ -127,7 +127,7 @@ fn validate_resume(
 /// earlier resumes. Extends the session's retention by the delay.
 fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError> {
     let session = &mut ctx.sessions[key];
-    let Some((delay_ms, is_first)) = session.reconnect_loop.resume_delay() else {
+    let Some((delay_ms, is_first)) = session.local.reconnect_loop.resume_delay() else {
         return Ok(());
     };
     let bytes = session
@@ -136,6 +136,7 @@ fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError
         .first_unacknowledged()
         .map(|(_, message)| message.content_bytes());
     let deadline = session
+        .local
         .expires_at
         .map(|deadline| deadline.plus_ms(delay_ms));
     expiry::set_deadline(ctx, key, deadline);

@@ -340,7 +340,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
         streams::on_batch_resolved(session, ctx.state, ctx.wakers);
-        if let Some(order) = &mut session.retry_order {
+        if let Some(order) = &mut session.local.retry_order {
             order.on_batch_resolved(ctx.now);
         }
         append_next_batch(ctx, key);

@@ -11,16 +11,16 @@ use crate::wire::{AckError, AckId};
 #[inline]
 pub fn forget_if_finished(batch: &mut Batch) {
     let socket = batch.slots.socket();
-    let order = &mut batch.session.retry_order;
+    let order = &mut batch.session.local.retry_order;
     order.take_if(|order| order.is_finished(batch.now, socket));
 }
 
 /// Refuses a publish that would overtake an expected retry.
 #[inline]
 pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), Refusal> {
-    if batch.session.retry_order.is_some()
+    if batch.session.local.retry_order.is_some()
         && let Some(attempt) = attempt(batch.session, ack, body)
-        && let Some(order) = &mut batch.session.retry_order
+        && let Some(order) = &mut batch.session.local.retry_order
         && !order.admit(attempt)
     {
         return Err(Refusal::OutOfOrder(order.refusal()));
@@ -30,7 +30,7 @@ pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), 
 
 /// Stops expecting the retry of a request that has been refused for good.
 pub fn forget(session: &mut Session, ack_id: Option<AckId>) {
-    if let Some(order) = &mut session.retry_order
+    if let Some(order) = &mut session.local.retry_order
         && let Some(ack_id) = ack_id
     {
         order.forget(ack_id);
@@ -52,7 +52,7 @@ pub fn on_no_memory(batch: &mut Batch, ack: Option<AckKey>, body: &Body) {
 /// if the session is already waiting for the retry of another publish.
 pub fn on_backlog_full(batch: &mut Batch, ack: Option<AckKey>, body: &Body, error: &AckError) {
     let socket = batch.slots.socket();
-    let order = batch.session.retry_order.as_ref();
+    let order = batch.session.local.retry_order.as_ref();
     let is_waiting = order.is_some_and(|order| !order.is_finished(batch.now, socket));
     if !is_waiting && !is_strict(batch.session) {
         return;
@@ -96,7 +96,7 @@ fn is_strict(session: &Session) -> bool {
 
 /// Returns the session's expected retries, which may be none yet. The failed publishes came from `socket`.
 fn expected_retries(session: &mut Session, socket: AttachId, now: Time) -> &mut RetryOrder {
-    session.retry_order.get_or_insert_with(|| {
+    session.local.retry_order.get_or_insert_with(|| {
         let outbox = session.outbox.lock();
         let strict_socket = outbox.is_order_strict.then_some(socket);
         Box::new(RetryOrder::new(now, outbox.is_attached(), strict_socket))

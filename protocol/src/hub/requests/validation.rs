@@ -23,7 +23,7 @@ use crate::wire::{
 
 /// Moves queued requests into `batch`, until it is full or the session must pause.
 pub fn fill(batch: &mut Batch) {
-    let had_retry_order = batch.session.retry_order.is_some();
+    let had_retry_order = batch.session.local.retry_order.is_some();
     order::forget_if_finished(batch);
     retry_guard::on_batch_begun(batch);
 
@@ -54,7 +54,7 @@ pub fn fill(batch: &mut Batch) {
         batch.slots.push(slot, request.bytes);
     }
 
-    if had_retry_order || batch.session.retry_order.is_some() {
+    if had_retry_order || batch.session.local.retry_order.is_some() {
         batch.session.charge_state();
     }
 }

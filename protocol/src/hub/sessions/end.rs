@@ -43,8 +43,8 @@ pub fn end_session(
     // * The client closed the session or violated the protocol: never.
     // * Any other reason: only the first time. Otherwise a client that keeps moving between gateways could
     //   escape eviction and hold unlimited memory.
-    let yields_to_resume =
-        reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
+    let yields_to_resume = reason == EndReason::Expired
+        || !(is_caused_by_client(reason) || session.local.was_end_cancelled);
     let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
     propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
     let mut outbox = ctx.sessions[key].outbox.lock();
@@ -139,7 +139,7 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
-    session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
+    session.local.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
     // `end_session` has closed the socket, and the driver may have reported the close already. For an ending
     // session, `sockets::on_closed` skips the usual handling of a lost socket, so catch up on it here: detach
@@ -205,7 +205,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         })));
     }
     ctx.handoffs.on_session_removed(key);
-    if let Some(deadline) = session.expires_at {
+    if let Some(deadline) = session.local.expires_at {
         ctx.timers.cancel(deadline, Timer::Expire(key));
     }
     if let Some(expiry) = session.token_expiry {
@@ -234,7 +234,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
 /// limit. They get no response.
 pub fn drop_queued_requests(session: &mut Session) {
     let mut outbox = session.outbox.lock();
-    let throttled = std::iter::from_fn(|| session.throttle.as_mut()?.pop());
+    let throttled = std::iter::from_fn(|| session.local.throttle.as_mut()?.pop());
     for request in throttled.chain(session.requests.take_queued()) {
         outbox.resolve_requests(1, request.bytes);
     }

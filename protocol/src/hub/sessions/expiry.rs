@@ -35,7 +35,7 @@ impl Expiry {
         let Some(session) = ctx.sessions.get_mut(key) else {
             return;
         };
-        session.expires_at = None;
+        session.local.expires_at = None;
         if ctx.is_responsible_for(key) {
             self.waiting.push_back(key);
             self.end_expired(ctx);
@@ -53,7 +53,8 @@ impl Expiry {
                 continue;
             }
             let session = &ctx.sessions[key];
-            let has_resumed = session.expires_at.is_some() || session.outbox.lock().is_attached();
+            let has_resumed =
+                session.local.expires_at.is_some() || session.outbox.lock().is_attached();
             if has_resumed || session.phase != Phase::Live {
                 continue;
             }
@@ -110,6 +111,7 @@ pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
         .now
         .plus_seconds(ctx.config.retention_after_close_seconds.into());
     let deadline = ctx.sessions[key]
+        .local
         .expires_at
         .map(|deadline| deadline.min(short));
     set_deadline(ctx, key, deadline);
@@ -117,7 +119,8 @@ pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Replaces the session's retention timer, or cancels it if `deadline` is `None`.
 pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
-    if let Some(old_deadline) = std::mem::replace(&mut ctx.sessions[key].expires_at, deadline) {
+    if let Some(old_deadline) = std::mem::replace(&mut ctx.sessions[key].local.expires_at, deadline)
+    {
         ctx.timers.cancel(old_deadline, Timer::Expire(key));
     }
     if let Some(deadline) = deadline {
@@ -136,7 +139,7 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     if !ctx.role.is_live() || !is_evictable(session, ctx.boot, ctx.handoffs) {
         return;
     }
-    session.counts_against_user_limit = false;
+    session.local.counts_against_user_limit = false;
     if ctx.role.is_responsible_for(session) {
         return end::end_session(ctx, key, EndReason::Expired, None);
     }
@@ -164,11 +167,11 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
 pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHandoffs) -> bool {
     let has_socket = match session.ownership.holder {
         Some(holder) if holder == own_boot => session.outbox.lock().is_attached(),
-        Some(_) => session.lost_attachment != Some(session.ownership.attach_offset),
+        Some(_) => session.local.lost_attachment != Some(session.ownership.attach_offset),
         None => false,
     };
     !has_socket
-        && session.counts_against_user_limit
+        && session.local.counts_against_user_limit
         && !matches!(session.phase, Phase::Finishing(_))
         && !handoffs.is_attaching(session)
 }
@@ -187,7 +190,7 @@ pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     if session.ownership.is_held_by(ctx.boot)
-        && session.lost_attachment != Some(session.ownership.attach_offset)
+        && session.local.lost_attachment != Some(session.ownership.attach_offset)
         && is_evictable(session, ctx.boot, ctx.handoffs)
     {
         ctx.handoffs

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::end;
+use super::state::LocalState;
 use crate::hub::features::{history, invocations};
 use crate::hub::{LiveContext, Session, SessionKey, Timer};
 use crate::session::{Arrival, Backlog, CloseRequest, Request, Throttle};
@@ -29,6 +30,7 @@ pub fn queue_requests(
     let count = requests.len();
     let user = &session.identity.user_id;
     let throttle = session
+        .local
         .throttle
         .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
     for request in requests {
@@ -43,7 +45,10 @@ pub fn queue_requests(
 pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(Session {
-        throttle: Some(throttle),
+        local: LocalState {
+            throttle: Some(throttle),
+            ..
+        },
         ack_window,
         requests,
         features,
@@ -107,6 +112,7 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
     while let Some(request) = session
+        .local
         .throttle
         .as_mut()
         .and_then(|throttle| throttle.pop())
@@ -135,7 +141,10 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
 /// so they are kept, unless they follow a dropped request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
     let Session {
-        throttle: Some(throttle),
+        local: LocalState {
+            throttle: Some(throttle),
+            ..
+        },
         outbox,
         ..
     } = &mut ctx.sessions[key]

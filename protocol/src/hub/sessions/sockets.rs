@@ -155,7 +155,7 @@ fn reserve(ctx: &LiveContext, principal: Principal, opened: &Opened) -> Option<S
 /// responsible for it (R5).
 pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
-    session.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
+    session.local.counts_against_user_limit = user_limit::applies_to(ctx.config, &session.identity);
     if !session.identity.subprotocol.is_reliable() && !ctx.role.is_responsible_for(session) {
         // An unreliable session can't move from the boot that holds it, so this boot will never send its
         // messages.
@@ -234,7 +234,10 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
         .lock()
         .first_unacknowledged()
         .map(|(id, _)| id);
-    session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
+    session
+        .local
+        .reconnect_loop
+        .on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
     session
         .features
@@ -375,6 +378,7 @@ fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool
         .first_unacknowledged()
         .map(|(id, _)| id);
     session
+        .local
         .reconnect_loop
         .on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
     session.on_detach(ctx.now);

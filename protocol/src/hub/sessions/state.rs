@@ -21,6 +21,7 @@ use crate::wire::GroupName;
 /// All state that belongs to one connection id.
 #[derive(Debug)]
 pub struct Session {
+    // Stored: these result from the records alone, and are the same on every gateway.
     /// The session's connection id, user and subprotocol.
     pub identity: SessionIdentity,
     /// The offset of the session's `Opened` record. Ack floor updates identify the session by it.
@@ -38,28 +39,10 @@ pub struct Session {
     pub is_away: bool,
     /// The ack ids of recently executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
-    /// Requests that are queued or being appended.
-    pub requests: RequestQueue,
-    /// Messages and replies queued for the client.
-    pub outbox: SharedOutbox,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// The time at which the session ends unless its client resumes. Set while the session has no socket and
-    /// this boot is responsible for ending it (R5).
-    pub expires_at: Option<Time>,
     /// Set if the session must end when its access token expires.
     pub token_expiry: Option<TokenExpiry>,
-    /// True if this gateway tried to end the session for a reason other than expiry, and the `Ended` record
-    /// was ignored because the client had resumed on another gateway first. From then on, a resume can cancel
-    /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
-    /// eviction and hold any amount of memory.
-    pub was_end_cancelled: bool,
-    /// The session's lifecycle phase.
-    pub phase: Phase,
-    /// The session's connection state, and the counters that number its events for event handlers.
-    pub events: SessionEvents,
-    /// The state of each feature.
-    pub features: SessionFeatures,
     /// The producer epoch that the session's publishes carry. Set if one of the session's roles makes it an
     /// instance of a producer. Boxed, because most sessions have none.
     pub producer: Option<Box<ProducerEpoch>>,
@@ -70,6 +53,37 @@ pub struct Session {
     /// difference between the session's number and the sum of its groups' counts. That difference may be
     /// negative, so it wraps around.
     pub owed: u64,
+
+    // Stored in part.
+    /// Messages and replies queued for the client.
+    pub outbox: SharedOutbox,
+    /// The session's lifecycle phase.
+    pub phase: Phase,
+    /// The session's connection state, and the counters that number its events for event handlers.
+    pub events: SessionEvents,
+    /// The state of each feature.
+    pub features: SessionFeatures,
+
+    // Not stored.
+    /// Requests that are queued or being appended.
+    pub requests: RequestQueue,
+    /// What this gateway knows and has decided about the session.
+    pub local: LocalState,
+    /// The memory of the session's state, as charged to the budget.
+    charge: SessionCharge,
+}
+
+/// The part of a session that no checkpoint stores. It may differ between gateways, and starts afresh after a restore.
+#[derive(Debug, Default)]
+pub struct LocalState {
+    /// The time at which the session ends unless its client resumes. Set while the session has no socket and
+    /// this boot is responsible for ending it (R5).
+    pub expires_at: Option<Time>,
+    /// True if this gateway tried to end the session for a reason other than expiry, and the `Ended` record
+    /// was ignored because the client had resumed on another gateway first. From then on, a resume can cancel
+    /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
+    /// eviction and hold any amount of memory.
+    pub was_end_cancelled: bool,
     /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message.
     pub reconnect_loop: ReconnectLoopDetector,
     /// True if the hub limits the sessions per user, and this session counts against that limit.
@@ -77,18 +91,16 @@ pub struct Session {
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a publish, a stream part or a request with an ack
-    /// id executed. Not stored in checkpoints, so it is 0 after a restore.
+    /// id executed. It is 0 after a restore.
     pub last_active_at: Time,
     /// The offset of the record that attached the last socket which the session's holder has reported as
     /// lost. `ownership.attach_offset` is the offset of the record that attached the newest socket. So if the
-    /// two are equal, the session has no socket on any gateway. Not stored in checkpoints.
+    /// two are equal, the session has no socket on any gateway.
     pub lost_attachment: Option<Offset>,
     /// The expected retries: the failed publishes that the client is expected to send again, in their
     /// original order. Later publishes are refused until it has done so or a timeout passes, so that they
     /// can't overtake the failed ones. `None` if no retry is expected.
     pub retry_order: Option<Box<RetryOrder>>,
-    /// The memory of the session's state, as charged to the budget.
-    charge: SessionCharge,
 }
 
 /// The lifecycle phase of a session.
@@ -138,19 +150,12 @@ impl Session {
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
             token_expiry: opened.token_expiry,
-            expires_at: None,
-            was_end_cancelled: false,
             phase: Phase::Live,
             events: SessionEvents::new(opened.state.clone(), 0),
             features: SessionFeatures::default(),
             producer: None,
             owed: 0,
-            reconnect_loop: ReconnectLoopDetector::default(),
-            counts_against_user_limit: false,
-            throttle: None,
-            last_active_at: Time(0),
-            lost_attachment: None,
-            retry_order: None,
+            local: LocalState::default(),
             charge: SessionCharge::new(budget, Self::principal_of(&opened.identity)),
         };
         session.charge_state();
@@ -166,6 +171,7 @@ impl Session {
             + self.ack_window.memory_bytes()
             + self.features.memory_bytes()
             + self
+                .local
                 .retry_order
                 .as_ref()
                 .map_or(0, |order| order.memory_bytes())
@@ -337,19 +343,12 @@ impl Session {
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
             token_expiry: stored.token_expiry,
-            expires_at: None,
-            was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
             events: SessionEvents::new(stored.state, stored.boot_count),
             features,
             producer: stored.producer.map(Box::new),
             owed,
-            reconnect_loop: ReconnectLoopDetector::default(),
-            counts_against_user_limit: false,
-            throttle: None,
-            last_active_at: Time(0),
-            lost_attachment: None,
-            retry_order: None,
+            local: LocalState::default(),
             charge: SessionCharge::new(budget, principal),
         };
         session.charge_state();
@@ -364,7 +363,8 @@ impl Session {
 
     /// Returns the number of requests delayed by a rate limit.
     pub fn throttled_count(&self) -> usize {
-        self.throttle
+        self.local
+            .throttle
             .as_ref()
             .map_or(0, |throttle| throttle.delayed_count())
     }
@@ -373,6 +373,7 @@ impl Session {
     /// invocations that have passed the rate limits.
     pub fn oldest_pending_arrival(&self) -> Option<Time> {
         let delayed = self
+            .local
             .throttle
             .as_ref()
             .and_then(|throttle| Some(throttle.oldest_arrival()?.time));
@@ -393,21 +394,22 @@ impl Session {
     /// * If `rates` has limits, the client may catch up with what they would have let it send while it was
     ///   offline.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
-        if let Some(order) = &mut self.retry_order {
+        if let Some(order) = &mut self.local.retry_order {
             order.on_attach(now);
         }
         if !rates.is_unlimited() {
             let user = &self.identity.user_id;
             let throttle = self
+                .local
                 .throttle
                 .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-            throttle.on_resume(now, self.last_active_at);
+            throttle.on_resume(now, self.local.last_active_at);
         }
     }
 
     /// Pauses the timeout for retries of failed publishes, because the session has lost its socket.
     pub fn on_detach(&mut self, now: Time) {
-        if let Some(order) = &mut self.retry_order {
+        if let Some(order) = &mut self.local.retry_order {
             order.on_detach(now);
         }
     }

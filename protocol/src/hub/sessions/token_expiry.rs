@@ -31,7 +31,7 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     };
     let is_attached = session.outbox.lock().is_attached();
     let is_live = session.phase == Phase::Live;
-    let has_retention_timer = session.expires_at.is_some();
+    let has_retention_timer = session.local.expires_at.is_some();
     ctx.timers
         .set(ctx.now.plus_ms(RECHECK_MS), Timer::TokenExpiry(key));
     if is_live && !is_attached {

@@ -34,7 +34,7 @@ impl UserLimit {
         }
         let counted = sessions
             .keys_of_user(user_id.as_str())
-            .filter(|key| sessions[*key].counts_against_user_limit)
+            .filter(|key| sessions[*key].local.counts_against_user_limit)
             .count();
         opening + counted >= sessions_max
     }

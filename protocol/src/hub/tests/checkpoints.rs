@@ -401,13 +401,14 @@ fn state(hub: &Hub) -> SessionStates {
         drop(outbox);
         assert!(
             session
+                .local
                 .expires_at
                 .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
         );
         let entry = (
             session.to_checkpoint(hub.sessions.owed_to(session)),
             messages,
-            session.expires_at,
+            session.local.expires_at,
         );
         assert_eq!(
             state.insert(session.identity.connection_id.to_string(), entry),

@@ -402,7 +402,7 @@ fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
             .hub
             .sessions
             .values()
-            .all(|session| session.throttle.is_none())
+            .all(|session| session.local.throttle.is_none())
     );
     world.handle(rates(ONE_MESSAGE, UNLIMITED));
     world.send(&ann, (1..=4).map(message));

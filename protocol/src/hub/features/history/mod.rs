@@ -175,6 +175,7 @@ fn on_rewound(
     if is_by_client && joins > 0 && !ctx.rate_limits.is_unlimited() {
         let user = &session.identity.user_id;
         let throttle = session
+            .local
             .throttle
             .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
         let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;

@@ -333,7 +333,7 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     waiting(ctx, key)
         .requests
         .retain(|request| keep(request, None));
-    if let Some(throttle) = &mut ctx.sessions[key].throttle {
+    if let Some(throttle) = &mut ctx.sessions[key].local.throttle {
         throttle.retain(|request| keep(request, None));
     }
     let mut positions = 0..;

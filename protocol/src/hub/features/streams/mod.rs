@@ -93,7 +93,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
             .streams
             .get_or_insert_default()
             .apply_start(&stream.id),
-        StreamChange::Parts(_) => session.last_active_at = record_time,
+        StreamChange::Parts(_) => session.local.last_active_at = record_time,
         StreamChange::End { error, .. } => {
             let ended = EndedStream {
                 id: stream.id.clone(),
