@@ -6,13 +6,13 @@
 //! messages that were delivered to the session before it. The cursor is the index of the next entry to
 //! transmit.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::BytesMut;
 
-use super::{AttachId, CloseRequest, Outbox, ReplyContent, SharedMessage};
+use super::replies::ReplyContent;
+use super::{AttachId, CloseRequest, Outbox, SharedMessage};
 use crate::log::{CurrentTime, Time};
 use crate::wire::{Close, Encoding, Opcode, UnwrittenBytes, encode_downstream, write_frame_header};
 
@@ -72,17 +72,16 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return TransmitStatus::Abort;
         }
-        match self.closing() {
+        match self.socket.closing() {
             Some(CloseRequest::Abort) => return TransmitStatus::Abort,
             Some(CloseRequest::Now(close)) => return TransmitStatus::Close(close),
             Some(CloseRequest::AfterFlush(_)) | None => {}
         }
         self.drop_written();
         while out.len() < budget_bytes {
-            if let Some(reply) = self.replies.get(self.replies_sent)
-                && reply.after_deliveries <= self.cursor_position()
-            {
-                match &reply.content {
+            let position = self.cursor_position();
+            if let Some(reply) = self.socket.replies.next_due(position) {
+                match reply {
                     ReplyContent::Message(message) => {
                         encode_downstream(self.subprotocol.encoding(), message, out)
                     }
@@ -93,7 +92,7 @@ impl Outbox {
                     }
                     ReplyContent::Hold => break,
                 }
-                self.replies_sent += 1;
+                self.socket.replies.mark_sent();
                 sent.push(SentItem {
                     end: out.len(),
                     item: Item::Reply,
@@ -103,8 +102,7 @@ impl Outbox {
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
             }
-            let position = self.cursor_position();
-            let Some(entry) = self.entries.get(self.cursor) else {
+            let Some(entry) = self.entries.get(self.socket.cursor) else {
                 break;
             };
             let is_reliable = self.subprotocol.is_reliable();
@@ -114,7 +112,7 @@ impl Outbox {
                 Some(message) if is_reliable && message.is_expired(now) => {
                     self.content_bytes -= message.content_bytes();
                     self.ack_floor_tracker.on_expired(message.content_bytes());
-                    self.entries.expire(self.cursor);
+                    self.entries.expire(self.socket.cursor);
                 }
                 // A raw client could not tell a stream's terminal message from an empty part.
                 Some(message) if encoding == Encoding::Raw && message.is_stream_end() => {}
@@ -127,7 +125,7 @@ impl Outbox {
                     });
                 }
             }
-            self.cursor += 1;
+            self.socket.cursor += 1;
         }
         if self.observers.is_some() {
             self.notify_transmitted(|position| {
@@ -135,11 +133,11 @@ impl Outbox {
                     .any(|sent| sent.item == Item::Delivery(position))
             });
         }
-        let is_last = self.cursor == self.entries.len() && self.can_idle_after_write();
+        let is_last = self.socket.cursor == self.entries.len() && self.can_idle_after_write();
         if !out.is_empty() && !is_last {
             return TransmitStatus::Frames;
         }
-        if self.cursor > 0 && !self.subprotocol.is_reliable() {
+        if self.socket.cursor > 0 && !self.subprotocol.is_reliable() {
             // An unreliable session gets here only if `out` is empty. So the messages before the cursor are
             // terminal messages that were skipped for a raw client. Normally the next call to `transmit`
             // frees them. But there is nothing to write, so that call may not come for a long time. Free them
@@ -147,12 +145,12 @@ impl Outbox {
             self.drop_written();
         }
         self.drop_expired_front();
-        if let Some(CloseRequest::AfterFlush(close)) = self.closing() {
+        if let Some(CloseRequest::AfterFlush(close)) = self.socket.closing() {
             return TransmitStatus::Close(close);
         }
-        match &mut self.writer_waker {
+        match &mut self.socket.writer_waker {
             Some(writer) => writer.clone_from(waker),
-            None => self.writer_waker = Some(waker.clone()),
+            None => self.socket.writer_waker = Some(waker.clone()),
         }
         if out.is_empty() {
             TransmitStatus::Idle
@@ -174,18 +172,18 @@ impl Outbox {
         }
         let message = self.entries.get(0).and_then(|entry| entry.message.cloned());
         if message.is_some() {
-            self.cursor = 1;
+            self.socket.cursor = 1;
         }
         if self.observers.is_some() {
             let end = self.cursor_position();
             self.notify_transmitted(|position| position < end);
         }
-        self.replies_sent = self.replies.len();
+        self.socket.replies.mark_all_sent();
         self.drop_written();
-        if message.is_some() || self.closing.is_some() {
+        if message.is_some() || self.socket.closing.is_some() {
             return Poll::Ready(message);
         }
-        self.writer_waker = Some(waker.clone());
+        self.socket.writer_waker = Some(waker.clone());
         Poll::Pending
     }
 
@@ -193,7 +191,7 @@ impl Outbox {
     /// must call [`Outbox::transmit`] then, even if it is not woken.
     pub fn withheld_until(&self) -> Option<Time> {
         let check = self.resume_check.as_ref()?;
-        if self.cursor >= self.entries.len() {
+        if self.socket.cursor >= self.entries.len() {
             return None;
         }
         check.deadline()
@@ -206,10 +204,10 @@ impl Outbox {
         let Some(check) = &mut self.resume_check else {
             return false;
         };
-        let Some(entry) = self.entries.get(self.cursor) else {
+        let Some(entry) = self.entries.get(self.socket.cursor) else {
             return false;
         };
-        let is_urgent = self.closing.is_some()
+        let is_urgent = self.socket.closing.is_some()
             || self.entries.len() > self.limits.messages_max / 2
             || self.content_bytes > self.limits.bytes_max / 2;
         let is_sendable = entry
@@ -223,11 +221,11 @@ impl Outbox {
     pub fn should_abort_write(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
         let should_abort = !self.is_current(attach_id)
             || matches!(
-                self.closing(),
+                self.socket.closing(),
                 Some(CloseRequest::Now(_) | CloseRequest::Abort)
             );
         if !should_abort {
-            self.blocked_writer_waker = Some(waker.clone());
+            self.socket.blocked_writer_waker = Some(waker.clone());
         }
         should_abort
     }
@@ -260,7 +258,7 @@ impl Outbox {
             .iter()
             .filter(|sent| sent.item == Item::Reply)
             .count();
-        self.replies_sent = self.replies_sent.saturating_sub(replies);
+        self.socket.replies.mark_unsent(replies);
         let first = unwritten.iter().find_map(|sent| match sent.item {
             Item::Delivery(position) => Some(position),
             Item::Reply => None,
@@ -268,7 +266,7 @@ impl Outbox {
         if let Some(position) = first {
             // Saturate, because the message may have left the outbox: a client that received it on an earlier
             // socket can acknowledge it at any time.
-            self.cursor = position.saturating_sub(self.base_position()) as usize;
+            self.socket.cursor = position.saturating_sub(self.base_position()) as usize;
         }
     }
 
@@ -276,7 +274,9 @@ impl Outbox {
     /// free, no unreliable messages to drop, and no pending close. This is the usual state between publishes,
     /// so skipping the call saves one call per member and publish.
     fn can_idle_after_write(&self) -> bool {
-        self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
+        self.socket.replies.is_empty()
+            && self.subprotocol.is_reliable()
+            && self.socket.closing.is_none()
     }
 
     /// Returns the position of the first entry among all deliveries of the session.
@@ -286,23 +286,15 @@ impl Outbox {
 
     /// Returns the position of the next entry to transmit among all deliveries of the session.
     fn cursor_position(&self) -> u64 {
-        self.base_position() + self.cursor as u64
+        self.base_position() + self.socket.cursor as u64
     }
 
     /// Drops the items of the last transmission that need no ack: replies, and an unreliable session's
     /// messages. Then wakes the socket's reader, which may be waiting for the space.
     fn drop_written(&mut self) {
-        for _ in 0..std::mem::take(&mut self.replies_sent) {
-            if let Some(reply) = self.replies.pop_front() {
-                self.reply_bytes -= reply.memory_bytes();
-            }
-        }
-        if self.replies.is_empty() && self.replies.capacity() > 0 {
-            // Free the buffer: most sessions get no reply after their `Connected` message.
-            self.replies = VecDeque::new();
-        }
+        self.socket.replies.drop_sent();
         if !self.subprotocol.is_reliable()
-            && let Some(index) = self.cursor.checked_sub(1)
+            && let Some(index) = self.socket.cursor.checked_sub(1)
             && let Some(last_written) = self.entries.get(index)
         {
             self.drop_up_to(last_written.id);

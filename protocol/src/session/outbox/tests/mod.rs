@@ -2,13 +2,14 @@ mod model;
 
 use bytes::BytesMut;
 
+use super::replies::Reply;
 use super::*;
 use crate::log::{MessageRef, Time};
 use crate::session::limits::IDLE_CAPACITY_MAX;
 use crate::session::testing::{
     WakeCounter, drain, expiring_message, read_frames, read_until_idle, shared_message,
 };
-use crate::wire::{AckError, ConnectionId, ErrorName, Metadata};
+use crate::wire::{AckError, Close, ConnectionId, Downstream, ErrorName, Metadata};
 
 const NOW: Time = Time(1_000);
 
@@ -264,7 +265,7 @@ fn replies_without_a_socket_are_lost_and_so_are_unwritten_ones() {
         read_until_idle(&mut outbox, attach_id, NOW),
         Vec::<String>::new()
     );
-    assert_eq!(outbox.reply_bytes, 0);
+    assert_eq!(outbox.socket.replies.bytes(), 0);
 }
 
 #[test]
@@ -623,7 +624,9 @@ fn queue_memory_is_released_after_a_burst() {
     (0..1000).for_each(|n| drop(outbox.reply(ack(n))));
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW).len(), 2000);
     outbox.sequence_ack(attach_id, u64::MAX);
-    assert!(outbox.entries.memory_bytes() == 0 && outbox.replies.capacity() <= IDLE_CAPACITY_MAX);
+    assert!(
+        outbox.entries.memory_bytes() == 0 && outbox.socket.replies.capacity() <= IDLE_CAPACITY_MAX
+    );
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Compares the outbox with a simple model of two lists: all deliveries, and the items that the socket has
 //! yet to send.
 
+use std::collections::VecDeque;
+
 use bytes::BytesMut;
 use proptest::collection::vec;
 use proptest::option;
@@ -10,7 +12,7 @@ use proptest::sample::Index;
 use crate::log::{MessageRef, Time};
 use crate::session::outbox::*;
 use crate::session::testing::text_message;
-use crate::wire::ConnectionId;
+use crate::wire::{ConnectionId, Downstream};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]

@@ -1,0 +1,286 @@
+//! The side of an outbox that belongs to its socket: attaching and closing it, queueing its replies, and limiting its
+//! pending requests.
+
+use std::task::Waker;
+
+use super::replies::{Place, Replies, ReplyContent};
+use super::{Outbox, Ping};
+use crate::wire::{Close, Downstream, Encoding, SequenceId};
+
+/// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
+/// from a socket that has been replaced (R6).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AttachId(pub(super) u64);
+
+/// The way in which a socket is to be closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CloseRequest {
+    /// Sends this close frame after everything queued has been written.
+    AfterFlush(Close),
+    /// Sends this close frame immediately.
+    Now(Close),
+    /// Drops the socket immediately without a close frame, so that the client does not assume that the
+    /// session has ended.
+    Abort,
+}
+
+/// The state of an outbox that ends with its socket. The default stands for no socket.
+///
+/// A delivery touches the first two fields, so they must stay first.
+#[derive(Debug, Default)]
+#[repr(C)]
+pub(super) struct Socket {
+    /// The waker of a writer that waits for something to send.
+    pub writer_waker: Option<Waker>,
+    pub is_attached: bool,
+    /// True if this socket has opened the session.
+    is_first: bool,
+    /// The number of pings queued by `ping` on this socket that have not been answered.
+    unanswered_pings: u32,
+    /// Index of the next entry to transmit.
+    pub cursor: usize,
+    pub replies: Replies,
+    /// Set once the attached socket is to be closed. Boxed, to keep an idle outbox small.
+    pub closing: Option<Box<CloseRequest>>,
+    /// The waker of a reader that has stopped at one of the `request_limits`.
+    reader_waker: Option<Waker>,
+    /// The waker of a writer that is blocked in the middle of a write. It is woken only when the socket is
+    /// closed or detached.
+    pub blocked_writer_waker: Option<Waker>,
+    /// The early ack: the attached socket's latest sequence ack of an id that this outbox had not assigned
+    /// when the ack arrived. The client may have received that id from a gateway that is further ahead in the
+    /// log. See `apply_early_ack`.
+    pub early_ack: Option<SequenceId>,
+}
+
+impl Socket {
+    pub fn closing(&self) -> Option<CloseRequest> {
+        self.closing.as_deref().copied()
+    }
+
+    /// Wakes the reader and the writer, so that they find the socket detached.
+    fn wake_all(self) {
+        let wakers = [
+            self.writer_waker,
+            self.reader_waker,
+            self.blocked_writer_waker,
+        ];
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
+    }
+}
+
+impl Outbox {
+    /// Attaches a new socket and returns its id. Disconnects the previous socket, if any. Transmission
+    /// restarts at the first unacknowledged message, and unwritten replies are dropped.
+    pub fn attach(&mut self) -> AttachId {
+        if let Some(check) = &mut self.resume_check {
+            check.on_attach();
+        }
+        self.release_socket();
+        self.attach_id.0 += 1;
+        self.socket.is_attached = true;
+        self.attach_id
+    }
+
+    /// Detaches the socket if it is the attached one, and returns true in that case.
+    pub fn detach(&mut self, attach_id: AttachId) -> bool {
+        let is_current = self.is_current(attach_id);
+        if is_current {
+            self.release_socket();
+        }
+        is_current
+    }
+
+    /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer. The next
+    /// socket starts at the first unacknowledged message.
+    pub fn release_socket(&mut self) {
+        let socket = std::mem::take(&mut self.socket);
+        self.update_charge();
+        socket.wake_all();
+    }
+
+    /// Returns true if a socket is attached.
+    pub fn is_attached(&self) -> bool {
+        self.socket.is_attached
+    }
+
+    /// Returns the id of the attached socket, if any.
+    pub fn attached_socket(&self) -> Option<AttachId> {
+        self.socket.is_attached.then_some(self.attach_id)
+    }
+
+    /// Returns true if no socket was attached after the one with this id.
+    pub fn is_latest(&self, attach_id: AttachId) -> bool {
+        self.attach_id == attach_id
+    }
+
+    /// Returns true if the socket with this id is the attached one.
+    pub fn is_current(&self, attach_id: AttachId) -> bool {
+        self.socket.is_attached && self.attach_id == attach_id
+    }
+
+    /// Requests that the attached socket be closed. An earlier close request takes precedence. Returns the
+    /// writer to wake, if any.
+    pub fn close(&mut self, closing: CloseRequest) -> Option<Waker> {
+        if !self.socket.is_attached {
+            return None;
+        }
+        self.socket.closing.get_or_insert_with(|| Box::new(closing));
+        if let Some(blocked) = self.socket.blocked_writer_waker.take() {
+            blocked.wake();
+        }
+        self.socket.writer_waker.take()
+    }
+
+    /// Queues a reply after all messages delivered so far, except those that `hold_messages` holds back. The
+    /// reply is dropped if no socket is attached, or if the socket is closing or belongs to a raw client.
+    /// Returns the writer to wake, if any.
+    pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
+        let place = self.socket.replies.place_before_hold(self.delivery_count);
+        self.insert_reply(place, ReplyContent::Message(message))
+    }
+
+    /// Like `reply`, but ahead of all messages and replies that have not been handed to the writer.
+    pub fn reply_first(&mut self, message: Downstream) -> Option<Waker> {
+        let place = self.socket.replies.place_first();
+        self.insert_reply(place, ReplyContent::Message(message))
+    }
+
+    /// Queues `Connected` for the socket that has opened the session. Its writer has not started yet.
+    pub fn announce(&mut self, connected: Downstream) {
+        self.socket.is_first = true;
+        self.reply_first(connected);
+    }
+
+    /// Returns true if no byte of the message that `announce` has queued can have left the gateway. The client then
+    /// has no reconnection token.
+    pub fn is_unannounced(&self) -> bool {
+        self.socket.is_first && self.socket.replies.starts_with_unsent_connected()
+    }
+
+    /// Holds back the messages that are delivered from now on, until `release_messages` is called. Replies
+    /// that are queued meanwhile are sent before those messages. This lets a join's ack precede the messages
+    /// of its rewind.
+    pub fn hold_messages(&mut self) {
+        // `insert_reply` takes the writer's waker, for its caller to wake. The marker gives the writer
+        // nothing to send, so save the waker and put it back.
+        let writer = self.socket.writer_waker.take();
+        let place = self.socket.replies.place_last(self.delivery_count);
+        self.insert_reply(place, ReplyContent::Hold);
+        self.socket.writer_waker = writer;
+    }
+
+    /// Ends the effect of `hold_messages`, if any. Returns the writer to wake, if any.
+    pub fn release_messages(&mut self) -> Option<Waker> {
+        if !self.socket.replies.remove_hold() {
+            return None;
+        }
+        self.socket.writer_waker.take()
+    }
+
+    /// Queues a WebSocket ping after all replies so far. Does nothing if the queued replies have reached
+    /// `RequestLimits::reply_bytes_max`. Returns the writer to wake, if any.
+    pub fn ping(&mut self, ping: Ping) -> Option<Waker> {
+        if self.socket.replies.bytes() >= self.request_limits.reply_bytes_max {
+            return None;
+        }
+        self.socket.unanswered_pings = self.socket.unanswered_pings.saturating_add(1);
+        let place = self.socket.replies.place_after_replies();
+        self.insert_reply(place, ReplyContent::Ping(ping))
+    }
+
+    /// Queues the response to a `ping` request from the socket `attach_id`, if that socket is still attached.
+    /// The response is a `pong` message, not a WebSocket pong frame. It goes ahead of queued messages, but
+    /// after the session's `Connected` message. Returns the writer to wake, if any.
+    pub fn pong(&mut self, attach_id: AttachId) -> Option<Waker> {
+        if !self.is_current(attach_id) {
+            return None;
+        }
+        let place = self.socket.replies.place_before_messages();
+        self.insert_reply(place, ReplyContent::Message(Downstream::Pong))
+    }
+
+    /// Counts a WebSocket pong frame that answers a ping queued by `ping`. Returns false if this socket has
+    /// no unanswered ping, so that a client can't make work for the hub with unsolicited pongs.
+    pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
+        let is_expected = self.is_current(attach_id) && self.socket.unanswered_pings > 0;
+        if is_expected {
+            self.socket.unanswered_pings -= 1;
+        }
+        is_expected
+    }
+
+    /// Inserts a reply at `place`, and returns the writer to wake, if any. Drops the reply if no
+    /// socket is attached, or if the socket is closing or belongs to a raw client.
+    fn insert_reply(&mut self, place: Place, content: ReplyContent) -> Option<Waker> {
+        if !self.socket.is_attached
+            || self.socket.closing.is_some()
+            || self.subprotocol.encoding() == Encoding::Raw
+        {
+            return None;
+        }
+        self.socket.replies.insert(place, content);
+        self.update_charge();
+        self.socket.writer_waker.take()
+    }
+
+    /// Counts requests as pending when the socket passes them to the hub. `bytes` is their total size on
+    /// the wire.
+    pub fn add_requests(&mut self, requests: usize, bytes: usize) {
+        self.requests += requests;
+        self.request_bytes += bytes;
+        self.update_charge();
+    }
+
+    /// Subtracts resolved requests from the number and size of the pending requests, and wakes the reader if
+    /// it may continue.
+    pub fn resolve_requests(&mut self, requests: usize, bytes: usize) {
+        self.requests = self.requests.saturating_sub(requests);
+        self.request_bytes = self.request_bytes.saturating_sub(bytes);
+        self.update_charge();
+        self.wake_reader();
+    }
+
+    /// Sets the number and size of the pending requests to 0. Call it after all of the session's requests
+    /// have been dropped.
+    pub fn reset_requests(&mut self) {
+        self.resolve_requests(self.requests, self.request_bytes);
+    }
+
+    /// Returns the number of requests that have been read but not resolved.
+    pub fn pending_requests(&self) -> usize {
+        self.requests
+    }
+
+    /// Returns true if this socket may continue reading. At a limit on pending requests or replies, returns
+    /// false and wakes `waker` when reading may resume. For a socket that is no longer attached, returns
+    /// false and never wakes `waker`.
+    pub fn may_read(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
+        let is_current = self.is_current(attach_id);
+        if is_current && !self.is_within_request_limits() {
+            self.socket.reader_waker = Some(waker.clone());
+            return false;
+        }
+        is_current
+    }
+
+    /// Returns true if the pending requests and replies are below their limits, so that the socket may be
+    /// read.
+    pub fn is_within_request_limits(&self) -> bool {
+        self.requests < self.request_limits.requests_max
+            && self.request_bytes < self.request_limits.request_bytes_max
+            && self.socket.replies.bytes() < self.request_limits.reply_bytes_max
+    }
+
+    /// Wakes a reader that has stopped at a limit, if the pending requests and replies are below their limits
+    /// again.
+    pub(super) fn wake_reader(&mut self) {
+        if self.is_within_request_limits()
+            && let Some(reader) = self.socket.reader_waker.take()
+        {
+            reader.wake();
+        }
+    }
+}
