@@ -31,7 +31,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed
 use super::{Audience, Body, MESSAGE_ID_KEY, ProducerEpoch, Publisher, RequestDigest, Selection};
 use crate::log::MessageRecord;
 use crate::wire::{
-    GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream,
+    GroupName, Metadata, Payload, PayloadKind, SequenceId, Settle, StreamAction, StreamId,
+    StreamOptions, TransactionMessage, Upstream,
 };
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. The kinds of request whose
@@ -93,23 +94,9 @@ impl Fingerprint {
                 sequence_id,
                 settlements,
                 ack_id: _,
-            } => {
-                head.tag(8).number(messages.len() as u64);
-                for message in messages {
-                    let mut send = Head(Vec::with_capacity(64));
-                    send.send(
-                        &message.group,
-                        message.no_echo,
-                        message.ttl_seconds,
-                        &message.metadata,
-                    );
-                    head.number(send.payload(&message.payload).0);
-                }
-                head.number(u64::from(sequence_id.is_some()))
-                    .number(sequence_id.unwrap_or_default());
-                head.number(settlements.len() as u64);
-                settlements.iter().fold(&mut head, Head::settle).finish(&[])
-            }
+            } => head
+                .transaction(messages, *sequence_id, settlements)
+                .finish(&[]),
             Upstream::Settle { settle, ack_id: _ } => head.tag(11).settle(settle).finish(&[]),
             Upstream::Subscribe {
                 subscription,
@@ -146,24 +133,7 @@ impl Fingerprint {
                 stream_id,
                 action: StreamAction::Start(options),
                 ack_id: _,
-            } => {
-                let StreamOptions {
-                    group,
-                    no_echo,
-                    ttl_seconds,
-                    metadata,
-                    idle_timeout_ms,
-                    lease,
-                } = &**options;
-                head.tag(10)
-                    .text(stream_id.as_str())
-                    .number((*idle_timeout_ms).into());
-                head.send(group, *no_echo, *ttl_seconds, metadata);
-                if let Some(lease) = lease {
-                    head.text(&lease.subscription).text(&lease.delivery);
-                }
-                head.finish(&[])
-            }
+            } => head.stream_start(stream_id, options).finish(&[]),
             Upstream::Stream { .. } => head.tag(6).finish(&[]),
             Upstream::GroupState { group, ack_id: _ } => {
                 head.tag(7).text(group.as_str()).finish(&[])
@@ -337,6 +307,50 @@ impl Head {
             .number(no_echo.into())
             .number(ttl_seconds.into())
             .metadata(metadata)
+    }
+
+    fn transaction(
+        &mut self,
+        messages: &[TransactionMessage],
+        sequence_id: Option<SequenceId>,
+        settlements: &[Settle],
+    ) -> &mut Self {
+        self.tag(8).number(messages.len() as u64);
+        for message in messages {
+            let mut send = Head(Vec::with_capacity(64));
+            send.send(
+                &message.group,
+                message.no_echo,
+                message.ttl_seconds,
+                &message.metadata,
+            );
+            self.number(send.payload(&message.payload).0);
+        }
+        self.number(u64::from(sequence_id.is_some()));
+        self.number(sequence_id.unwrap_or_default());
+        self.number(settlements.len() as u64);
+        for settlement in settlements {
+            self.settle(settlement);
+        }
+        self
+    }
+
+    fn stream_start(&mut self, id: &StreamId, options: &StreamOptions) -> &mut Self {
+        let StreamOptions {
+            group,
+            no_echo,
+            ttl_seconds,
+            metadata,
+            idle_timeout_ms,
+            lease,
+        } = options;
+        self.tag(10).text(id.as_str());
+        self.number((*idle_timeout_ms).into());
+        self.send(group, *no_echo, *ttl_seconds, metadata);
+        if let Some(lease) = lease {
+            self.text(&lease.subscription).text(&lease.delivery);
+        }
+        self
     }
 
     fn settle(

@@ -12,9 +12,10 @@ use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, GroupName, Message, MessageDetail, Metadata, Opcode,
-    Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError,
-    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, write_frame_header,
+    AckError, AckId, Delivery, Downstream, EventName, GroupName, Message, MessageDetail, Metadata,
+    Opcode, Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction,
+    StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
+    write_frame_header,
 };
 
 /// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
@@ -297,16 +298,7 @@ impl Properties for Upstream {
                 event,
                 payload,
                 metadata,
-            } => {
-                object.serialize_entry("type", "invoke")?;
-                object.serialize_entry("invocationId", invocation_id)?;
-                object.serialize_entry("target", "event")?;
-                object.serialize_entry("event", event.as_str())?;
-                if let Some(payload) = payload {
-                    payload.write(object)?;
-                }
-                metadata_field(object, metadata)
-            }
+            } => invoke_request(object, invocation_id, event, payload.as_ref(), metadata),
             Self::CancelInvocation { invocation_id } => {
                 object.serialize_entry("type", "cancelInvocation")?;
                 object.serialize_entry("invocationId", invocation_id)
@@ -321,6 +313,23 @@ impl Properties for Upstream {
             }
         }
     }
+}
+
+fn invoke_request<M: SerializeMap>(
+    object: &mut M,
+    invocation_id: &str,
+    event: &EventName,
+    payload: Option<&Payload>,
+    metadata: &Metadata,
+) -> Result<(), M::Error> {
+    object.serialize_entry("type", "invoke")?;
+    object.serialize_entry("invocationId", invocation_id)?;
+    object.serialize_entry("target", "event")?;
+    object.serialize_entry("event", event.as_str())?;
+    if let Some(payload) = payload {
+        payload.write(object)?;
+    }
+    metadata_field(object, metadata)
 }
 
 fn stream_request<M: SerializeMap>(

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
-use super::generated::{
-    self as schema, downstream_message, message_data, system_message, upstream_message,
-};
+use super::generated::upstream_message::Message as Request;
+use super::generated::{self as schema, downstream_message, message_data, system_message};
 use super::is_any;
 use crate::wire::limits::{
     CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT,
@@ -29,7 +28,6 @@ const TRANSACTION_FIELD: u32 = 1001;
 /// Decodes a message from a client. It is read field by field, so that a transaction's messages and
 /// settlements can be decoded one at a time, which limits their memory (see `TransactionItems`).
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
-    use upstream_message::Message as Request;
     let mut decoded = schema::UpstreamMessage::default();
     let mut items = TransactionItems::default();
     let mut fields = frame.clone();
@@ -55,7 +53,18 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         items.merge(frame, body, &mut transaction)?;
         decoded.message = Some(Request::Transaction(transaction));
     }
-    match decoded.message.ok_or(DecodeError::UnknownType)? {
+    let request = decoded.message.ok_or(DecodeError::UnknownType)?;
+    to_upstream(frame, request, items)
+}
+
+/// Validates a request that was decoded from `frame`. `items` belong to it if it is a transaction.
+#[inline]
+fn to_upstream(
+    frame: &Bytes,
+    request: Request,
+    items: TransactionItems,
+) -> Result<Upstream, DecodeError> {
+    match request {
         Request::Transaction(transaction) => Ok(Upstream::Transaction {
             messages: items.messages,
             sequence_id: transaction.sequence_id,
@@ -97,22 +106,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             ack_id: leave.ack_id,
         }),
         Request::SendToGroup(send) => send_to_group(frame, send),
-        Request::Event(event) => {
-            if let Some(stream) = event.stream {
-                return stream_request(
-                    stream.stream_id,
-                    StreamAction::UnsupportedStart,
-                    event.ack_id,
-                );
-            }
-            let (payload, metadata) = content(frame, event.data, &event.metadata)?;
-            Ok(Upstream::Event {
-                event: EventName::new(&event.event)?,
-                payload,
-                metadata,
-                ack_id: event.ack_id,
-            })
-        }
+        Request::Event(event) => user_event(frame, event),
         Request::SequenceAck(ack) => Ok(Upstream::SequenceAck {
             sequence_id: ack.sequence_id,
         }),
@@ -131,15 +125,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         Request::CancelInvocation(cancel) => Ok(Upstream::CancelInvocation {
             invocation_id: operation_id(cancel.invocation_id, "invocation_id")?,
         }),
-        Request::StreamData(data) => {
-            let action = match (data.stream_sequence_id, payload(frame, data.data)?) {
-                (Some(number), Some(payload)) => StreamAction::Part { number, payload },
-                (None, None) => StreamAction::KeepAlive,
-                (Some(_), None) => return Err(DecodeError::Property("data")),
-                (None, Some(_)) => return Err(DecodeError::Property("stream_sequence_id")),
-            };
-            stream_request(data.stream_id, action, None)
-        }
+        Request::StreamData(data) => stream_data(frame, data),
         Request::StreamEnd(end) => {
             let error = end.error.map(|error| StreamError {
                 name: ErrorName::UserError,
@@ -157,6 +143,33 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             })
         }
     }
+}
+
+fn user_event(frame: &Bytes, event: schema::Event) -> Result<Upstream, DecodeError> {
+    if let Some(stream) = event.stream {
+        return stream_request(
+            stream.stream_id,
+            StreamAction::UnsupportedStart,
+            event.ack_id,
+        );
+    }
+    let (payload, metadata) = content(frame, event.data, &event.metadata)?;
+    Ok(Upstream::Event {
+        event: EventName::new(&event.event)?,
+        payload,
+        metadata,
+        ack_id: event.ack_id,
+    })
+}
+
+fn stream_data(frame: &Bytes, data: schema::StreamData) -> Result<Upstream, DecodeError> {
+    let action = match (data.stream_sequence_id, payload(frame, data.data)?) {
+        (Some(number), Some(payload)) => StreamAction::Part { number, payload },
+        (None, None) => StreamAction::KeepAlive,
+        (Some(_), None) => return Err(DecodeError::Property("data")),
+        (None, Some(_)) => return Err(DecodeError::Property("stream_sequence_id")),
+    };
+    stream_request(data.stream_id, action, None)
 }
 
 /// A transaction's messages and settlements, which are validated and collected one at a time. The generated

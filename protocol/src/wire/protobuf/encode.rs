@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::generated::{
-    self as schema, downstream_message, message_data, system_message, upstream_message,
-};
+use super::generated::upstream_message::Message as Request;
+use super::generated::{self as schema, downstream_message, message_data, system_message};
 use super::is_any;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, Message, Metadata, Outcome, Payload, PayloadKind,
-    PositionFields, Sender, Settle, SharedBody, StreamAction, StreamId, StreamPart,
-    TransactionMessage, Upstream,
+    AckError, AckId, ConnectionId, Delivery, Downstream, EventName, Message, Metadata, Outcome,
+    Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, SequenceId, Settle,
+    SharedBody, StreamAction, StreamId, StreamPart, TransactionMessage, Upstream, UserId,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -47,22 +46,14 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             reconnection_token,
             position,
         } => {
-            let groups = position.iter().flat_map(|fields| &fields.history_groups);
-            let history_groups = groups.map(|group| group.as_str().to_owned()).collect();
-            let (position, rewound, complete) = position_fields(position.as_deref());
+            let connected = connected(
+                connection_id,
+                user_id.as_ref(),
+                reconnection_token.as_ref(),
+                position.as_deref(),
+            );
             DownstreamKind::System(schema::SystemMessage {
-                message: Some(System::Connected(schema::system_message::Connected {
-                    connection_id: connection_id.to_string(),
-                    user_id: user_id
-                        .as_ref()
-                        .map(ToString::to_string)
-                        .unwrap_or_default(),
-                    reconnection_token: reconnection_token.as_ref().map(|token| token.0.clone()),
-                    position,
-                    rewound,
-                    complete,
-                    history_groups,
-                })),
+                message: Some(System::Connected(connected)),
             })
         }
         Downstream::Disconnected { message } => DownstreamKind::System(schema::SystemMessage {
@@ -81,23 +72,9 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
         }),
         Downstream::Ack {
             ack_id,
-            error: ack_error,
+            error,
             position,
-        } => {
-            let rewound_after = position.as_ref().and_then(|fields| fields.rewind?.after);
-            let (position, rewound, complete) = position_fields(position.as_deref());
-            let success = ack_error.is_none();
-            let error = ack_error.as_ref().map(error);
-            DownstreamKind::Ack(schema::Ack {
-                ack_id: *ack_id,
-                success,
-                error,
-                position,
-                rewound,
-                complete,
-                rewound_after,
-            })
-        }
+        } => DownstreamKind::Ack(ack(*ack_id, error.as_ref(), position.as_deref())),
         Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
         Downstream::InvokeResponse(response) => {
             DownstreamKind::InvokeResponse(schema::InvokeResponse {
@@ -149,12 +126,48 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     .into()
 }
 
+fn connected(
+    connection_id: &ConnectionId,
+    user_id: Option<&UserId>,
+    token: Option<&ReconnectionToken>,
+    fields: Option<&PositionFields>,
+) -> system_message::Connected {
+    let groups = fields.iter().flat_map(|fields| &fields.history_groups);
+    let (position, rewound, complete) = position_fields(fields);
+    system_message::Connected {
+        connection_id: connection_id.to_string(),
+        user_id: user_id.map(ToString::to_string).unwrap_or_default(),
+        reconnection_token: token.map(|token| token.0.clone()),
+        position,
+        rewound,
+        complete,
+        history_groups: groups.map(|group| group.as_str().to_owned()).collect(),
+    }
+}
+
+fn ack(ack_id: AckId, cause: Option<&AckError>, fields: Option<&PositionFields>) -> schema::Ack {
+    let (position, rewound, complete) = position_fields(fields);
+    schema::Ack {
+        ack_id,
+        success: cause.is_none(),
+        error: cause.map(error),
+        position,
+        rewound,
+        complete,
+        rewound_after: fields.and_then(|fields| fields.rewind?.after),
+    }
+}
+
 /// Encodes a message as a client sends it.
 ///
 /// `Upstream::GroupState` represents several unsupported request types, and becomes `SubscribeGroupState`.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
-    use upstream_message::Message as Request;
-    let request = match message {
+    let message = Some(to_request(message));
+    schema::UpstreamMessage { message }.encode_to_vec().into()
+}
+
+fn to_request(message: &Upstream) -> Request {
+    match message {
         Upstream::JoinGroup {
             group,
             ack_id,
@@ -191,15 +204,7 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             sequence_id,
             settlements,
             ack_id,
-        } => Request::Transaction(schema::Transaction {
-            ack_id: *ack_id,
-            messages: messages.iter().map(transaction_item).collect(),
-            sequence_id: *sequence_id,
-            settle: settlements
-                .iter()
-                .map(|entry| settle(entry, None))
-                .collect(),
-        }),
+        } => transaction(messages, *sequence_id, settlements, *ack_id),
         Upstream::Subscribe {
             subscription,
             credit,
@@ -243,13 +248,7 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             event,
             payload,
             metadata: entries,
-        } => Request::InvokeEvent(schema::InvokeEvent {
-            event: event.to_string(),
-            invocation_id: invocation_id.clone(),
-            data: payload.as_ref().map(data),
-            metadata: metadata(entries),
-            stream: None,
-        }),
+        } => invoke(invocation_id, event, payload.as_ref(), entries),
         Upstream::CancelInvocation { invocation_id } => {
             Request::CancelInvocation(schema::CancelInvocation {
                 invocation_id: invocation_id.clone(),
@@ -266,12 +265,32 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
                 ack_id: *ack_id,
             })
         }
-    };
-    schema::UpstreamMessage {
-        message: Some(request),
     }
-    .encode_to_vec()
-    .into()
+}
+
+fn transaction(
+    messages: &[TransactionMessage],
+    sequence_id: Option<SequenceId>,
+    settlements: &[Settle],
+    ack_id: Option<AckId>,
+) -> Request {
+    let settlements = settlements.iter().map(|entry| settle(entry, None));
+    Request::Transaction(schema::Transaction {
+        ack_id,
+        messages: messages.iter().map(transaction_item).collect(),
+        sequence_id,
+        settle: settlements.collect(),
+    })
+}
+
+fn invoke(id: &str, event: &EventName, payload: Option<&Payload>, entries: &Metadata) -> Request {
+    Request::InvokeEvent(schema::InvokeEvent {
+        event: event.to_string(),
+        invocation_id: id.to_owned(),
+        data: payload.map(data),
+        metadata: metadata(entries),
+        stream: None,
+    })
 }
 
 /// Returns the values of the fields `position`, `rewound` and `complete`.
@@ -289,12 +308,7 @@ fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u
     )
 }
 
-fn stream_request(
-    id: &StreamId,
-    action: &StreamAction,
-    ack_id: Option<AckId>,
-) -> upstream_message::Message {
-    use upstream_message::Message as Request;
+fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -> Request {
     let stream_id = id.to_string();
     match action {
         StreamAction::Start(options) => {
