@@ -31,16 +31,6 @@ pub enum ConfigError {
         /// A hint about the key that was probably meant.
         advice: Option<String>,
     },
-    /// The file has a key that only earlier builds had.
-    #[error("configuration file, line {line}: {key} was removed: {advice}")]
-    RemovedKey {
-        /// The line number, starting at 1.
-        line: usize,
-        /// The full path of the key.
-        key: String,
-        /// What replaces the key.
-        advice: &'static str,
-    },
     /// The file is not TOML, or a value cannot be parsed.
     #[error("configuration file, line {line}: {message}")]
     Malformed {

@@ -64,36 +64,6 @@ fn check_refuses_what_a_start_refuses() {
 }
 
 #[test]
-fn a_removed_setting_is_refused_with_its_replacement() {
-    const ADVICE: &str = "was removed: nats_replicas = 1 is enough";
-    let directory = directory_with("allow_single_replica = true");
-    let check = |arguments: &[&str]| {
-        let mut command = oncewire_in(directory.path(), &["config", "check", "--access-key", KEY]);
-        command.args(arguments);
-        command
-    };
-    let mut with_variable = check(&[]);
-    with_variable.env("ONCEWIRE_ALLOW_SINGLE_REPLICA", "true");
-    for (mut command, name) in [
-        (check(&["oncewire.toml"]), "allow_single_replica"),
-        (check(&["--allow-single-replica"]), "--allow-single-replica"),
-        (
-            check(&["--allow-single-replica=true"]),
-            "--allow-single-replica",
-        ),
-        (with_variable, "ONCEWIRE_ALLOW_SINGLE_REPLICA"),
-    ] {
-        let (code, _, stderr) = run_to_completion(&mut command);
-        assert_eq!(code, 2, "{stderr}");
-        assert!(stderr.contains(&format!("{name} {ADVICE}")), "{stderr}");
-    }
-    // These are no longer keys of the file, but they are still variables.
-    let variables = [("ONCEWIRE_DEMO", "true"), ("ONCEWIRE_TLS_CA", "ca.pem")];
-    let (code, _, stderr) = run_to_completion(check(&[]).envs(variables));
-    assert_eq!(code, 0, "{stderr}");
-}
-
-#[test]
 fn show_names_the_source_of_each_value_and_no_secret() {
     let directory = directory_with(
         "access_key = '{file:key}'\nlog = 'warn'\nstart_with_damaged_hubs = true\nhubs_max = 1\nnats_password = 'hidden'\n\

@@ -26,10 +26,6 @@ fn without_a_file_every_hub_has_history_and_presence() {
     let dev = Dev::start(&[]);
     assert_exits(run(&dev, "send lobby --hub shop hello"), 0, "");
     assert_history_and_presence(&dev, "shop", "hello");
-    for flag in ["--history", "--presence"] {
-        let message = expect_usage_error(&mut oncewire(&["dev", flag]));
-        assert!(message.contains("in every hub"), "{message}");
-    }
 }
 
 #[test]

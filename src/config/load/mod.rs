@@ -7,7 +7,6 @@
 mod dev_mode;
 mod overrides;
 mod parse;
-mod removed_key;
 mod unknown_key;
 
 use std::collections::BTreeMap;
@@ -19,7 +18,6 @@ pub use overrides::{
     DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
 };
 use parse::parse;
-pub use removed_key::removal_advice;
 pub use unknown_key::variable_advice;
 
 impl Config {

@@ -5,7 +5,6 @@ use serde_path_to_error::{Path, Segment};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::removed_key::removal_advice;
 use super::unknown_key::advice;
 use crate::config::secrets::{has_credentials, mask_value, redacted};
 use crate::config::{Config, ConfigError};
@@ -61,9 +60,6 @@ fn to_config_error(
     let message = error.inner().to_string();
     if message.starts_with("unknown field") {
         let name = path.rsplit('.').next().unwrap_or_default();
-        if let Some(advice) = removal_advice(name) {
-            return ConfigError::RemovedKey { line, key, advice };
-        }
         let advice = advice(name, &message);
         return ConfigError::UnknownKey { line, key, advice };
     }

@@ -43,7 +43,7 @@ const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
 ];
 
 /// The prefix of the gateway's environment variables.
-pub(super) const VARIABLE_PREFIX: &str = "ONCEWIRE_";
+const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const SIMILARITY_MIN: f64 = 0.6;

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
-use oncewire::config::{has_credentials, mask_value, removal_advice};
+use oncewire::config::{has_credentials, mask_value};
 
 use crate::failure::{Failure, print};
 use client::{listen, send};
@@ -37,9 +37,7 @@ pub fn run() -> Result<(), Failure> {
         let _ = writeln!(std::io::stderr(), "{}", about::FIRST_STEPS);
         return Err(Failure::ExitCode(2));
     }
-    let command = Cli::parse_or_exit().command;
-    check_variables()?;
-    match command {
+    match Cli::parse_or_exit().command {
         Command::Dev(args) => dev::run(&args),
         Command::Serve(args) => serve::run(&args),
         Command::Fixture(args) => fixture::run(&args),
@@ -156,11 +154,6 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
     let Some(ContextValue::String(rejected)) = error.get(context) else {
         error.exit()
     };
-    if context == ContextKind::InvalidArg
-        && let Some(message) = removal_message(rejected)
-    {
-        clap::Error::raw(ErrorKind::UnknownArgument, message + "\n").exit();
-    }
     let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
     let is_misspelled_name = match context {
         ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
@@ -175,49 +168,6 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
     let message = mask_value(&error.render().to_string(), rejected);
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
-}
-
-/// Fails if the environment has a variable for a removed setting. An empty variable counts as unset.
-fn check_variables() -> Result<(), Failure> {
-    for (name, value) in std::env::vars_os() {
-        if !value.is_empty()
-            && let Some(name) = name.to_str()
-            && name.starts_with("ONCEWIRE_")
-            && let Some(message) = removal_message(name)
-        {
-            return Err(Failure::Usage(message));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the error message for a flag or variable that names a removed setting, and that no command has.
-fn removal_message(name: &str) -> Option<String> {
-    let advice = match name {
-        "--history" | "--presence" => {
-            "`oncewire dev` keeps history and presence in every hub, and prints the rules that `serve` needs for that"
-        }
-        _ => removal_advice(name)?,
-    };
-    if has_flag_or_variable(&Cli::command(), name) {
-        return None;
-    }
-    Some(format!("{name} was removed: {advice}"))
-}
-
-fn has_flag_or_variable(command: &clap::Command, name: &str) -> bool {
-    for argument in command.get_arguments() {
-        let is_flag = argument
-            .get_long()
-            .is_some_and(|long| name.strip_prefix("--") == Some(long));
-        let is_variable = argument.get_env().is_some_and(|variable| variable == name);
-        if is_flag || is_variable {
-            return true;
-        }
-    }
-    command
-        .get_subcommands()
-        .any(|subcommand| has_flag_or_variable(subcommand, name))
 }
 
 /// Applies [`ignore_empty_env`] and [`hide_credentials`] to every argument of every subcommand.
