@@ -110,7 +110,9 @@ impl Engine {
             limits.log_bytes_max = self.0.config.hub_log_bytes_max.min(log.bytes_max());
         }
         // The soak tests need many trims, which no setting can cause.
-        if std::env::var("ONCEWIRE_TEST_TRIMMED_HUB").is_ok_and(|hub| hub == name.as_str()) {
+        if cfg!(debug_assertions)
+            && std::env::var("ONCEWIRE_TEST_TRIMMED_HUB").is_ok_and(|hub| hub == name.as_str())
+        {
             limits.log_bytes_min = 4 << 10;
             limits.log_bytes_per_state_byte = 0;
             limits.shared_pause_ms = 10_000;

@@ -17,7 +17,8 @@ use crate::features::QUEUE_HUB;
 
 /// The timeout for a start or a stop. It is generous, because the machine may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// The environment variable that names a hub whose log the gateway trims every few records.
+/// The environment variable that names a hub whose log the gateway trims every few records. A release build
+/// ignores it, so long runs use the profile `sim`.
 pub(crate) const TRIMMED_HUB_VARIABLE: &str = "ONCEWIRE_TEST_TRIMMED_HUB";
 
 /// The command that starts a gateway.
