@@ -14,7 +14,7 @@ pub struct Limits {
     pub head_timeout: Duration,
     /// The time for which an idle HTTP connection stays open if there are no trusted proxies.
     pub keep_alive: Duration,
-    /// The maximum number of WebSockets, in addition to the limit on open files.
+    /// Replaces the descriptors for sockets that are derived from the limit on open files.
     pub sockets_max: Option<usize>,
     /// The limits on a socket's pending requests and replies.
     pub requests: RequestLimits,

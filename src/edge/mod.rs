@@ -130,15 +130,14 @@ struct Shared {
 impl Shared {
     fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
         let engine = edge.engine.clone();
-        let budget = admission.socket_budget(move || {
-            engine.hub_descriptors() + engine.event_handlers().descriptors()
-        });
+        let budget = match edge.config.limits.sockets_max {
+            Some(count) => Some(admission::SocketBudget::for_sockets(count)),
+            None => admission.socket_budget(move || {
+                engine.hub_descriptors() + engine.event_handlers().descriptors()
+            }),
+        };
         let counters = edge.engine.counters();
-        let sockets = SocketRegistry::with_budget(
-            edge.config.limits.sockets_max,
-            budget,
-            Arc::clone(counters),
-        );
+        let sockets = SocketRegistry::with_budget(budget, Arc::clone(counters));
         admission.register_sockets(Arc::downgrade(&sockets));
         let registry = Arc::downgrade(&sockets);
         let spare = move || {

@@ -204,8 +204,8 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
 }
 
 #[tokio::test]
-async fn one_user_with_all_of_connections_max_loses_its_oldest_socket_and_keeps_the_session() {
-    let gateway = Gateway::with(|config| config.limits.sockets_max = Some(5)).await;
+async fn one_user_with_all_sockets_loses_its_oldest_socket_and_keeps_the_session() {
+    let gateway = Gateway::with(|config| limit_sockets(config, 5)).await;
     let mut held = take_all(gateway.address(), "greedy", |_| HUB.to_owned()).await;
     assert_eq!(held.len(), 5);
     let _bystander = expect_served(gateway.address(), HUB, "bystander").await;

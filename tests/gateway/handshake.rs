@@ -649,7 +649,7 @@ async fn connected_comes_first_also_when_the_groups_of_the_token_are_busy() {
 
 #[tokio::test]
 async fn a_client_over_the_limit_is_503_until_another_leaves() {
-    let gateway = Gateway::with(|config| config.limits.sockets_max = Some(2)).await;
+    let gateway = Gateway::with(|config| limit_sockets(config, 2)).await;
     let first = gateway.reliable("a").await;
     let _second = gateway.reliable("b").await;
     let third = || gateway.connector().token(&Token::user("c")).offer(RELIABLE);

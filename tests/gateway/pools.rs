@@ -689,7 +689,7 @@ async fn delayed_sessions_keep_out_no_resume_no_other_user_and_no_rest_request()
     let gateway = Gateway::with(|config| {
         let hub = toml::from_str("presence = [{ groups = '**' }]").unwrap();
         config.hubs.insert(HUB.to_owned(), hub);
-        config.limits.sockets_max = Some(SOCKETS_MAX);
+        limit_sockets(config, SOCKETS_MAX);
         config.http_connections_max = SOCKETS_MAX / 2;
     })
     .await;

@@ -236,7 +236,7 @@ async fn only_allowed_origins_can_read_preflights_and_refusals() {
 
 #[tokio::test]
 async fn at_the_socket_limit_a_reader_is_told_to_retry_until_another_has_gone() {
-    let gateway = start(|config| config.limits.sockets_max = Some(1)).await;
+    let gateway = start(|config| limit_sockets(config, 1)).await;
     let path = path(&gateway, "room", "");
     let mut first = Reader::open(&gateway, &path, "").await;
     first.start().await;

@@ -206,3 +206,10 @@ impl Gateway {
         async move { with_timeout(self.server_task).await.unwrap() }
     }
 }
+
+/// Leaves a gateway in this process descriptors for only `count` sockets.
+pub fn limit_sockets(config: &mut Config, count: usize) {
+    config.limits.sockets_max = Some(count);
+    // A hub on disk would take some of them.
+    config.store = oncewire::config::Store::Memory;
+}

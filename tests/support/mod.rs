@@ -13,7 +13,7 @@ mod tls;
 
 pub use collector::Collector;
 pub use connector::{Connector, Refused};
-pub use gateway::Gateway;
+pub use gateway::{Gateway, limit_sockets};
 pub use http::{HttpRequest, HttpResponse, signed_at};
 pub use oncewire_test_token::{ACCESS_KEY, Algorithm, Token, now_unix_seconds};
 pub use pausable_store::{Failure, PausableStore};

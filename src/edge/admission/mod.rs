@@ -104,6 +104,17 @@ pub(super) struct SocketBudget {
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
+impl SocketBudget {
+    /// Returns a budget of `count` descriptors, and as many for resumes. Open hubs take none of them.
+    pub fn for_sockets(count: usize) -> Self {
+        Self {
+            descriptors: count,
+            resume_reserve: count,
+            hub_descriptors: Box::new(|| 0),
+        }
+    }
+}
+
 /// Counts and limits the connections of each client address. All addresses of an IPv6 /64 network count as
 /// one.
 struct AddressLimiter {

@@ -33,7 +33,6 @@ const DRAIN_TICK: Duration = Duration::from_millis(10);
 
 /// The sockets that are open or about to be.
 pub struct SocketRegistry {
-    sockets_max: usize,
     /// The file descriptors that sockets share with open hubs, or `None` if descriptors are unlimited.
     budget: Option<SocketBudget>,
     state: Mutex<State>,
@@ -191,14 +190,9 @@ impl State {
 }
 
 impl SocketRegistry {
-    /// Creates a registry that is limited by `sockets_max` and by the descriptors in `budget`.
-    pub fn with_budget(
-        sockets_max: Option<usize>,
-        budget: Option<SocketBudget>,
-        counters: Arc<Counters>,
-    ) -> Arc<Self> {
+    /// Creates a registry that is limited by the descriptors in `budget`.
+    pub fn with_budget(budget: Option<SocketBudget>, counters: Arc<Counters>) -> Arc<Self> {
         Arc::new(Self {
-            sockets_max: sockets_max.unwrap_or(usize::MAX),
             budget,
             state: Mutex::default(),
             counters,
@@ -213,7 +207,7 @@ impl SocketRegistry {
     /// [`SocketSlot::confirm`], because the application's `connect` event handler may still refuse the
     /// client.
     pub fn reserve(self: &Arc<Self>, owner: SocketOwner) -> Option<SocketSlot> {
-        let max = self.sockets_max.min(self.sockets_max_by_descriptors());
+        let max = self.sockets_max();
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
         if state.is_closing || is_over_limit && state.victim_for(owner, 1).is_none() {
@@ -246,7 +240,7 @@ impl SocketRegistry {
     }
 
     /// Returns the number of sockets that the file descriptor limit allows.
-    fn sockets_max_by_descriptors(&self) -> usize {
+    fn sockets_max(&self) -> usize {
         let Some(budget) = &self.budget else {
             return usize::MAX;
         };
@@ -255,7 +249,7 @@ impl SocketRegistry {
 
     /// Returns the number of descriptors of the budget that are neither used nor set aside.
     pub fn spare_descriptors(&self) -> usize {
-        let max = self.sockets_max_by_descriptors();
+        let max = self.sockets_max();
         max.saturating_sub(self.count())
     }
 
@@ -418,7 +412,7 @@ impl SocketSlot {
     /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open, which is
     /// 0 if the hub is already open.
     ///
-    /// While the registry is over its limits, this evicts other sockets, but at most:
+    /// While the registry is over its limit, this evicts other sockets, but at most:
     ///
     /// * one for this slot, if the registry was full when the slot was reserved, and
     /// * one for each of `hub_descriptors`, if the descriptor budget is exceeded.
@@ -430,14 +424,11 @@ impl SocketSlot {
         let Some((used_slots, is_over_limit)) = self.charge(owner) else {
             return false;
         };
-        let excess_descriptors = (used_slots + hub_descriptors)
-            .saturating_sub(self.sockets.sockets_max_by_descriptors());
-        let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
-        // Evict only as many sockets as this session needs, even if the process is further over its limits.
+        let excess_descriptors =
+            (used_slots + hub_descriptors).saturating_sub(self.sockets.sockets_max());
+        // Evict only as many sockets as this session needs, even if the process is further over its limit.
         let slots_to_free = usize::from(is_over_limit);
-        let evictions_needed = excess_descriptors
-            .min(slots_to_free + hub_descriptors)
-            .max(excess_sockets.min(slots_to_free));
+        let evictions_needed = excess_descriptors.min(slots_to_free + hub_descriptors);
         for _ in 0..evictions_needed {
             if !self
                 .sockets
@@ -451,9 +442,9 @@ impl SocketSlot {
 
     /// Confirms the reservation for a resume, and charges the slot to `owner`.
     ///
-    /// `sockets_max` does not apply. Only if the sockets exceed their descriptor budget by more than
-    /// `SocketBudget::resume_reserve` is one evicted. Returns false if that is needed but none can be evicted
-    /// for `owner`, or if this slot was evicted itself.
+    /// Only if the sockets exceed their descriptor budget by more than `SocketBudget::resume_reserve` is one
+    /// evicted. Returns false if that is needed but none can be evicted for `owner`, or if this slot was
+    /// evicted itself.
     pub fn confirm_resume(&mut self, owner: SocketOwner) -> bool {
         let Some((used_slots, _)) = self.charge(owner) else {
             return false;
@@ -463,11 +454,7 @@ impl SocketSlot {
             .budget
             .as_ref()
             .map_or(0, |budget| budget.resume_reserve);
-        used_slots
-            <= self
-                .sockets
-                .sockets_max_by_descriptors()
-                .saturating_add(resume_reserve)
+        used_slots <= self.sockets.sockets_max().saturating_add(resume_reserve)
             || self.sockets.evict(|state| state.victim_for(owner, 0))
     }
 
@@ -558,9 +545,9 @@ mod tests {
     use super::*;
 
     impl SocketRegistry {
-        /// Creates a registry without a budget of descriptors.
+        /// Creates a registry for this many sockets, or without a limit.
         pub fn new(sockets_max: Option<usize>) -> Arc<Self> {
-            Self::with_budget(sockets_max, None, Arc::default())
+            Self::with_budget(sockets_max.map(SocketBudget::for_sockets), Arc::default())
         }
     }
 
@@ -676,7 +663,7 @@ mod tests {
             resume_reserve: 2,
             hub_descriptors: Box::new(|| 5),
         };
-        let sockets = SocketRegistry::with_budget(None, Some(budget), Arc::default());
+        let sockets = SocketRegistry::with_budget(Some(budget), Arc::default());
         let slots = admit_until_full(&sockets, "a");
         let resume = |name| {
             let mut slot = sockets.reserve_for_resume()?;

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::*;
 use crate::auth::{AccessKeys, ReconnectionTokens};
-use crate::config::{Config, HubOverrides, Limits};
+use crate::config::{Config, HubOverrides, Limits, Store};
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
     ConnectError, ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers,
@@ -370,6 +370,7 @@ async fn waiting_for_a_handler_counts_against_the_socket_limit() {
             sockets_max: Some(1),
             ..Limits::default()
         },
+        store: Store::Memory,
         ..Config::default()
     });
     let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
@@ -526,6 +527,7 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
             sockets_max: Some(1),
             ..Limits::default()
         },
+        store: Store::Memory,
         ..Config::default()
     });
     let shared = shared(edge);
