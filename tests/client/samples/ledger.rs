@@ -1,16 +1,16 @@
-use oncewire_client::{Acknowledge, Client, FileStore};
-use redb::{Database, ReadableTable, TableDefinition};
+use std::fs::{self, File};
+use std::io::Write;
 
-/// One row: the balance, and the watermark of the last payment in it.
-const LEDGER: TableDefinition<(), (u64, &str)> = TableDefinition::new("ledger");
+use oncewire_client::{Acknowledge, Client, FileStore};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let database = Database::create("ledger.redb")?;
-    let (mut balance, watermark) = match database.begin_write()?.open_table(LEDGER)?.get(())? {
-        Some(row) => (row.value().0, Some(row.value().1.parse()?)),
-        None => (0, None),
-    };
+    let (mut balance, mut watermark) = (0_u64, None);
+    if fs::exists("ledger.json")? {
+        let saved: (u64, String) = serde_json::from_slice(&fs::read("ledger.json")?)?;
+        balance = saved.0;
+        watermark = Some(saved.1.parse()?);
+    }
     let client = Client::builder(std::env::var("CLIENT_URL")?)
         .store(FileStore::open("ledger-session")?)
         .acknowledge(Acknowledge::Processed)
@@ -23,10 +23,17 @@ async fn main() -> anyhow::Result<()> {
     loop {
         let payment = client.next_message().await?;
         balance += payment.json::<u64>()?;
-        let transaction = database.begin_write()?;
-        transaction.open_table(LEDGER)?.insert((), (balance, &*payment.watermark().to_string()))?;
-        transaction.commit()?;
+        save(balance, &payment.watermark().to_string())?;
         payment.processed();
         println!("balance {balance}");
     }
+}
+
+/// Replaces the file in one step, so that a crash keeps both values or neither.
+fn save(balance: u64, watermark: &str) -> std::io::Result<()> {
+    let mut file = File::create("ledger.new")?;
+    file.write_all(&serde_json::to_vec(&(balance, watermark))?)?;
+    file.sync_all()?;
+    fs::rename("ledger.new", "ledger.json")?;
+    File::open(".")?.sync_all()
 }
