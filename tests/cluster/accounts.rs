@@ -11,7 +11,7 @@ use oncewire_protocol::log::{
     Time,
 };
 use oncewire_protocol::wire::{HubName, Metadata, Payload, PayloadKind};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use oncewire_proxy::Direction;
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use rustix::process::Signal;
 
 use super::nodes::*;

@@ -1,6 +1,6 @@
 //! Streams that are deleted or rolled back.
 
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use rustix::process::Signal;
 
 use super::nodes::*;

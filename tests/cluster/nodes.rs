@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use oncewire::config::{Config, Overrides};
 use oncewire_proxy::Proxy;
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader};

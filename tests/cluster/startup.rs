@@ -9,7 +9,7 @@ use oncewire::store::NatsStore;
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{Audience, BootId, HealthStatus, RECORD_VERSION, Selection};
 use oncewire_protocol::wire::{HubName, UserId};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use serde_json::Value;
 
 use super::nodes::*;

@@ -527,7 +527,7 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
 
 #[tokio::test]
 async fn with_an_admin_listener_metrics_are_served_only_there() {
-    let free = oncewire_test_nats::free_address().unwrap();
+    let free = oncewire_testkit::nats::free_address().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "metrics = true\n").unwrap();
     let arguments = [

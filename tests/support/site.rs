@@ -8,7 +8,7 @@ use std::process::Command;
 
 use futures_util::future::join_all;
 use oncewire_soak::{Gateway, GatewayCommand};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use tempfile::TempDir;
 
 use super::{BINARY, Connector, Identity, RELIABLE, Socket, Token, patient};

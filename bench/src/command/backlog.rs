@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 
 use super::subscriptions::{Figures, SERVERS, Store, settled_mib};
 use crate::compare::GatewayArgs;

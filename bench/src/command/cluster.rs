@@ -7,7 +7,7 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use oncewire_test_nats::{Client, Nats};
+use oncewire_testkit::nats::{Client, Nats};
 use serde_json::{Value, json};
 
 use crate::compare::{GatewayArgs, parse_seconds};

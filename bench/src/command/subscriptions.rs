@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use serde_json::json;
 
 use crate::compare::{GatewayArgs, parse_seconds};

@@ -20,7 +20,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
 };
-use oncewire_recorder::{acked, opened};
+use oncewire_testkit::recorder::{acked, opened};
 
 use crate::Failure;
 use crate::actor::Actor;

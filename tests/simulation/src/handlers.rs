@@ -14,7 +14,7 @@ use oncewire_protocol::log::{
     BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState,
 };
 use oncewire_protocol::wire::{ConnectionId, Metadata};
-use oncewire_recorder::marker_in;
+use oncewire_testkit::recorder::marker_in;
 
 use crate::Failure;
 use crate::coverage::Path;

@@ -2,7 +2,7 @@
 
 use oncewire_protocol::hub::Hub;
 use oncewire_protocol::log::Time;
-use oncewire_recorder::quiesced;
+use oncewire_testkit::recorder::quiesced;
 
 use crate::Failure;
 use crate::actor::Actor;

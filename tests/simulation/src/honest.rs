@@ -12,7 +12,7 @@ use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
     Payload, PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
-use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
+use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, resumed};
 
 use crate::Failure;
 use crate::application::as_published;

@@ -10,7 +10,7 @@ use oncewire_protocol::wire::{
     Opcode, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream,
     encode_upstream,
 };
-use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
+use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, resumed};
 
 use crate::Failure;
 use crate::application::as_published;

@@ -7,7 +7,7 @@ use oncewire_protocol::wire::{
     CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Sender, ServerMessage,
     Subprotocol, Upstream, decode_downstream, encode_upstream,
 };
-use oncewire_recorder::{closed, dropped, message, opened};
+use oncewire_testkit::recorder::{closed, dropped, message, opened};
 
 use crate::Failure;
 use crate::coverage::Path;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use oncewire_checker::History;
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};
-use oncewire_test_token::ACCESS_KEY;
+use oncewire_testkit::token::ACCESS_KEY;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 

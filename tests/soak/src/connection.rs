@@ -16,7 +16,7 @@ use oncewire_protocol::wire::{
     AckId, Downstream, FrameKind, GroupName, Metadata, Payload, PayloadKind, SequenceId,
     ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
-use oncewire_recorder::{acked, closed, dropped, message, opened, request, resumed};
+use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, request, resumed};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
 use oncewire_protocol::client::ClientSettings;
 use oncewire_proxy::{Action, Proxy};
-use oncewire_recorder::quiesced;
+use oncewire_testkit::recorder::quiesced;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::Instant;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 
 use super::page::{Chart, EACH_GATEWAY, Results};
 use super::{GrowthArgs, PAYLOAD_BYTES};

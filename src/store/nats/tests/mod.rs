@@ -17,7 +17,7 @@ use oncewire_protocol::log::{
     Body, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record,
 };
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
-use oncewire_test_nats::Nats;
+use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

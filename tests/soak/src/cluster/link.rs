@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use oncewire_proxy::{Action, Direction, Proxy};
-use oncewire_test_nats::Process;
+use oncewire_testkit::nats::Process;
 
 use super::progress::{POLL_INTERVAL, wait_until};
 

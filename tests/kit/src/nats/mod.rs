@@ -1,7 +1,7 @@
 //! Real NATS servers for tests, the soak and the bench: one server or a cluster, on loopback, with `sync_interval: always`.
 //!
 //! All calls block. Servers are numbered from 0 and keep their ports across restarts. They end when [`Nats`] is dropped or
-//! this process dies. This crate knows nothing about the gateway.
+//! this process dies. This module knows nothing about the gateway.
 //!
 //! The program is the one that `ONCEWIRE_NATS_SERVER` names, or else the one that `tests/run --only nats` installs.
 
@@ -193,7 +193,7 @@ impl Nats {
     /// The program can't be started.
     pub fn restart(&mut self, index: usize) -> io::Result<()> {
         self.kill(index);
-        let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/.venv/bin/nats-server");
+        let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/../nats/.venv/bin/nats-server");
         let program = std::env::var_os("ONCEWIRE_NATS_SERVER").unwrap_or(installed.into());
         let log = File::options()
             .create(true)

@@ -1,6 +1,6 @@
 //! Access tokens for tests and benchmarks: JSON Web Tokens, as the server SDKs make them.
 //!
-//! This crate shares no code with the gateway, and can also make tokens that it must refuse.
+//! This module shares no code with the gateway, and can also make tokens that it must refuse.
 
 use std::fmt::Display;
 use std::time::UNIX_EPOCH;

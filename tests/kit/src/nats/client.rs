@@ -21,7 +21,7 @@ impl Client {
         let mut socket = TcpStream::connect_timeout(&server, timeout)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_nodelay(true)?;
-        let inbox = format!("_INBOX.test{}", crate::random());
+        let inbox = format!("_INBOX.test{}", super::random());
         let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
         socket.write_all(format!("CONNECT {options}\r\nSUB {inbox} 1\r\n").as_bytes())?;
         Ok(Self {

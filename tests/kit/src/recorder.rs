@@ -1,6 +1,6 @@
 //! Converts clients' requests and observations into events of the checker's histories.
 //!
-//! The checker and the protocol crate must not depend on each other. This stateless crate connects them, for
+//! The checker and the protocol crate must not depend on each other. This stateless module connects them, for
 //! both the simulation and the soak test.
 
 use oncewire_checker::{
