@@ -288,10 +288,10 @@ mod tests {
     fn a_delivery_carries_the_publish_and_an_ack_its_id() {
         let stamp = Stamp {
             publisher: 1,
-            number: 9,
+            number: 40,
         };
         let mut publish = Vec::new();
-        message::write_publish(41, stamp, 128, &mut publish);
+        message::write_publish(GROUP, stamp, 128, &mut publish);
         let mut batch = Batch::default();
         batch.push(&publish).unwrap();
         batch.push(&publish).unwrap();

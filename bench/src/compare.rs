@@ -8,13 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use serde::Serialize;
 
 use crate::generator::{Measurement, Subject, Window};
 use crate::process::{self, Server};
 use crate::procfs::Machine;
-use crate::report;
-use crate::stats::Summary;
+use crate::report::Figures;
 
 /// The flags that say how to start the gateway.
 #[derive(clap::Args, Clone, Debug)]
@@ -31,21 +29,11 @@ pub struct GatewayArgs {
     pub gateway_arguments: Vec<String>,
 }
 
-/// The flags that select the server to compare with the baseline.
-#[derive(clap::Args, Clone, Debug)]
-pub struct ServerArgs {
-    #[command(flatten)]
-    gateway: GatewayArgs,
-    /// Measure the baseline in place of the gateway. The ratio's distance from 1 shows this machine's noise.
-    #[arg(long)]
-    baseline_against_itself: bool,
-}
-
 /// The flags of a comparison with the baseline.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CompareArgs {
     #[command(flatten)]
-    server: ServerArgs,
+    gateway: GatewayArgs,
     #[command(flatten)]
     schedule: RoundsArgs,
 }
@@ -83,34 +71,6 @@ impl GatewayArgs {
             arguments,
         }
     }
-
-    /// Writes `settings` to `file`, and starts the gateway with that configuration. It logs only errors.
-    ///
-    /// # Errors
-    /// Fails if the file can't be written, or the gateway can't be started or pinned.
-    pub fn start_with(
-        &self,
-        file: &std::path::Path,
-        settings: &str,
-        arguments: &[String],
-        schedule: &RoundsArgs,
-    ) -> Result<(process::RunningServer, Subject)> {
-        std::fs::write(file, settings)?;
-        let arguments = [
-            arguments,
-            &[
-                format!("--config={}", file.display()),
-                "--log=error".to_owned(),
-            ],
-        ]
-        .concat();
-        let running = self.server(&arguments).start(Some(schedule.server_core))?;
-        let subject = Subject {
-            endpoint: running.endpoint.clone(),
-            pid: running.pid(),
-        };
-        Ok((running, subject))
-    }
 }
 
 impl RoundsArgs {
@@ -127,35 +87,6 @@ impl RoundsArgs {
             measured: self.measured,
         })
     }
-
-    /// Builds the header of a report on these rounds.
-    pub fn header(
-        &self,
-        benchmark: &'static str,
-        operation: &'static str,
-        machine: Machine,
-    ) -> ReportHeader {
-        ReportHeader {
-            benchmark,
-            operation,
-            command: report::command_line(),
-            machine,
-            warmup_seconds: self.warmup.as_secs_f64(),
-            measured_seconds: self.measured.as_secs_f64(),
-        }
-    }
-}
-
-/// The fields common to all reports on rounds.
-#[derive(Serialize)]
-pub struct ReportHeader {
-    benchmark: &'static str,
-    operation: &'static str,
-    command: String,
-    /// The state of the machine before the first round.
-    pub machine: Machine,
-    warmup_seconds: f64,
-    measured_seconds: f64,
 }
 
 /// A comparison: one kind of operation, and the values of the one setting that is varied.
@@ -170,16 +101,6 @@ pub struct Comparison<'a> {
     pub load: serde_json::Value,
 }
 
-impl ServerArgs {
-    /// The program to compare with the baseline.
-    pub fn server(&self) -> Server {
-        if self.baseline_against_itself {
-            return Server::Baseline;
-        }
-        self.gateway.server(&[])
-    }
-}
-
 impl Comparison<'_> {
     /// Runs all rounds and reports: JSON on standard output, progress and a table on standard error.
     ///
@@ -191,195 +112,50 @@ impl Comparison<'_> {
         mut measure: impl FnMut(&Subject, Window, u32) -> Result<Measurement>,
     ) -> Result<()> {
         let machine = Machine::describe()?;
-        let CompareArgs {
-            server: compared,
-            schedule,
-        } = args;
+        let CompareArgs { gateway, schedule } = args;
         let window = schedule.set_up_generator()?;
+        let gateway = gateway.server(&[]);
         let (name, values) = self.setting;
-        let mut cells: Vec<(u32, Vec<Round>)> =
-            values.iter().map(|value| (*value, Vec::new())).collect();
-        for index in 0..schedule.rounds {
-            for (value, rounds) in &mut cells {
-                let mut one = |server: Server| -> Result<Measurement> {
+        let mut figures = Figures::default();
+        for round in 1..=schedule.rounds {
+            for &value in values {
+                let title = format!("{name} {value}");
+                let mut one = |server: &Server| {
                     let running = server.start(Some(schedule.server_core))?;
-                    let subject = Subject {
-                        endpoint: running.endpoint.clone(),
-                        pid: running.pid(),
-                    };
-                    measure(&subject, window, *value)
-                        .with_context(|| format!("{server:?}, {name} {value}"))
+                    measure(&running.subject(), window, value)
+                        .with_context(|| format!("{server:?}, {title}"))
                 };
                 // Alternate the order, so that a drift in the machine's speed favours neither side.
-                let round = if index % 2 == 0 {
-                    let baseline = one(Server::Baseline)?;
-                    Round {
-                        baseline,
-                        subject: one(compared.server())?,
-                    }
+                let (baseline, gateway) = if round % 2 == 1 {
+                    (one(&Server::Baseline)?, one(&gateway)?)
                 } else {
-                    let subject = one(compared.server())?;
-                    Round {
-                        subject,
-                        baseline: one(Server::Baseline)?,
-                    }
+                    let gateway = one(&gateway)?;
+                    (one(&Server::Baseline)?, gateway)
                 };
-                writeln!(
-                    io::stderr(),
-                    "round {}/{}, {name} {value}: ratio {:.3}",
-                    index + 1,
-                    schedule.rounds,
-                    round.ratio()
-                )?;
-                rounds.push(round);
+                record(&mut figures, &title, baseline, gateway);
             }
+            writeln!(io::stderr(), "round {round}/{}", schedule.rounds)?;
         }
-        let cells = cells
-            .into_iter()
-            .map(|(value, rounds)| Cell::from_rounds(name, value, rounds));
-        let report = Report {
-            header: schedule.header(self.benchmark, self.operation, machine),
-            subject: if compared.baseline_against_itself {
-                "baseline"
-            } else {
-                "gateway"
-            },
-            load: &self.load,
-            cells: cells.collect::<Result<_>>()?,
-        };
-        report.write_table(&mut io::stderr())?;
-        report::print_json(&report)
-    }
-}
-
-/// Both servers under the same load, one shortly after the other.
-#[derive(Clone, Copy, Debug, Serialize)]
-struct Round {
-    baseline: Measurement,
-    subject: Measurement,
-}
-
-impl Round {
-    /// The subject's operations per CPU-second relative to the baseline's.
-    fn ratio(&self) -> f64 {
-        self.subject.operations_per_cpu_second() / self.baseline.operations_per_cpu_second()
-    }
-
-    /// The subject's operations per wall-clock second relative to the baseline's.
-    fn ratio_per_second(&self) -> f64 {
-        self.subject.operations_per_second() / self.baseline.operations_per_second()
-    }
-}
-
-#[derive(Serialize)]
-struct Report<'a> {
-    #[serde(flatten)]
-    header: ReportHeader,
-    subject: &'static str,
-    load: &'a serde_json::Value,
-    cells: Vec<Cell>,
-}
-
-/// All rounds of one value of the setting that is varied.
-#[derive(Serialize)]
-struct Cell {
-    setting: &'static str,
-    value: u32,
-    /// Median and spread of the rounds' ratios, not the ratio of the medians.
-    ratio: Summary,
-    /// Like `ratio`, for wall-clock rates.
-    ratio_per_second: Summary,
-    baseline: Side,
-    subject: Side,
-    rounds: Vec<Round>,
-}
-
-#[derive(Serialize)]
-struct Side {
-    cpu_ns_per_operation: Summary,
-    operations_per_cpu_second: Summary,
-    /// The wall-clock rate. For a CPU-bound server, this is the throughput of one core.
-    operations_per_second: Summary,
-    /// The share of its core that the server used. Below 1, it waited for the generator or other processes.
-    core_share: Summary,
-}
-
-impl Cell {
-    fn from_rounds(setting: &'static str, value: u32, rounds: Vec<Round>) -> Result<Self> {
-        Ok(Self {
-            setting,
-            value,
-            ratio: Summary::of(rounds.iter().map(Round::ratio))?,
-            ratio_per_second: Summary::of(rounds.iter().map(Round::ratio_per_second))?,
-            baseline: Side::from_measurements(|| rounds.iter().map(|round| round.baseline))?,
-            subject: Side::from_measurements(|| rounds.iter().map(|round| round.subject))?,
-            rounds,
-        })
-    }
-}
-
-impl Side {
-    fn from_measurements<I: Iterator<Item = Measurement>>(
-        measurements: impl Fn() -> I,
-    ) -> Result<Self> {
-        Ok(Self {
-            cpu_ns_per_operation: Summary::of(
-                measurements().map(|one| one.cpu_ns_per_operation()),
-            )?,
-            operations_per_cpu_second: Summary::of(
-                measurements().map(|one| one.operations_per_cpu_second()),
-            )?,
-            operations_per_second: Summary::of(
-                measurements().map(|one| one.operations_per_second()),
-            )?,
-            core_share: Summary::of(
-                measurements().map(|one| one.cpu_ns as f64 / one.wall_ns as f64),
-            )?,
-        })
-    }
-}
-
-impl Report<'_> {
-    fn write_table(&self, out: &mut impl io::Write) -> Result<()> {
-        let Self {
-            header:
-                ReportHeader {
-                    benchmark,
-                    operation,
-                    machine,
-                    ..
-                },
-            subject,
-            ..
-        } = self;
         let about = format!(
-            "{benchmark}: {subject} against baseline, server CPU ns per {operation}; ratio of rates; {}",
-            self.load
+            "gateway against baseline, per {}; ratio of rates; {}",
+            self.operation, self.load
         );
-        report::write_titles(out, &about, machine)?;
-        for cell in &self.cells {
-            let name = format!("{} {}", cell.setting, cell.value);
-            report::write_row(
-                out,
-                &name,
-                "baseline",
-                &cell.baseline.cpu_ns_per_operation,
-                0,
-            )?;
-            report::write_row(out, "", subject, &cell.subject.cpu_ns_per_operation, 0)?;
-            report::write_row(out, "", "ratio", &cell.ratio, 3)?;
-            report::write_row(
-                out,
-                "per second",
-                "baseline",
-                &cell.baseline.operations_per_second,
-                0,
-            )?;
-            report::write_row(out, "", subject, &cell.subject.operations_per_second, 0)?;
-            report::write_row(out, "", "ratio", &cell.ratio_per_second, 3)?;
-        }
-        Ok(())
+        figures.report(self.benchmark, &about, &machine)
     }
+}
+
+/// Adds the figures of one round. Ratios are taken here, so their median is not the ratio of the medians.
+fn record(figures: &mut Figures, title: &str, baseline: Measurement, gateway: Measurement) {
+    let cpu = format!("{title}: CPU ns");
+    let rate = format!("{title}: per second");
+    for (row, side) in [("baseline", baseline), ("gateway", gateway)] {
+        figures.add(&cpu, row, side.cpu_ns_per_operation());
+        figures.add(&rate, row, side.operations_per_second());
+    }
+    let ratio = gateway.operations_per_cpu_second() / baseline.operations_per_cpu_second();
+    figures.add(&cpu, "ratio", ratio);
+    let ratio = gateway.operations_per_second() / baseline.operations_per_second();
+    figures.add(&rate, "ratio", ratio);
 }
 
 /// Parses a flag's value as a number of seconds.
@@ -393,35 +169,37 @@ pub fn parse_seconds(text: &str) -> Result<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stats::Summary;
 
-    fn round(baseline_ns: u64, subject_ns: u64) -> Round {
+    /// Returns a row of the CPU times of rounds in which the baseline and the gateway needed these nanoseconds.
+    fn summarize(rounds: &[(u64, u64)], row: &str) -> Summary {
         let one = |cpu_ns| Measurement {
             operations: 1_000,
             cpu_ns,
             wall_ns: 4_000_000,
         };
-        Round {
-            baseline: one(baseline_ns),
-            subject: one(subject_ns),
+        let mut figures = Figures::default();
+        for &(baseline, gateway) in rounds {
+            record(&mut figures, "burst 1", one(baseline), one(gateway));
         }
+        figures.summary("burst 1: CPU ns", row).unwrap()
     }
 
     #[test]
-    fn ratio_is_below_one_when_the_subject_needs_more_cpu() {
-        assert_eq!(round(1_000_000, 1_250_000).ratio(), 0.8);
+    fn ratio_is_below_one_when_the_gateway_needs_more_cpu() {
+        assert_eq!(summarize(&[(1_000_000, 1_250_000)], "ratio").median, 0.8);
     }
 
     #[test]
-    fn a_cell_takes_the_median_of_the_ratios() {
+    fn the_ratio_is_the_median_of_the_rounds_ratios() {
         // The second round is slower for both sides. The ratio of the medians would be 1.
-        let rounds = vec![round(100, 200), round(1_000, 2_000), round(300, 200)];
-        let cell = Cell::from_rounds("burst", 1, rounds).unwrap();
+        let rounds = [(100, 200), (1_000, 2_000), (300, 200)];
+        let ratio = summarize(&rounds, "ratio");
         assert_eq!(
-            (cell.ratio.minimum, cell.ratio.median, cell.ratio.maximum),
+            (ratio.minimum, ratio.median, ratio.maximum),
             (0.5, 0.5, 1.5)
         );
-        assert_eq!(cell.baseline.cpu_ns_per_operation.median, 0.3);
-        assert_eq!(cell.baseline.core_share.maximum, 0.000_25);
+        assert_eq!(summarize(&rounds, "baseline").median, 0.3);
     }
 
     #[test]

@@ -18,11 +18,8 @@ pub const GROUP: &str = "bench";
 /// The user event of all benchmarks.
 pub const EVENT: &str = "echo";
 
-/// The number of messages in a transaction.
-pub const TRANSACTION_MESSAGES: u32 = 10;
-
 /// A function such as [`write_publish`].
-pub type WriteRequest = fn(u64, Stamp, usize, &mut Vec<u8>);
+pub type WriteRequest = fn(&str, Stamp, usize, &mut Vec<u8>);
 
 /// The length of the [`Stamp`] at the start of a payload, and so the minimum payload size.
 pub const STAMP_BYTES: usize = 16;
@@ -40,7 +37,7 @@ pub struct Stamp {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Downstream {
     Connected,
-    /// The ack of a request, or of a stream's parts up to this number.
+    /// The ack of a request that succeeded.
     Ack {
         ack_id: u64,
     },
@@ -48,106 +45,31 @@ pub enum Downstream {
         sequence_id: u64,
         stamp: Stamp,
     },
-    Response {
-        stamp: Stamp,
-    },
     Other,
 }
 
-/// Writes a publish of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
-pub fn write_publish(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    write_request(
-        ("sendToGroup", "group", GROUP),
-        ack_id,
-        stamp,
-        payload_bytes,
-        out,
-    );
-}
-
-/// Like [`write_publish`], to another group. Its name is not escaped.
-pub fn write_publish_to(
-    group: &str,
-    ack_id: u64,
-    stamp: Stamp,
-    payload_bytes: usize,
-    out: &mut Vec<u8>,
-) {
-    write_request(
-        ("sendToGroup", "group", group),
-        ack_id,
-        stamp,
-        payload_bytes,
-        out,
-    );
-}
-
-/// Writes a user event of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
-pub fn write_event(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    write_request(("event", "event", EVENT), ack_id, stamp, payload_bytes, out);
-}
-
-/// Like [`write_publish`], with a message id that is unique to the stamp.
-pub fn write_publish_with_id(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    write_publish(ack_id, stamp, payload_bytes, out);
-    let Stamp { publisher, number } = stamp;
-    extend_object(
-        &format!(r#""metadata":{{"{MESSAGE_ID_KEY}":"{publisher}-{number}"}}"#),
-        out,
-    );
-}
-
-/// Like [`write_event`], but writes an invocation whose id is `id`.
-pub fn write_invocation(id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    let data = stamp.to_payload(payload_bytes);
-    let head =
-        format!(r#""type":"invoke","invocationId":"{id}","target":"event","event":"{EVENT}""#);
-    *out = format!(r#"{{{head},"dataType":"text","data":"{data}"}}"#).into_bytes();
-}
-
-/// Like [`write_publish`], but writes a transaction of [`TRANSACTION_MESSAGES`] such publishes.
-pub fn write_transaction(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    let item = format!(
-        r#"{{"group":"{GROUP}","dataType":"text","data":"{}"}}"#,
-        stamp.to_payload(payload_bytes)
-    );
-    let items = [item.as_str(); TRANSACTION_MESSAGES as usize].join(",");
-    *out =
-        format!(r#"{{"type":"transaction","ackId":{ack_id},"messages":[{items}]}}"#).into_bytes();
-}
-
-/// Adds a property to the JSON object in `out`.
-fn extend_object(property: &str, out: &mut Vec<u8>) {
-    out.pop();
-    out.extend_from_slice(format!(",{property}}}").as_bytes());
-}
-
-fn write_request(
-    (kind, key, name): (&str, &str, &str),
-    ack_id: u64,
-    stamp: Stamp,
-    payload_bytes: usize,
-    out: &mut Vec<u8>,
-) {
-    let mut digits = itoa::Buffer::new();
+/// Writes a publish of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held. Its ack id
+/// is the stamp's number plus one. `group` is not escaped.
+pub fn write_publish(group: &str, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     out.clear();
-    for part in [
-        r#"{"type":""#,
-        kind,
-        r#"",""#,
-        key,
-        r#"":""#,
-        name,
-        r#"","ackId":"#,
-    ] {
-        out.extend_from_slice(part.as_bytes());
-    }
-    out.extend_from_slice(digits.format(ack_id).as_bytes());
+    out.extend_from_slice(br#"{"type":"sendToGroup","group":""#);
+    out.extend_from_slice(group.as_bytes());
+    out.extend_from_slice(br#"","ackId":"#);
+    out.extend_from_slice(itoa::Buffer::new().format(stamp.number + 1).as_bytes());
     out.extend_from_slice(br#","dataType":"text","data":""#);
     let payload_start = out.len();
     out.extend_from_slice(format!("{:04x}{:012x}", stamp.publisher, stamp.number).as_bytes());
     out.resize(payload_start + payload_bytes.max(STAMP_BYTES), b'x');
     out.extend_from_slice(br#""}"#);
+}
+
+/// Like [`write_publish`], with a message id that is unique to the stamp.
+pub fn write_publish_with_id(group: &str, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
+    write_publish(group, stamp, payload_bytes, out);
+    let Stamp { publisher, number } = stamp;
+    let end = format!(r#","metadata":{{"{MESSAGE_ID_KEY}":"{publisher}-{number}"}}}}"#);
+    out.pop();
+    out.extend_from_slice(end.as_bytes());
 }
 
 /// Builds a `joinGroup` or `leaveGroup` request. The arguments are not escaped.
@@ -198,20 +120,6 @@ impl Downstream {
                 );
                 Ok(Self::Ack { ack_id })
             }
-            "streamAck" => {
-                let expected = fields
-                    .expected_sequence_id
-                    .context("a streamAck without a number")?;
-                Ok(Self::Ack {
-                    ack_id: expected.saturating_sub(1),
-                })
-            }
-            "streamNack" | "streamClosed" => {
-                bail!("a stream failed: {}", String::from_utf8_lossy(text))
-            }
-            "message" if fields.data.is_some_and(|data| data.get().starts_with('{')) => {
-                Ok(Self::Other)
-            }
             "message" => {
                 let sequence_id = fields
                     .sequence_id
@@ -220,14 +128,6 @@ impl Downstream {
                     .stamp()
                     .context("a delivery that was not published here")?;
                 Ok(Self::Delivery { sequence_id, stamp })
-            }
-            "invokeResponse" => {
-                let error = fields.error.map_or("no error", RawValue::get);
-                Ok(Self::Response {
-                    stamp: fields
-                        .stamp()
-                        .with_context(|| format!("an invocation failed: {error}"))?,
-                })
             }
             "system" => match fields.event {
                 Some("connected") => Ok(Self::Connected),
@@ -266,7 +166,6 @@ struct Fields<'a> {
     event: Option<&'a str>,
     ack_id: Option<u64>,
     sequence_id: Option<u64>,
-    expected_sequence_id: Option<u64>,
     success: Option<bool>,
     #[serde(borrow)]
     error: Option<&'a RawValue>,
@@ -346,10 +245,13 @@ mod tests {
     fn a_publish_has_the_requested_payload_size() {
         let mut out = Vec::new();
         for (asked, expected) in [(128, 128), (STAMP_BYTES, STAMP_BYTES), (0, STAMP_BYTES)] {
-            write_publish(7, STAMP, asked, &mut out);
+            write_publish(GROUP, STAMP, asked, &mut out);
             let publish: serde_json::Value = serde_json::from_slice(&out).unwrap();
             let data = publish["data"].as_str().unwrap();
-            assert_eq!((publish["ackId"].as_u64(), data.len()), (Some(7), expected));
+            assert_eq!(
+                (publish["ackId"].as_u64(), data.len()),
+                (Some(0x20), expected)
+            );
             assert_eq!(Stamp::parse(data.as_bytes()), Some(STAMP));
         }
     }

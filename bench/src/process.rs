@@ -1,5 +1,6 @@
 //! Runs the server under test as a child process, optionally pinned to a core.
 
+use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -7,12 +8,14 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
+use anyhow::{Context as _, Result, bail};
+use oncewire_testkit::nats::Nats;
+use rustix::process::{Resource, getrlimit, setrlimit};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::endpoint::Endpoint;
+use crate::generator::Subject;
 
 /// Key of the servers that are started here; they listen on loopback only, for as long as they are measured.
 pub const ACCESS_KEY: &str = "oncewire-bench-key-that-guards-nothing";
@@ -98,18 +101,12 @@ impl RunningServer {
         self.child.id()
     }
 
-    /// Stops the server with SIGTERM, and waits until it has exited.
-    ///
-    /// # Errors
-    /// Fails if the server exits with an error.
-    pub fn stop(mut self) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        let status = self.child.wait()?;
-        ensure!(
-            status.success(),
-            "the server did not stop cleanly: {status}"
-        );
-        Ok(())
+    /// Returns the server as the subject of a load.
+    pub fn subject(&self) -> Subject {
+        Subject {
+            endpoint: self.endpoint.clone(),
+            pid: self.pid(),
+        }
     }
 }
 
@@ -125,9 +122,24 @@ impl Drop for RunningServer {
 pub struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
-    /// Chooses a path below `parent`. Does not create the directory.
-    pub fn for_run(parent: &Path, benchmark: &str) -> Self {
-        Self(parent.join(format!("oncewire-bench-{benchmark}-{}", std::process::id())))
+    /// Creates the directory below `parent`.
+    pub fn create(parent: &Path, benchmark: &str) -> Result<Self> {
+        let path = parent.join(format!("oncewire-bench-{benchmark}-{}", std::process::id()));
+        fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
+        Ok(Self(path))
+    }
+
+    /// Writes a gateway's configuration file, and returns the argument that names it.
+    pub fn configure(&self, settings: &str) -> Result<String> {
+        let file = self.0.join("oncewire.toml");
+        fs::write(&file, settings)?;
+        Ok(format!("--config={}", file.display()))
+    }
+
+    /// Returns the arguments of a gateway whose disk store is in this directory.
+    pub fn disk_arguments(&self) -> Vec<String> {
+        let data = format!("--data-dir={}", self.0.join("data").display());
+        vec!["--store=disk".to_owned(), data]
     }
 
     /// Returns the directory's path.
@@ -138,40 +150,38 @@ impl ScratchDirectory {
 
 impl Drop for ScratchDirectory {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.0);
     }
+}
+
+/// Returns the arguments of gateway number `index` of a cluster. The gateways are spread over the NATS servers.
+pub fn nats_arguments(nats: &Nats, prefix: &str, index: usize) -> Vec<String> {
+    let urls = nats.urls();
+    vec![
+        "--store=nats".to_owned(),
+        format!("--node-name=gw-{index}"),
+        format!("--nats-prefix={prefix}"),
+        format!("--nats-url={}", urls[index % urls.len()]),
+        format!("--nats-monitor-url={}", nats.monitor_urls().join(",")),
+    ]
 }
 
 /// Pins the calling thread to one core. Threads and processes that it starts later inherit this.
 ///
 /// # Errors
 /// There is no such core, or this process may not use it.
-pub fn pin(core: usize) -> Result<()> {
-    pin_to_cores(&[core])
-}
-
-/// Like [`pin`], for several cores.
-///
-/// # Errors
-/// This process may use none of them.
 #[cfg(target_os = "linux")]
-pub fn pin_to_cores(cores: &[usize]) -> Result<()> {
+pub fn pin(core: usize) -> Result<()> {
+    anyhow::ensure!(core < CpuSet::MAX_CPU, "there is no core {core}");
     let mut set = CpuSet::new();
-    for &core in cores {
-        ensure!(
-            core < CpuSet::MAX_CPU,
-            "core {core}: at most {} are supported",
-            CpuSet::MAX_CPU
-        );
-        set.set(core);
-    }
-    sched_setaffinity(None, &set).with_context(|| format!("cannot use the cores {cores:?}"))
+    set.set(core);
+    sched_setaffinity(None, &set).with_context(|| format!("cannot use core {core}"))
 }
 
 /// Fails, because only Linux can pin a thread to a core.
 #[cfg(not(target_os = "linux"))]
-pub fn pin_to_cores(cores: &[usize]) -> Result<()> {
-    bail!("cannot use the cores {cores:?}: pinning needs Linux")
+pub fn pin(core: usize) -> Result<()> {
+    bail!("cannot use core {core}: pinning needs Linux")
 }
 
 /// Raises the limit on open files to at least `count`, for this process and its future children.

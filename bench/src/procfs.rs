@@ -1,8 +1,8 @@
 //! Reads statistics about processes and the machine from `/proc`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
@@ -115,6 +115,13 @@ impl Machine {
                 .unwrap_or_default()
                 .to_owned(),
         })
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}, {} cores, ", self.cpu_model, self.cores)?;
+        write!(out, "Linux {}, load {}", self.kernel, self.load_average)
     }
 }
 

@@ -4,30 +4,55 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use indexmap::IndexMap;
 use serde::Serialize;
+use serde_json::json;
 
 use crate::procfs::Machine;
 use crate::stats::Summary;
 
-/// One result of a benchmark.
-#[derive(Serialize)]
-pub struct Figure {
-    pub name: &'static str,
-    pub unit: &'static str,
-    pub summary: Summary,
-}
+/// The values of all rounds, by table and row, in the order in which they first occurred.
+#[derive(Default)]
+pub struct Figures(IndexMap<String, IndexMap<String, Vec<f64>>>);
 
-/// Writes a table of figures to standard error.
-///
-/// # Errors
-/// Standard error is closed.
-pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Result<()> {
-    let mut out = io::stderr();
-    write_titles(&mut out, about, machine)?;
-    for figure in figures {
-        write_row(&mut out, figure.name, figure.unit, &figure.summary, 2)?;
+impl Figures {
+    /// Adds one round's value.
+    pub fn add(&mut self, table: &str, row: &str, value: f64) {
+        let rows = self.0.entry(table.to_owned()).or_default();
+        rows.entry(row.to_owned()).or_default().push(value);
     }
-    Ok(())
+
+    /// Returns the median and spread of a row.
+    ///
+    /// # Errors
+    /// There is no such row.
+    pub fn summary(&self, table: &str, row: &str) -> Result<Summary> {
+        let values = self.0.get(table).and_then(|rows| rows.get(row));
+        Summary::of(values.into_iter().flatten().copied())
+    }
+
+    /// Writes the median and spread of each row, as tables and as JSON.
+    ///
+    /// # Errors
+    /// Standard output or standard error is closed.
+    pub fn report(&self, benchmark: &str, about: &str, machine: &Machine) -> Result<()> {
+        let mut out = io::stderr();
+        let mut figures = json!({});
+        write_titles(&mut out, &format!("{benchmark}: {about}"), machine)?;
+        for (table, rows) in &self.0 {
+            writeln!(out, "{table}")?;
+            for row in rows.keys() {
+                let summary = self.summary(table, row)?;
+                let decimals = if summary.median < 100.0 { 3 } else { 0 };
+                write_row(&mut out, &format!("  {row}"), "", &summary, decimals)?;
+                figures[table][row] = json!(summary);
+            }
+        }
+        let command = command_line();
+        print_json(
+            &json!({"benchmark": benchmark, "command": command, "machine": machine, "figures": figures}),
+        )
+    }
 }
 
 /// Returns this process's command line.
@@ -50,17 +75,7 @@ pub fn print_json(report: &impl Serialize) -> Result<()> {
 /// # Errors
 /// `out` is closed.
 pub fn write_titles(out: &mut impl Write, about: &str, machine: &Machine) -> Result<()> {
-    let Machine {
-        cpu_model,
-        cores,
-        kernel,
-        load_average,
-    } = machine;
-    writeln!(out, "\n{about}")?;
-    writeln!(
-        out,
-        "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}"
-    )?;
+    writeln!(out, "\n{about}\n{machine}")?;
     write!(out, "{:<16}{:<9}", "", "")?;
     let titles = ["minimum", "quartile", "median", "quartile", "maximum"];
     titles

@@ -1,43 +1,33 @@
 //! The `cluster` command: the cost of sharing a hub between gateways over NATS.
 
-use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use oncewire_testkit::nats::{Client, Nats};
-use serde_json::{Value, json};
+use anyhow::{Context as _, Result, anyhow};
+use oncewire_testkit::nats::Nats;
+use serde_json::Value;
 
 use crate::compare::{GatewayArgs, parse_seconds};
 use crate::endpoint::ClientRole;
-use crate::generator::clients::{Clients, STALL_TIMEOUT};
+use crate::generator::clients::Clients;
 use crate::generator::fanout::{self, FanoutPlan};
 use crate::generator::inbound::{self, InboundPlan};
-use crate::generator::{Measurement, Subject, Window};
-use crate::message::{HUB, RELIABLE_JSON};
+use crate::generator::{Measurement, Window};
+use crate::message::HUB;
 use crate::process::{self, RunningServer, ScratchDirectory};
 use crate::procfs::{CpuTime, Machine, resident_bytes};
-use crate::report;
-use crate::stats::Summary;
+use crate::report::Figures;
 
 const SERVERS: usize = 3;
 const PAYLOAD_BYTES: usize = 128;
-/// The number of a run's record batches that are republished directly to NATS.
-const SAMPLE_BATCHES: usize = 200;
-/// The size of a record batch's header; see `src/store/nats/records/record_batch.rs`.
-const BATCH_HEADER_BYTES: usize = 33;
-/// The warm-up before a rate is measured. The raw publishers run afterwards, so they need none.
+/// The warm-up before a rate is measured.
 const RATE_WARMUP: Duration = Duration::from_millis(500);
 /// Sessions that are opened before their sockets are dropped. They share a group.
 const SESSIONS_AT_ONCE: usize = 500;
 
 /// Measure a cluster: gateways over three NATS servers that sync to disk, all on this machine and not pinned.
 ///
-/// Rate: publishers saturate one gateway or three. The gateways are then killed, and a sample of the record
-/// batches that they stored is published directly to the same stream, with one batch in flight per gateway.
-/// `ratio` is the first rate divided by the second.
+/// Rate: publishers saturate one gateway or three.
 ///
 /// CPU: one gateway (the proposer) has all clients, and another only reads the log. Each figure is the total
 /// CPU time of a process per publish or delivery, so the proposer's includes its sockets. `alone` is the same
@@ -82,16 +72,14 @@ pub struct ClusterArgs {
 pub fn run(args: &ClusterArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.members) + 4096)?;
     let machine = Machine::describe()?;
-    let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "cluster");
-    fs::create_dir(scratch.path())?;
-    let config = scratch.path().join("oncewire.toml").display().to_string();
-    fs::write(&config, "session_retention_seconds = 3600")?;
+    let scratch = ScratchDirectory::create(&std::env::temp_dir(), "cluster")?;
+    let config = scratch.configure("session_retention_seconds = 3600")?;
     let mut bench = Bench {
         args,
         nats: Nats::start(SERVERS)?,
         config,
         clusters: 0,
-        figures: BTreeMap::new(),
+        figures: Figures::default(),
     };
     for _ in 0..args.rounds {
         for &burst in &args.bursts {
@@ -102,41 +90,18 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
         bench.delivery_cost()?;
     }
     bench.sessions()?;
-
-    let mut out = io::stderr();
-    let mut figures = BTreeMap::<_, BTreeMap<_, _>>::new();
-    report::write_titles(
-        &mut out,
-        "cluster: gateways over three NATS servers",
-        &machine,
-    )?;
-    for ((label, name), values) in &bench.figures {
-        if !figures.contains_key(label) {
-            writeln!(out, "{label}")?;
-        }
-        let summary = Summary::of(values.iter().copied())?;
-        report::write_row(
-            &mut out,
-            &format!("  {name}"),
-            "",
-            &summary,
-            if summary.median < 100.0 { 3 } else { 0 },
-        )?;
-        figures.entry(label).or_default().insert(name, summary);
-    }
-    report::print_json(
-        &json!({ "benchmark": "cluster", "command": report::command_line(), "machine": machine, "figures": figures }),
-    )
+    let about = "gateways over three NATS servers";
+    bench.figures.report("cluster", about, &machine)
 }
 
 struct Bench<'a> {
     args: &'a ClusterArgs,
     nats: Nats,
+    /// The argument that names the gateways' configuration file.
     config: String,
     /// The number of gateway clusters started so far. Each has its own NATS prefix.
     clusters: u32,
-    /// The values of all rounds, by scenario label and figure name.
-    figures: BTreeMap<(String, &'static str), Vec<f64>>,
+    figures: Figures,
 }
 
 impl Bench<'_> {
@@ -151,35 +116,8 @@ impl Bench<'_> {
                 .publish(&gateways[index], burst, window)?
                 .operations_per_second())
         })?;
-        drop(gateways);
-        let (subject, groups) = self.sample_batches()?;
-        let per_group = groups.iter().map(|group| records_in(group)).sum::<usize>() as f64
-            / groups.len() as f64;
-        let raw = sum_in_parallel(count, |index| {
-            let mut client = Client::connect(self.nats.address(index), STALL_TIMEOUT)?;
-            let started_at = Instant::now();
-            let mut records = 0;
-            for group in groups
-                .iter()
-                .cycle()
-                .take_while(|_| started_at.elapsed() < self.args.measured)
-            {
-                let ack = client.request(&subject, group)?;
-                ensure!(ack["error"].is_null(), "NATS refused a batch: {ack}");
-                records += records_in(group);
-            }
-            Ok(records as f64 / started_at.elapsed().as_secs_f64())
-        })?;
-        let figures = [
-            ("records/s", rate),
-            ("records/s, raw", raw),
-            ("ratio", rate / raw),
-            ("records/batch", per_group),
-        ];
-        self.record_figures(
-            &format!("rate of {count} gateway(s), burst {burst}"),
-            &figures,
-        );
+        let label = format!("rate of {count} gateway(s), burst {burst}");
+        self.figures.add(&label, "records/s", rate);
         Ok(())
     }
 
@@ -201,7 +139,7 @@ impl Bench<'_> {
         };
         self.cost(
             &format!("CPU us per delivery, {subscribers} members"),
-            |_, gateway| fanout::run(&subject(gateway), &plan),
+            |_, gateway| fanout::run(&gateway.subject(), &plan),
         )
     }
 
@@ -256,14 +194,9 @@ impl Bench<'_> {
         let reader = &gateways[1];
         let before = resident_bytes(reader.pid())?;
         for first in (0..sessions).step_by(SESSIONS_AT_ONCE) {
-            let mut clients = Clients::new()?;
             let count = SESSIONS_AT_ONCE.min(sessions - first);
-            clients.open_all(
-                count,
-                endpoint,
-                &endpoint.target_with(&[], &[&format!("group-{first}")]),
-                RELIABLE_JSON,
-            )?;
+            let target = endpoint.target_with(&[], &[&format!("group-{first}")]);
+            let mut clients = Clients::connect(count, endpoint, &target)?;
             (0..count).try_for_each(|key| clients.reset(key))?;
         }
         await_fold(reader)?;
@@ -304,23 +237,16 @@ impl Bench<'_> {
     /// Starts gateways on new streams. The first one leads the hub.
     fn new_cluster(&mut self, count: usize) -> Result<Vec<RunningServer>> {
         for stream in [&format!("H_{HUB}"), "CHECKPOINTS", "CLUSTER", "KEYS"] {
-            self.nats_request("DELETE", stream, "")?;
+            self.nats_request("DELETE", stream)?;
         }
         self.clusters += 1;
         (0..count).map(|index| self.start(index)).collect()
     }
 
-    /// Starts a gateway that uses a single NATS server, so that the raw publisher with the same index has the
-    /// same route to the stream's leader.
     fn start(&self, index: usize) -> Result<RunningServer> {
-        let arguments = [
-            "--store=nats".to_owned(),
-            format!("--config={}", self.config),
-            format!("--node-name=gw-{index}"),
-            format!("--nats-prefix=b{}", self.clusters),
-            format!("--nats-url={}", self.nats.urls()[index % SERVERS]),
-            format!("--nats-monitor-url={}", self.nats.monitor_urls().join(",")),
-        ];
+        let prefix = format!("b{}", self.clusters);
+        let mut arguments = process::nats_arguments(&self.nats, &prefix, index);
+        arguments.push(self.config.clone());
         let gateway = self.args.gateway.server(&arguments).start(None)?;
         await_fold(&gateway)?;
         Ok(gateway)
@@ -333,7 +259,7 @@ impl Bench<'_> {
             payload_bytes: PAYLOAD_BYTES,
             window,
         };
-        inbound::run(&subject(gateway), &plan)
+        inbound::run(&gateway.subject(), &plan)
     }
 
     /// Returns a window without a warm-up, because the other processes' CPU time is read around the whole
@@ -345,65 +271,23 @@ impl Bench<'_> {
         }
     }
 
-    /// Returns the subject of the hub's stream, and consecutive record batches from its middle.
-    fn sample_batches(&self) -> Result<(String, Vec<Vec<u8>>)> {
-        let stream = format!("H_{HUB}");
-        let info = self.nats_request("INFO", &stream, "")?;
-        let sequence = |name: &str| {
-            info["state"][name]
-                .as_u64()
-                .with_context(|| format!("no stream: {info}"))
-        };
-        let first = sequence("first_seq")?;
-        let last = sequence("last_seq")?;
-        let groups = (first.midpoint(last)..=last)
-            .take(SAMPLE_BATCHES)
-            .map(|sequence| {
-                let answer =
-                    self.nats_request("MSG.GET", &stream, &json!({ "seq": sequence }).to_string())?;
-                Ok(BASE64_STANDARD.decode(
-                    answer["message"]["data"]
-                        .as_str()
-                        .context("a batch is missing")?,
-                )?)
-            });
-        Ok((
-            info["config"]["subjects"][0]
-                .as_str()
-                .context("no subject")?
-                .to_owned(),
-            groups.collect::<Result<_>>()?,
-        ))
-    }
-
     fn checkpoint_bytes(&self) -> Result<u64> {
-        self.nats_request("INFO", "CHECKPOINTS", "")?["state"]["bytes"]
+        self.nats_request("INFO", "CHECKPOINTS")?["state"]["bytes"]
             .as_u64()
             .context("no stream of checkpoints")
     }
 
-    fn nats_request(&self, operation: &str, stream: &str, body: &str) -> Result<Value> {
+    fn nats_request(&self, operation: &str, stream: &str) -> Result<Value> {
         Ok(self.nats.request(
             &format!("$JS.API.STREAM.{operation}.B{}_{stream}", self.clusters),
-            body,
+            "",
         )?)
     }
 
     fn record_figures(&mut self, label: &str, figures: &[(&'static str, f64)]) {
         for (name, value) in figures {
-            self.figures
-                .entry((label.to_owned(), name))
-                .or_default()
-                .push(*value);
+            self.figures.add(label, name, *value);
         }
-    }
-}
-
-/// Returns a gateway as the subject of a load.
-pub fn subject(gateway: &RunningServer) -> Subject {
-    Subject {
-        endpoint: gateway.endpoint.clone(),
-        pid: gateway.pid(),
     }
 }
 
@@ -413,7 +297,7 @@ pub fn subject(gateway: &RunningServer) -> Subject {
 /// The gateway refuses the session.
 pub fn await_fold(gateway: &RunningServer) -> Result<()> {
     let target = gateway.endpoint.client_target(ClientRole::Publish);
-    Clients::new()?.open_all(1, &gateway.endpoint, &target, RELIABLE_JSON)
+    Clients::connect(1, &gateway.endpoint, &target).map(drop)
 }
 
 fn sum_in_parallel(count: usize, work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
@@ -431,14 +315,4 @@ fn sum_in_parallel(count: usize, work: impl Fn(usize) -> Result<f64> + Sync) -> 
             })
             .sum()
     })
-}
-
-fn records_in(batch: &[u8]) -> usize {
-    let mut at = BATCH_HEADER_BYTES;
-    let mut records = 0;
-    while let Some(length) = batch.get(at..).and_then(<[u8]>::first_chunk) {
-        at += 4 + u32::from_le_bytes(*length) as usize;
-        records += 1;
-    }
-    records
 }

@@ -1,6 +1,5 @@
 //! The `floods` command: the effect of floods on the server's memory and on other clients' latency.
 
-use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,15 +9,14 @@ use clap::ValueEnum as _;
 use serde::Serialize;
 
 use crate::compare::{GatewayArgs, parse_seconds};
-use crate::endpoint::{ClientRole, Endpoint};
+use crate::endpoint::ClientRole;
 use crate::generator::clients::Clients;
 use crate::generator::flood::kind::{Kind, Limit};
-use crate::generator::flood::newcomers::{NewcomerStats, Newcomers};
-use crate::generator::flood::subscribers::Subscribers;
+use crate::generator::flood::newcomers::{self, NewcomerStats};
 use crate::generator::flood::witness::{Handler, OTHER_HUB, Witness};
-use crate::generator::flood::{Flood, FloodStats};
+use crate::generator::flood::{self, FloodStats, subscribers};
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
-use crate::message::{HUB, RELIABLE_JSON};
+use crate::message::HUB;
 use crate::process::{self, ScratchDirectory};
 use crate::procfs::{Machine, resident_bytes, resident_bytes_max};
 use crate::report;
@@ -231,9 +229,7 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
 }
 
 fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
-    let scratch = ScratchDirectory::for_run(&args.directory, "floods");
-    fs::create_dir_all(scratch.path())?;
-    let config = scratch.path().join("gateway.toml");
+    let scratch = ScratchDirectory::create(&args.directory, "floods")?;
     let mut settings = kind.configuration();
     let mut handler = None;
     if kind.fills_pool() {
@@ -241,38 +237,28 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
         settings += &features;
         handler = Some(started);
     }
-    fs::write(&config, settings)?;
-    let config = config
-        .into_os_string()
-        .into_string()
-        .ok()
-        .context("a path is not valid UTF-8")?;
-    let mut arguments = vec!["--config".to_owned(), config];
+    let mut arguments = vec![scratch.configure(&settings)?];
     if kind == Kind::UnreadResponses {
         arguments.push("--demo".to_owned());
     }
     if kind.is_on_disk() {
-        let data = scratch.path().join("data");
-        arguments.extend([
-            "--store=disk".to_owned(),
-            format!("--data-dir={}", data.display()),
-        ]);
+        arguments.extend(scratch.disk_arguments());
     }
     let running = args
         .gateway
         .server(&arguments)
         .start_limited(Some(args.server_core), kind.descriptors_max())?;
-    let mut idle = idle_sessions(&running.endpoint, kind.idle_sessions())?;
+    let endpoint = &running.endpoint;
+    let target = endpoint.client_target_in(HUB, ClientRole::Publish, Some("idle"));
+    let mut idle = Clients::connect(kind.idle_sessions(), endpoint, &target)?;
 
     let plan = SteadyPlan {
         hub: HUB,
         rate: RATE,
         payload_bytes: 128,
     };
-    let bystander = SteadyLoad::start_as(&running.endpoint, plan, Some("bystander"))?;
-    let subscribers = kind
-        .fills_budget()
-        .then(|| Subscribers::start(&running.endpoint));
+    let bystander = SteadyLoad::start(endpoint, plan, Some("bystander"));
+    let subscribers = kind.fills_budget().then(|| subscribers::start(endpoint));
     // Discard the latencies of the handshake and of the first publishes to a fresh process.
     wait_idle(&mut idle, Duration::from_secs(1))?;
     bystander.take_latencies();
@@ -283,15 +269,13 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let mut witnesses = Vec::new();
     if let Some(handler) = &handler {
         for (place, hub) in [(Place::SameHub, HUB), (Place::OtherHub, OTHER_HUB)] {
-            let witness = Witness::start(&running.endpoint, hub, kind, handler)?;
+            let witness = Witness::start(endpoint, hub, kind, handler)?;
             witnesses.push((place, witness));
         }
     }
     let started_at = Instant::now();
-    let flood = Flood::start(&running.endpoint, kind);
-    let newcomers = witnesses
-        .is_empty()
-        .then(|| Newcomers::start(&running.endpoint));
+    let flood = flood::start(endpoint, kind);
+    let newcomers = witnesses.is_empty().then(|| newcomers::start(endpoint));
     wait_idle(&mut idle, args.during.max(kind.duration_min()))?;
     let mut visits = Vec::new();
     if let Some(newcomers) = newcomers {
@@ -337,15 +321,6 @@ fn ceiling(limits_bytes: u64) -> u64 {
     2 * limits_bytes + OVERHEAD_BYTES
 }
 
-fn idle_sessions(endpoint: &Endpoint, count: usize) -> Result<Clients> {
-    let mut clients = Clients::new()?;
-    if count > 0 {
-        let target = endpoint.client_target_in(HUB, ClientRole::Publish, Some("idle"));
-        clients.open_all(count, endpoint, &target, RELIABLE_JSON)?;
-    }
-    Ok(clients)
-}
-
 /// Waits for `duration`, while the idle sessions answer pings.
 fn wait_idle(idle: &mut Clients, duration: Duration) -> Result<()> {
     let until = Instant::now() + duration;
@@ -357,20 +332,11 @@ fn wait_idle(idle: &mut Clients, duration: Duration) -> Result<()> {
 }
 
 fn write_titles(out: &mut impl Write, machine: &Machine) -> Result<()> {
-    let Machine {
-        cpu_model,
-        cores,
-        kernel,
-        load_average,
-    } = machine;
     writeln!(
         out,
         "\nfloods: resident memory in MiB, a bystander's publish to ack in ms, and the load"
     )?;
-    writeln!(
-        out,
-        "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}"
-    )?;
+    writeln!(out, "{machine}")?;
     Ok(writeln!(
         out,
         "{:<18}{:>6}{:>7}{:>8}{:>9}{:>8} {:<7}{:>9}{:>9}{:>9}  load",

@@ -1,17 +1,16 @@
 //! The `idle-memory` command: the memory used by an idle session.
 
-use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde::Serialize;
 
-use crate::compare::{ServerArgs, parse_seconds};
+use crate::compare::{GatewayArgs, parse_seconds};
 use crate::endpoint::ClientRole;
 use crate::generator::clients::Clients;
-use crate::message::{Downstream, RELIABLE_JSON};
+use crate::message::Downstream;
+use crate::process;
 use crate::procfs::{Machine, resident_bytes};
-use crate::{process, report};
+use crate::report::Figures;
 
 /// Measure the server's resident memory per idle reliable session.
 ///
@@ -21,30 +20,13 @@ use crate::{process, report};
 #[derive(clap::Args)]
 pub struct IdleMemoryArgs {
     #[command(flatten)]
-    server: ServerArgs,
+    gateway: GatewayArgs,
     /// How many sessions to open.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=200_000))]
     sessions: u32,
     /// Seconds to hold all sessions before the memory is read.
     #[arg(long, default_value = "45", value_parser = parse_seconds, value_name = "SECONDS")]
     hold: Duration,
-}
-
-#[derive(Serialize)]
-struct Report {
-    benchmark: &'static str,
-    command: String,
-    machine: Machine,
-    sessions: u32,
-    hold_seconds: f64,
-    /// Resident memory before the first session.
-    before_bytes: u64,
-    /// Resident memory right after the last session opened.
-    opened_bytes: u64,
-    /// Resident memory at the end.
-    held_bytes: u64,
-    /// The growth from `before_bytes` to `held_bytes`, per session.
-    bytes_per_session: f64,
 }
 
 /// Runs the command.
@@ -54,17 +36,11 @@ struct Report {
 pub fn run(args: &IdleMemoryArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.sessions) + 256)?;
     let machine = Machine::describe()?;
-    let running = args.server.server().start(None)?;
+    let running = args.gateway.server(&[]).start(None)?;
     let target = running.endpoint.client_target(ClientRole::Subscribe);
     let before_bytes = resident_bytes(running.pid())?;
 
-    let mut clients = Clients::new()?;
-    clients.open_all(
-        args.sessions as usize,
-        &running.endpoint,
-        &target,
-        RELIABLE_JSON,
-    )?;
+    let mut clients = Clients::connect(args.sessions as usize, &running.endpoint, &target)?;
     let opened_bytes = resident_bytes(running.pid())?;
 
     let opened_at = Instant::now();
@@ -78,27 +54,18 @@ pub fn run(args: &IdleMemoryArgs) -> Result<()> {
         })?;
     }
     let held_bytes = resident_bytes(running.pid())?;
-    let report = Report {
-        benchmark: "idle-memory",
-        command: report::command_line(),
-        machine,
-        sessions: args.sessions,
-        hold_seconds: args.hold.as_secs_f64(),
-        before_bytes,
-        opened_bytes,
-        held_bytes,
-        bytes_per_session: bytes_per_session(before_bytes, held_bytes, args.sessions),
-    };
-    writeln!(
-        io::stderr(),
-        "{} idle sessions: {:.2} KB each ({:.1} MB before, {:.1} MB opened, {:.1} MB held)",
-        args.sessions,
-        report.bytes_per_session / 1e3,
-        before_bytes as f64 / 1e6,
-        opened_bytes as f64 / 1e6,
-        held_bytes as f64 / 1e6
-    )?;
-    report::print_json(&report)
+    let mut figures = Figures::default();
+    for (row, bytes) in [
+        ("before", before_bytes),
+        ("opened", opened_bytes),
+        ("held", held_bytes),
+    ] {
+        figures.add("resident MB", row, bytes as f64 / 1e6);
+    }
+    let each = bytes_per_session(before_bytes, held_bytes, args.sessions);
+    figures.add("KB per session", "held", each / 1e3);
+    let about = format!("{} idle sessions", args.sessions);
+    figures.report("idle-memory", &about, &machine)
 }
 
 fn bytes_per_session(before_bytes: u64, after_bytes: u64, sessions: u32) -> f64 {

@@ -11,22 +11,23 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use oncewire::config::Durability;
-use oncewire::store::{EmbeddedStore, MemoryStore, Store};
+use oncewire::store::{EmbeddedStore, Store};
 use oncewire_protocol::log::{Body, BootId, MessageRecord, Proposer, Published, Record, Time};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, UserId,
 };
 use serde::Serialize;
 
+use crate::process::ScratchDirectory;
 use crate::procfs::{self, CpuTime, Machine};
 use crate::report;
 use crate::stats::Summary;
 
-/// Measure acknowledged appends per second: the disk store against a raw file and against the memory store.
+/// Measure acknowledged appends per second: the disk store against a raw file.
 ///
 /// Each publisher appends one record, and the next when that is acknowledged. Publishers that are
 /// acknowledged together append in one call, as in a gateway. `raw` repeatedly writes all in-flight records
-/// to the end of a file as one batch and syncs it, without reads or checks. Each round measures all three, so
+/// to the end of a file as one batch and syncs it, without reads or checks. Each round measures both, so
 /// compare the ratios within a round.
 #[derive(clap::Args)]
 pub struct StoreArgs {
@@ -46,21 +47,9 @@ pub struct StoreArgs {
     /// Duration of each measurement, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..))]
     measured_ms: u64,
-    /// Durability of the disk store.
-    #[arg(long, value_enum, default_value = "sync")]
-    durability: DurabilityArg,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-enum DurabilityArg {
-    /// Wait until the data is synced to disk.
-    Sync,
-    /// Wait only for the write to the operating system; `raw` does not sync either.
-    Os,
-}
-
-/// The results for one store, or the raw file, in one round.
+/// The results for the store, or the raw file, in one round.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Measurement {
     acknowledged_per_second: f64,
@@ -74,9 +63,7 @@ struct Point {
     in_flight: u32,
     raw: Vec<Measurement>,
     disk: Vec<Measurement>,
-    memory: Vec<Measurement>,
     disk_to_raw: Summary,
-    disk_to_memory: Summary,
     disk_written_per_payload_byte: Summary,
 }
 
@@ -86,7 +73,6 @@ struct Report {
     machine: Machine,
     payload_bytes: u32,
     record_bytes: usize,
-    durability: DurabilityArg,
     points: Vec<Point>,
 }
 
@@ -100,7 +86,6 @@ pub fn run(args: &StoreArgs) -> Result<()> {
     for &in_flight in &args.in_flight {
         let mut raw = Vec::new();
         let mut disk = Vec::new();
-        let mut memory = Vec::new();
         for round in 0..args.rounds {
             writeln!(
                 io::stderr(),
@@ -110,60 +95,43 @@ pub fn run(args: &StoreArgs) -> Result<()> {
             )?;
             raw.push(measure_raw(args, in_flight)?);
             disk.push(measure_disk(args, in_flight)?);
-            memory.push(measure_store(args, in_flight, &MemoryStore::default())?);
         }
-        let ratio = |other: &[Measurement]| {
-            let rate = |measured: &Measurement| measured.acknowledged_per_second;
-            Summary::of(
-                disk.iter()
-                    .zip(other)
-                    .map(|(disk, other)| rate(disk) / rate(other)),
-            )
-        };
+        let mut ratios = Vec::new();
+        for (disk, raw) in disk.iter().zip(&raw) {
+            ratios.push(disk.acknowledged_per_second / raw.acknowledged_per_second);
+        }
         points.push(Point {
             in_flight,
-            disk_to_raw: ratio(&raw)?,
-            disk_to_memory: ratio(&memory)?,
+            disk_to_raw: Summary::of(ratios)?,
             disk_written_per_payload_byte: Summary::of(
                 disk.iter()
                     .map(|measured| measured.written_per_payload_byte),
             )?,
             raw,
             disk,
-            memory,
         });
     }
-    print_table(&points)?;
+    print_table(&points, &machine)?;
     report::print_json(&Report {
         command: report::command_line(),
         machine,
         payload_bytes: args.payload_bytes,
         record_bytes: record(0, args.payload_bytes)?.encode().len(),
-        durability: args.durability,
         points,
     })
 }
 
-fn print_table(points: &[Point]) -> Result<()> {
+fn print_table(points: &[Point], machine: &Machine) -> Result<()> {
     let mut out = io::stderr().lock();
-    writeln!(
-        out,
-        "{:<16}{:<9}{:>10}{:>10}{:>10}{:>10}{:>10}",
-        "", "", "min", "q1", "median", "q3", "max"
-    )?;
+    report::write_titles(&mut out, "store: acknowledged appends per second", machine)?;
     for point in points {
         let name = format!("{} in flight", point.in_flight);
         let rates =
             |side: &[Measurement]| Summary::of(side.iter().map(|one| one.acknowledged_per_second));
-        for (side, measured) in [
-            ("raw", &point.raw),
-            ("disk", &point.disk),
-            ("memory", &point.memory),
-        ] {
+        for (side, measured) in [("raw", &point.raw), ("disk", &point.disk)] {
             report::write_row(&mut out, &name, side, &rates(measured)?, 0)?;
         }
         report::write_row(&mut out, &name, "/raw", &point.disk_to_raw, 2)?;
-        report::write_row(&mut out, &name, "/memory", &point.disk_to_memory, 3)?;
         report::write_row(
             &mut out,
             &name,
@@ -220,27 +188,16 @@ fn measure_raw(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
     let mut groups = 0;
     while started_at.at.elapsed() < deadline {
         file.write_all_at(&group, groups * group.len() as u64)?;
-        if matches!(args.durability, DurabilityArg::Sync) {
-            file.sync_data()?;
-        }
+        file.sync_data()?;
         groups += 1;
     }
     started_at.measure(groups * u64::from(in_flight), args.payload_bytes)
 }
 
 fn measure_disk(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
-    let directory = args
-        .directory
-        .join(format!("oncewire-bench-store-{}", std::process::id()));
-    let durability = match args.durability {
-        DurabilityArg::Sync => Durability::Sync,
-        DurabilityArg::Os => Durability::Os,
-    };
-    let store = EmbeddedStore::open(&directory, move |_| durability)?;
-    let measured = measure_store(args, in_flight, &store);
-    drop(store);
-    std::fs::remove_dir_all(directory)?;
-    measured
+    let scratch = ScratchDirectory::create(&args.directory, "store")?;
+    let store = EmbeddedStore::open(&scratch.path().join("data"), |_| Durability::Sync)?;
+    measure_store(args, in_flight, &store)
 }
 
 /// Measures a store from a single task, as a hub uses it. The task reads the log, and all publishers that

@@ -1,10 +1,8 @@
 //! A reconnect storm: each client connects with a token, waits for `connected`, resets and is replaced.
 
-use std::time::{Duration, Instant};
+use anyhow::Result;
 
-use anyhow::{Result, ensure};
-
-use super::clients::{Clients, STALL_TIMEOUT};
+use super::clients::Clients;
 use super::{Measurement, Meter, Subject, Window};
 use crate::endpoint::ClientRole;
 use crate::message::{Downstream, JSON};
@@ -13,12 +11,11 @@ use crate::message::{Downstream, JSON};
 /// their sockets, so that they do not pile up.
 ///
 /// # Errors
-/// A handshake fails, or none succeeds for [`STALL_TIMEOUT`].
+/// A handshake fails, or the server stalls.
 pub fn run(subject: &Subject, in_flight: usize, window: Window) -> Result<Measurement> {
     let mut clients = Clients::new()?;
     let target = subject.endpoint.client_target(ClientRole::Publish);
     let mut meter = Meter::new(subject, window);
-    let mut progress = Instant::now();
     let mut connected = Vec::new();
     let mut under_way = 0;
     let mut operations = 0;
@@ -27,24 +24,17 @@ pub fn run(subject: &Subject, in_flight: usize, window: Window) -> Result<Measur
             clients.open(&subject.endpoint, &target, JSON)?;
             under_way += 1;
         }
-        clients.poll(Duration::from_millis(100), |key, message| {
+        clients.receive(1, |key, message| {
             if message == Downstream::Connected {
                 connected.push(key);
             }
             Ok(())
         })?;
-        if !connected.is_empty() {
-            progress = Instant::now();
-        }
         under_way -= connected.len();
         operations += connected.len() as u64;
         for key in connected.drain(..) {
             clients.reset(key)?;
         }
-        ensure!(
-            progress.elapsed() < STALL_TIMEOUT,
-            "no handshake succeeded for {STALL_TIMEOUT:?}"
-        );
         if let Some(measurement) = meter.update(operations)? {
             return Ok(measurement);
         }

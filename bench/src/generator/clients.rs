@@ -13,12 +13,14 @@ use socket2::{Domain, SockRef, Socket, Type};
 use crate::endpoint::Endpoint;
 use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
-use crate::message::Downstream;
+use crate::message::{Downstream, RELIABLE_JSON};
 use crate::poll::{Poller, ReadBuffer, Ready, Received};
 use crate::tls;
 
 /// The benchmark fails if the server makes no progress for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The close code that ends a session.
+const NORMAL_CLOSURE: u16 = 1000;
 /// The maximum number of concurrent handshakes while the clients are opened.
 pub const HANDSHAKES_IN_FLIGHT_MAX: usize = 64;
 /// The number of loopback addresses to connect from. Each has only about 28,000 ports by default.
@@ -80,6 +82,13 @@ impl Clients {
         })
     }
 
+    /// Creates a set of `count` clients; see [`Clients::open_all`].
+    pub fn connect(count: usize, endpoint: &Endpoint, target: &str) -> Result<Self> {
+        let mut clients = Self::new()?;
+        clients.open_all(count, endpoint, target)?;
+        Ok(clients)
+    }
+
     /// Makes the clients that are opened from now on use TLS.
     pub fn use_tls(&mut self, connector: tls::Connector) {
         self.tls = Some(connector);
@@ -126,37 +135,56 @@ impl Clients {
         Ok(key)
     }
 
-    /// Opens `count` clients and waits until all are connected.
+    /// Opens `count` reliable sessions and waits until all are connected.
     ///
     /// # Errors
-    /// A handshake fails, or none succeeds for [`STALL_TIMEOUT`].
-    pub fn open_all(
-        &mut self,
-        count: usize,
-        endpoint: &Endpoint,
-        target: &str,
-        subprotocol: &'static str,
-    ) -> Result<()> {
+    /// A handshake fails, or the server stalls.
+    pub fn open_all(&mut self, count: usize, endpoint: &Endpoint, target: &str) -> Result<()> {
         let mut opened = 0;
         let mut connected = 0;
-        let mut progress = Instant::now();
         while connected < count {
             while opened < count && opened - connected < HANDSHAKES_IN_FLIGHT_MAX {
-                self.open(endpoint, target, subprotocol)?;
+                self.open(endpoint, target, RELIABLE_JSON)?;
                 opened += 1;
             }
-            let before = connected;
-            self.poll(Duration::from_millis(100), |_, message| {
+            self.receive(1, |_, message| {
                 connected += usize::from(message == Downstream::Connected);
                 Ok(())
-            })?;
-            if connected > before {
-                progress = Instant::now();
-            }
+            })
+            .with_context(|| format!("only {connected} of {count} clients were connected"))?;
+        }
+        Ok(())
+    }
+
+    /// Polls until at least `count` messages have arrived.
+    ///
+    /// # Errors
+    /// Fails like [`Clients::poll`], or if that takes [`STALL_TIMEOUT`].
+    pub fn receive(
+        &mut self,
+        count: usize,
+        mut each: impl FnMut(usize, Downstream) -> Result<()>,
+    ) -> Result<()> {
+        self.receive_text(count, |key, text| each(key, Downstream::parse(text)?))
+    }
+
+    /// Like [`Clients::receive`], but does not parse the messages.
+    pub fn receive_text(
+        &mut self,
+        count: usize,
+        mut each: impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let started_at = Instant::now();
+        let mut received = 0;
+        while received < count {
             ensure!(
-                progress.elapsed() < STALL_TIMEOUT,
-                "only {connected} of {count} clients were connected"
+                started_at.elapsed() < STALL_TIMEOUT,
+                "only {received} of {count} messages arrived in {STALL_TIMEOUT:?}"
             );
+            self.poll_text(Duration::from_millis(100), |key, text| {
+                received += 1;
+                each(key, text)
+            })?;
         }
         Ok(())
     }
@@ -272,6 +300,22 @@ impl Clients {
             SockRef::from(&client.socket).set_tcp_quickack(true)?;
         }
         Ok(())
+    }
+
+    /// Sends one text message; see [`Clients::send`].
+    pub fn send_text(&self, key: usize, text: &str) -> Result<()> {
+        self.send_frame(key, Opcode::Text, text.as_bytes())
+    }
+
+    /// Sends the close frame that ends a session; see [`Clients::send`].
+    pub fn send_close(&self, key: usize) -> Result<()> {
+        self.send_frame(key, Opcode::Close, &NORMAL_CLOSURE.to_be_bytes())
+    }
+
+    fn send_frame(&self, key: usize, opcode: Opcode, payload: &[u8]) -> Result<()> {
+        let mut bytes = Vec::new();
+        frame::push_client_frame(opcode, payload, &mut bytes);
+        self.send(key, &bytes)
     }
 
     /// Closes a client with a TCP reset, which leaves no port in `TIME_WAIT`.

@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
-use super::clients::{Clients, STALL_TIMEOUT};
+use super::clients::Clients;
+use super::publisher::Publisher;
 use super::{Measurement, Meter, Subject, Window};
 use crate::endpoint::ClientRole;
-use crate::frame::{self, Opcode};
-use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
+use crate::message::{self, Downstream, GROUP, Stamp};
 
 /// The time to keep watching for duplicate deliveries after the last burst.
 const DUPLICATE_WAIT: Duration = Duration::from_millis(100);
@@ -37,25 +37,24 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
         (ClientRole::Publish, usize::from(plan.publishers)),
     ] {
         let target = subject.endpoint.client_target(purpose);
-        clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
+        clients.open_all(count, &subject.endpoint, &target)?;
     }
 
     let mut ledger = Ledger::new(plan);
     let mut acks = SequenceAcks::new(plan.subscribers);
     let mut meter = Meter::new(subject, plan.window);
     let measurement = loop {
-        publish_burst(&clients, &mut ledger, plan)?;
-        let sent_at = Instant::now();
+        for index in 0..plan.publishers {
+            for _ in 0..plan.burst {
+                ledger.publish(index);
+            }
+            ledger.publishers[usize::from(index)].flush(&clients)?;
+        }
         while !ledger.is_complete() {
-            clients.poll(Duration::from_millis(100), |key, message| {
-                ledger.on_message(key, message)
-            })?;
+            clients
+                .receive(1, |key, message| ledger.on_message(key, message))
+                .with_context(|| format!("{} deliveries or acks are missing", ledger.missing))?;
             acks.send_due(&clients, &ledger)?;
-            ensure!(
-                sent_at.elapsed() < STALL_TIMEOUT,
-                "{} deliveries or acks of a burst are missing",
-                ledger.missing
-            );
         }
         if let Some(measurement) = meter.update(ledger.deliveries)? {
             break measurement;
@@ -70,34 +69,10 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
     Ok(measurement)
 }
 
-fn publish_burst(clients: &Clients, ledger: &mut Ledger, plan: &FanoutPlan) -> Result<()> {
-    let mut text = Vec::new();
-    let mut frames = Vec::new();
-    for publisher in 0..plan.publishers {
-        frames.clear();
-        for _ in 0..plan.burst {
-            let number = ledger.publish(publisher);
-            message::write_publish(
-                number + 1,
-                Stamp { publisher, number },
-                plan.payload_bytes,
-                &mut text,
-            );
-            frame::push_client_frame(Opcode::Text, &text, &mut frames);
-        }
-        clients.send(plan.subscribers + usize::from(publisher), &frames)?;
-    }
-    Ok(())
-}
-
 /// Tracks publishes, deliveries and acks. Subscribers have the keys from 0, followed by the publishers.
 struct Ledger {
     subscribers: usize,
-    publishers: usize,
-    /// Publishes so far, by publisher. The ack id of a publish is its number plus one.
-    published: Vec<u64>,
-    /// Publishes acknowledged, by publisher.
-    acknowledged: Vec<u64>,
+    publishers: Vec<Publisher>,
     /// Publishes delivered, by subscriber and publisher.
     delivered: Vec<u64>,
     /// Largest sequence id, by subscriber.
@@ -109,25 +84,27 @@ struct Ledger {
 
 impl Ledger {
     fn new(plan: &FanoutPlan) -> Self {
-        let publishers = usize::from(plan.publishers);
+        let mut publishers = Vec::new();
+        for index in 0..plan.publishers {
+            let key = plan.subscribers + usize::from(index);
+            publishers.push(Publisher::new(key, index, plan.payload_bytes));
+        }
         Self {
             subscribers: plan.subscribers,
+            delivered: vec![0; plan.subscribers * publishers.len()],
             publishers,
-            published: vec![0; publishers],
-            acknowledged: vec![0; publishers],
-            delivered: vec![0; plan.subscribers * publishers],
             sequence_ids: vec![0; plan.subscribers],
             deliveries: 0,
             missing: 0,
         }
     }
 
-    /// Counts one more publish and returns its number.
-    fn publish(&mut self, publisher: u16) -> u64 {
-        let published = &mut self.published[usize::from(publisher)];
-        *published += 1;
+    /// Adds a publish to the publisher's next write, and returns its number.
+    fn publish(&mut self, index: u16) -> u64 {
+        let publisher = &mut self.publishers[usize::from(index)];
+        publisher.push(GROUP);
         self.missing += self.subscribers as u64 + 1;
-        *published - 1
+        publisher.published() - 1
     }
 
     fn is_complete(&self) -> bool {
@@ -139,7 +116,7 @@ impl Ledger {
             Downstream::Delivery { sequence_id, stamp } => self.deliver(key, sequence_id, stamp),
             Downstream::Ack { ack_id } => self.acknowledge(key, ack_id),
             Downstream::Connected => bail!("client {key} was connected again"),
-            Downstream::Response { .. } | Downstream::Other => Ok(()),
+            Downstream::Other => Ok(()),
         }
     }
 
@@ -150,7 +127,7 @@ impl Ledger {
             "client {key} got a delivery, but is in no group"
         );
         ensure!(
-            publisher < self.publishers,
+            publisher < self.publishers.len(),
             "client {key} got a delivery of an unknown publisher"
         );
         let largest = &mut self.sequence_ids[key];
@@ -159,9 +136,9 @@ impl Ledger {
             "client {key} got sequence id {sequence_id} after {largest}"
         );
         *largest = sequence_id;
-        let delivered = &mut self.delivered[key * self.publishers + publisher];
+        let delivered = &mut self.delivered[key * self.publishers.len() + publisher];
         ensure!(
-            stamp.number == *delivered && *delivered < self.published[publisher],
+            stamp.number == *delivered && *delivered < self.publishers[publisher].published(),
             "client {key} got publish {} instead of {delivered}",
             stamp.number
         );
@@ -172,19 +149,11 @@ impl Ledger {
     }
 
     fn acknowledge(&mut self, key: usize, ack_id: u64) -> Result<()> {
-        let publisher = key
-            .checked_sub(self.subscribers)
-            .filter(|publisher| *publisher < self.publishers);
-        let Some(publisher) = publisher else {
+        let index = key.checked_sub(self.subscribers);
+        let Some(publisher) = index.and_then(|index| self.publishers.get_mut(index)) else {
             bail!("client {key} got an ack, but sent nothing")
         };
-        let acknowledged = &mut self.acknowledged[publisher];
-        ensure!(
-            ack_id == *acknowledged + 1 && *acknowledged < self.published[publisher],
-            "client {key} got ack {ack_id} instead of {}",
-            *acknowledged + 1
-        );
-        *acknowledged += 1;
+        publisher.acknowledge(&Downstream::Ack { ack_id })?;
         self.missing -= 1;
         Ok(())
     }
@@ -220,10 +189,7 @@ impl SequenceAcks {
             let largest = ledger.sequence_ids[subscriber];
             if largest > self.acknowledged[subscriber] {
                 self.acknowledged[subscriber] = largest;
-                let mut frame = Vec::new();
-                let text = message::sequence_ack(largest);
-                frame::push_client_frame(Opcode::Text, text.as_bytes(), &mut frame);
-                clients.send(subscriber, &frame)?;
+                clients.send_text(subscriber, &message::sequence_ack(largest))?;
             }
         }
         Ok(())

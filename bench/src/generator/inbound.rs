@@ -1,14 +1,12 @@
 //! Many publishers and no subscribers. Each sends its next burst when the previous one is acknowledged.
 
-use std::time::{Duration, Instant};
+use anyhow::Result;
 
-use anyhow::{Result, bail, ensure};
-
-use super::clients::{Clients, STALL_TIMEOUT};
+use super::clients::Clients;
+use super::publisher::Publisher;
 use super::{Measurement, Meter, Subject, Window};
 use crate::endpoint::ClientRole;
-use crate::frame::{self, Opcode};
-use crate::message::{self, Downstream, RELIABLE_JSON, Stamp, WriteRequest};
+use crate::message::{self, WriteRequest};
 
 /// The parameters of the publish load.
 #[derive(Clone, Copy, Debug)]
@@ -33,57 +31,27 @@ pub fn run(subject: &Subject, plan: &InboundPlan) -> Result<Measurement> {
 /// # Errors
 /// See [`run`].
 pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> Result<Measurement> {
-    let mut clients = Clients::new()?;
     let target = subject.endpoint.client_target(ClientRole::Publish);
-    clients.open_all(
-        usize::from(plan.publishers),
-        &subject.endpoint,
-        &target,
-        RELIABLE_JSON,
-    )?;
-
-    let mut acknowledged = vec![0_u64; usize::from(plan.publishers)];
-    let mut idle: Vec<u16> = (0..plan.publishers).collect();
+    let mut clients = Clients::connect(plan.publishers.into(), &subject.endpoint, &target)?;
+    let mut publishers = Vec::new();
+    for index in 0..plan.publishers {
+        publishers.push(Publisher::new(index.into(), index, plan.payload_bytes).writing(write));
+    }
+    let mut idle: Vec<usize> = (0..publishers.len()).collect();
     let mut meter = Meter::new(subject, plan.window);
-    let mut progress = Instant::now();
-    let mut text = Vec::new();
-    let mut frames = Vec::new();
     let mut operations = 0;
     loop {
-        for publisher in idle.drain(..) {
-            frames.clear();
-            let first = acknowledged[usize::from(publisher)];
-            for number in first..first + u64::from(plan.burst) {
-                let stamp = Stamp { publisher, number };
-                write(number + 1, stamp, plan.payload_bytes, &mut text);
-                frame::push_client_frame(Opcode::Text, &text, &mut frames);
-            }
-            clients.send(usize::from(publisher), &frames)?;
+        for key in idle.drain(..) {
+            publishers[key].publish(&clients, plan.burst)?;
         }
-        let before = operations;
-        clients.poll(Duration::from_millis(100), |key, message| {
-            let Downstream::Ack { ack_id } = message else {
-                bail!("client {key} got {message:?}")
-            };
-            let acknowledged = &mut acknowledged[key];
-            ensure!(
-                ack_id == *acknowledged + 1,
-                "client {key} got ack {ack_id} after {acknowledged}"
-            );
-            *acknowledged = ack_id;
+        clients.receive(1, |key, message| {
+            publishers[key].acknowledge(&message)?;
             operations += 1;
-            if ack_id % u64::from(plan.burst) == 0 {
-                idle.push(u16::try_from(key)?);
+            if publishers[key].in_flight() == 0 {
+                idle.push(key);
             }
             Ok(())
         })?;
-        if operations > before {
-            progress = Instant::now();
-        }
-        ensure!(
-            progress.elapsed() < STALL_TIMEOUT,
-            "no publish was acknowledged for {STALL_TIMEOUT:?}"
-        );
         if let Some(measurement) = meter.update(operations)? {
             return Ok(measurement);
         }

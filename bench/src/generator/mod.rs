@@ -1,19 +1,18 @@
 //! The load generator: the client side of all benchmarks.
 //!
 //! A load counts its operations over a window, and reads the server's CPU time from `/proc` at both ends of
-//! it. The caller chooses the server and compares the results.
+//! it. The caller chooses the server and compares the results. The loads are built from [`clients`], which
+//! drives the sockets, [`publisher`] and [`background`].
 
 pub mod accept;
+pub mod background;
 pub mod clients;
-pub mod events;
 pub mod fanout;
 pub mod flood;
 pub mod groups;
-pub mod history;
 pub mod inbound;
-pub mod joins;
+pub mod publisher;
 pub mod queue;
-pub mod requests;
 pub mod steady;
 
 use std::time::{Duration, Instant};

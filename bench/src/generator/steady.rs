@@ -1,17 +1,17 @@
 //! A steady load: one publisher that sends at a fixed rate, however long its acks take.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, ensure};
+use parking_lot::Mutex;
 
+use super::background::Background;
 use super::clients::{Clients, STALL_TIMEOUT};
+use super::publisher::Publisher;
 use crate::endpoint::{ClientRole, Endpoint};
-use crate::frame::{self, Opcode};
-use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
 
 /// The interval between two sends.
 const TICK: Duration = Duration::from_millis(10);
@@ -28,10 +28,8 @@ pub struct SteadyPlan {
 
 /// A load that goes on until it is stopped, on a thread of its own.
 pub struct SteadyLoad {
-    acknowledged: Arc<AtomicU64>,
     waits: Arc<Mutex<AckLatencies>>,
-    is_stopped: Arc<AtomicBool>,
-    thread: JoinHandle<Result<()>>,
+    thread: Background<()>,
 }
 
 /// The times from publish to ack.
@@ -41,6 +39,8 @@ struct AckLatencies {
     pending: VecDeque<Instant>,
     /// The latencies of the publishes acknowledged since the last `take`.
     times: Vec<Duration>,
+    /// The number of acks so far.
+    acks: u64,
 }
 
 impl AckLatencies {
@@ -49,6 +49,7 @@ impl AckLatencies {
     }
 
     fn acknowledged(&mut self, now: Instant) {
+        self.acks += 1;
         let sent_at = self.pending.pop_front();
         self.times
             .extend(sent_at.map(|at| now.saturating_duration_since(at)));
@@ -67,51 +68,27 @@ impl AckLatencies {
 
 impl SteadyLoad {
     /// Starts the load, on the cores of the calling thread.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn start(endpoint: &Endpoint, plan: SteadyPlan) -> Result<Self> {
-        Self::start_as(endpoint, plan, None)
-    }
-
-    /// Like [`SteadyLoad::start`], for a user.
-    ///
-    /// # Errors
-    /// Fails if the system clock is before 1970.
-    pub fn start_as(endpoint: &Endpoint, plan: SteadyPlan, user: Option<&str>) -> Result<Self> {
+    pub fn start(endpoint: &Endpoint, plan: SteadyPlan, user: Option<&str>) -> Self {
         let target = endpoint.client_target_in(plan.hub, ClientRole::Publish, user);
-        let acknowledged = Arc::new(AtomicU64::new(0));
-        let is_stopped = Arc::new(AtomicBool::new(false));
-        let waits: Arc<Mutex<AckLatencies>> = Arc::default();
         let endpoint = endpoint.clone();
-        let counter = Arc::clone(&acknowledged);
-        let flag = Arc::clone(&is_stopped);
+        let waits: Arc<Mutex<AckLatencies>> = Arc::default();
         let noted = Arc::clone(&waits);
-        let thread = thread::spawn(move || {
-            let mut clients = Clients::new()?;
-            clients.open_all(1, &endpoint, &target, RELIABLE_JSON)?;
-            publish(&mut clients, plan, &counter, &noted, &flag)
+        let thread = Background::start(move |is_stopped| {
+            let mut clients = Clients::connect(1, &endpoint, &target)?;
+            publish(&mut clients, plan, &noted, is_stopped)
         });
-        Ok(Self {
-            acknowledged,
-            waits,
-            is_stopped,
-            thread,
-        })
+        Self { waits, thread }
     }
 
     /// Publishes that were acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::Relaxed)
+        self.waits.lock().acks
     }
 
     /// Returns the latencies of the publishes acknowledged since the last call. Unacknowledged publishes are
     /// included with their age so far, so that a missing ack shows in the figures.
     pub fn take_latencies(&self) -> Vec<Duration> {
-        self.waits
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take(Instant::now())
+        self.waits.lock().take(Instant::now())
     }
 
     /// Stops the load.
@@ -119,27 +96,20 @@ impl SteadyLoad {
     /// # Errors
     /// Returns the error that ended the load early, if any.
     pub fn stop(self) -> Result<()> {
-        self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread
-            .join()
-            .map_err(|_| anyhow!("the steady load panicked"))?
+        self.thread.stop()
     }
 }
 
 fn publish(
     clients: &mut Clients,
     plan: SteadyPlan,
-    acknowledged: &AtomicU64,
     waits: &Mutex<AckLatencies>,
     is_stopped: &AtomicBool,
 ) -> Result<()> {
-    let mut text = Vec::new();
-    let mut frames = Vec::new();
-    let mut number = 0;
+    let mut publisher = Publisher::new(0, 0, plan.payload_bytes);
     let mut due = Instant::now();
     let mut progress = due;
     while !is_stopped.load(Ordering::Relaxed) {
-        frames.clear();
         // A slightly late timer is not the server's fault. A delay of more than a tick means that the server
         // did not read the earlier publishes, so it counts as latency.
         let now = Instant::now();
@@ -148,38 +118,20 @@ fn publish(
         } else {
             now
         };
-        for _ in 0..plan.rate / 100 {
-            let stamp = Stamp {
-                publisher: 0,
-                number,
-            };
-            message::write_publish(number + 1, stamp, plan.payload_bytes, &mut text);
-            frame::push_client_frame(Opcode::Text, &text, &mut frames);
-            number += 1;
-            waits
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .sent(from);
+        let count = plan.rate / 100;
+        for _ in 0..count {
+            waits.lock().sent(from);
         }
-        clients.send(0, &frames)?;
+        publisher.publish(clients, count)?;
         due += TICK;
         loop {
-            clients.poll(
-                due.saturating_duration_since(Instant::now()),
-                |_, message| {
-                    let Downstream::Ack { ack_id } = message else {
-                        bail!("the publisher got {message:?}")
-                    };
-                    let before = acknowledged.swap(ack_id, Ordering::Relaxed);
-                    ensure!(ack_id == before + 1, "ack {ack_id} after {before}");
-                    progress = Instant::now();
-                    waits
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .acknowledged(progress);
-                    Ok(())
-                },
-            )?;
+            let timeout = due.saturating_duration_since(Instant::now());
+            clients.poll(timeout, |_, message| {
+                publisher.acknowledge(&message)?;
+                progress = Instant::now();
+                waits.lock().acknowledged(progress);
+                Ok(())
+            })?;
             if Instant::now() >= due {
                 break;
             }

@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn replaces_only_the_marked_text_of_the_real_pages() {
-        let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "page");
+        let scratch = ScratchDirectory::create(&std::env::temp_dir(), "page").unwrap();
         fs::create_dir_all(scratch.path().join("docs")).unwrap();
         let original = include_str!("../../../README.md");
         fs::write(scratch.path().join("README.md"), original).unwrap();

@@ -198,8 +198,7 @@ impl Installed {
     /// # Errors
     /// Fails if the process exits, or does not listen within 20 seconds.
     pub fn start(&self, core: usize, uses_tls: bool) -> Result<Running> {
-        let scratch = ScratchDirectory::for_run(&self.directory, "peers");
-        fs::create_dir_all(scratch.path())?;
+        let scratch = ScratchDirectory::create(&self.directory, "peers")?;
         let identity = uses_tls
             .then(|| Identity::create(scratch.path()))
             .transpose()?;

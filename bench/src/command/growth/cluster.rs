@@ -3,7 +3,6 @@
 //! All processes share one machine, so peak throughput would mean little. CPU time at a fixed rate is
 //! measured instead.
 
-use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,11 +14,10 @@ use super::{GrowthArgs, PAYLOAD_BYTES};
 use crate::command::cluster::await_fold;
 use crate::endpoint::ClientRole;
 use crate::generator::clients::{Clients, STALL_TIMEOUT};
-use crate::generator::groups::send_text;
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
-use crate::message::{self, Downstream, HUB, RELIABLE_JSON};
+use crate::message::{self, Downstream, HUB};
 use crate::plot::number;
-use crate::process::{RunningServer, ScratchDirectory};
+use crate::process::{self, RunningServer, ScratchDirectory};
 use crate::procfs::{CpuTime, resident_bytes};
 
 const NATS_SERVERS: usize = 3;
@@ -66,8 +64,7 @@ impl LoadArgs {
 /// # Errors
 /// NATS can't be started. Other failures are recorded in `results`.
 pub fn measure(args: &GrowthArgs, results: &mut Results) -> Result<()> {
-    let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "growth");
-    fs::create_dir(scratch.path())?;
+    let scratch = ScratchDirectory::create(&std::env::temp_dir(), "growth")?;
     let bench = Bench {
         args,
         nats: Nats::start(NATS_SERVERS)?,
@@ -128,7 +125,7 @@ impl Bench<'_> {
         // Open the hub on both gateways now, or the first would discover it partway through the measurement.
         for RunningServer { endpoint, .. } in &gateways {
             let target = endpoint.client_target_in(HUB_IN_SAME_SET, ClientRole::Publish, None);
-            Clients::new()?.open_all(1, endpoint, &target, RELIABLE_JSON)?;
+            Clients::connect(1, endpoint, &target)?;
         }
         let mut load = FixedLoad::start(&gateways, &self.args.cluster, 0)?;
         for (line, hub, gateway) in [
@@ -141,9 +138,8 @@ impl Bench<'_> {
                     rate,
                     payload_bytes: PAYLOAD_BYTES,
                 };
-                let other_load = (rate > 0)
-                    .then(|| SteadyLoad::start(&gateway.endpoint, plan))
-                    .transpose()?;
+                let other_load =
+                    (rate > 0).then(|| SteadyLoad::start(&gateway.endpoint, plan, None));
                 if let Some(other_load) = &other_load {
                     load.receive_until(|_| other_load.acknowledged() > 0)?;
                 }
@@ -180,21 +176,14 @@ impl Bench<'_> {
         }
         let deployment = self.deployments.fetch_add(1, Ordering::Relaxed);
         let [own, other] = ["a", "b"].map(|set| format!("{set}{deployment}"));
-        let config = self.scratch.path().join("oncewire.toml");
         let sets = format!(
             "gateway_sets = [{{ nats_prefix = '{own}', hubs = ['*'] }}, {{ nats_prefix = '{other}', hubs = ['{HUB_IN_OTHER_SET}'] }}]"
         );
-        fs::write(&config, if other_count > 0 { &sets } else { "" })?;
+        let settings = if other_count > 0 { &sets } else { "" };
+        let config = self.scratch.configure(settings)?;
         let start = |prefix: &str, index: usize| {
-            let arguments = [
-                "--store=nats".to_owned(),
-                "--log=error".to_owned(),
-                format!("--config={}", config.display()),
-                format!("--node-name=gw-{index}"),
-                format!("--nats-prefix={prefix}"),
-                format!("--nats-url={}", self.nats.urls()[index % NATS_SERVERS]),
-                format!("--nats-monitor-url={}", self.nats.monitor_urls().join(",")),
-            ];
+            let mut arguments = process::nats_arguments(&self.nats, prefix, index);
+            arguments.extend([config.clone(), "--log=error".to_owned()]);
             self.args.gateway.server(&arguments).start(None)
         };
         let gateways = (0..count)
@@ -230,12 +219,7 @@ impl FixedLoad {
         ] {
             for (index, RunningServer { endpoint, .. }) in gateways.iter().enumerate() {
                 let share = (total as usize + index) / gateways.len();
-                clients.open_all(
-                    share,
-                    endpoint,
-                    &endpoint.client_target(role),
-                    RELIABLE_JSON,
-                )?;
+                clients.open_all(share, endpoint, &endpoint.client_target(role))?;
             }
         }
         let plan = SteadyPlan {
@@ -243,7 +227,11 @@ impl FixedLoad {
             rate: args.rate_hundreds * 100,
             payload_bytes: PAYLOAD_BYTES,
         };
-        let publisher = SteadyLoad::start(&gateways.first().context("no gateway")?.endpoint, plan)?;
+        let publisher = SteadyLoad::start(
+            &gateways.first().context("no gateway")?.endpoint,
+            plan,
+            None,
+        );
         Ok(Self {
             clients,
             publisher,
@@ -334,7 +322,7 @@ impl FixedLoad {
                 Ok(())
             })?;
         acks.iter()
-            .try_for_each(|(key, ack)| send_text(&self.clients, *key, ack))
+            .try_for_each(|(key, ack)| self.clients.send_text(*key, ack))
     }
 }
 

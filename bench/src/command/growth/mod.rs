@@ -1,4 +1,4 @@
-//! The `growth` command: how costs change with the number of subscribers, groups, threads and gateways.
+//! The `growth` command: how costs change with the number of subscribers, groups, gateways and hubs.
 
 mod cluster;
 mod page;
@@ -9,11 +9,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::cluster::subject;
 use crate::compare::{GatewayArgs, parse_seconds};
 use crate::generator::fanout::{self, FanoutPlan};
 use crate::generator::groups::{self, GroupsPlan};
-use crate::generator::inbound::{self, InboundPlan};
 use crate::generator::{Measurement, Subject, Window};
 use crate::process::{self, Server};
 use crate::procfs::Machine;
@@ -22,7 +20,7 @@ use page::{Chart, Results};
 
 const PAYLOAD_BYTES: usize = 128;
 
-/// Measure how costs grow with subscribers, groups, threads and gateways, and write a page with plots.
+/// Measure how costs grow with subscribers, groups, gateways and hubs, and write a page with plots.
 ///
 /// The page explains each load, and marks every cost per unit that grows by more than half. A measurement that
 /// fails is listed there, and fails the command after the others have run. The JSON has every round's value.
@@ -61,17 +59,6 @@ impl GrowthArgs {
         }
     }
 
-    fn fanout_plan(&self, subscribers: u32, burst: u32) -> FanoutPlan {
-        let subscribers = subscribers as usize;
-        FanoutPlan {
-            subscribers,
-            publishers: 1,
-            burst,
-            payload_bytes: PAYLOAD_BYTES,
-            window: self.window(),
-        }
-    }
-
     fn server(&self) -> Server {
         self.gateway.server(&["--log=error".to_owned()])
     }
@@ -95,7 +82,6 @@ pub fn run(args: &GrowthArgs) -> Result<()> {
     for _ in 0..args.rounds {
         measure_subscribers(args, &mut results);
         measure_groups(args, &mut results);
-        measure_threads(args, machine.cores, &mut results);
     }
     let command = report::command_line();
     report::print_json(
@@ -117,21 +103,19 @@ fn measure_subscribers(args: &GrowthArgs, results: &mut Results) {
                 ("Oncewire", args.server()),
                 (page::BASELINE, Server::Baseline),
             ] {
-                results.attempt(
-                    &format!("{line}, {subscribers} subscribers, bursts of {burst}"),
-                    |results| {
-                        let plan = args.fanout_plan(subscribers, burst);
-                        let measurement =
-                            apply(&server, &[0], 1, |subject| fanout::run(subject, &plan))?;
-                        results.record(
-                            chart,
-                            line,
-                            subscribers,
-                            measurement.cpu_ns_per_operation() / 1e3,
-                        );
-                        Ok(())
-                    },
-                );
+                let plan = FanoutPlan {
+                    subscribers: subscribers as usize,
+                    publishers: 1,
+                    burst,
+                    payload_bytes: PAYLOAD_BYTES,
+                    window: args.window(),
+                };
+                let name = format!("{line}, {subscribers} subscribers, bursts of {burst}");
+                results.attempt(&name, |results| {
+                    let cost = apply(&server, |subject| fanout::run(subject, &plan))?;
+                    results.record(chart, line, subscribers, cost);
+                    Ok(())
+                });
             }
         }
     }
@@ -153,68 +137,18 @@ fn measure_groups(args: &GrowthArgs, results: &mut Results) {
                     payload_bytes: PAYLOAD_BYTES,
                     window,
                 };
-                let measurement = apply(&args.server(), &[0], 1, |subject| {
-                    groups::run(subject, &plan)
-                })?;
-                results.record(
-                    Chart::Publish,
-                    line,
-                    step,
-                    measurement.cpu_ns_per_operation() / 1e3,
-                );
+                let cost = apply(&args.server(), |subject| groups::run(subject, &plan))?;
+                results.record(Chart::Publish, line, step, cost);
                 Ok(())
             });
         }
     }
 }
 
-fn measure_threads(args: &GrowthArgs, cores: usize, results: &mut Results) {
-    let deliveries = args.fanout_plan(1000, 8);
-    let publishes = InboundPlan {
-        publishers: 64,
-        burst: 16,
-        payload_bytes: PAYLOAD_BYTES,
-        window: args.window(),
-    };
-    // The gateway starts one thread for each core that it may use.
-    for (threads, server_cores) in [(1, &[0][..]), (2, &[0, 1])] {
-        for (line, is_fanout) in [("deliveries", true), ("publishes", false)] {
-            results.attempt(&format!("{line} on {threads} thread(s)"), |results| {
-                let measurement =
-                    apply(&args.server(), server_cores, cores.min(3) - 1, |subject| {
-                        if is_fanout {
-                            fanout::run(subject, &deliveries)
-                        } else {
-                            inbound::run(subject, &publishes)
-                        }
-                    })?;
-                results.record(
-                    Chart::Throughput,
-                    line,
-                    threads,
-                    measurement.operations_per_second() / 1e3,
-                );
-                results.record(
-                    Chart::ThreadCost,
-                    line,
-                    threads,
-                    measurement.cpu_ns_per_operation() / 1e3,
-                );
-                Ok(())
-            });
-        }
-    }
-}
-
-/// Starts `server` on `server_cores`, and runs `load` against it on `generator_core`.
-fn apply(
-    server: &Server,
-    server_cores: &[usize],
-    generator_core: usize,
-    load: impl FnOnce(&Subject) -> Result<Measurement>,
-) -> Result<Measurement> {
-    process::pin_to_cores(server_cores)?;
-    let running = server.start(None)?;
-    process::pin(generator_core)?;
-    load(&subject(&running))
+/// Starts `server` on one core, and runs `load` against it on another. Returns the server's CPU time per operation,
+/// in microseconds.
+fn apply(server: &Server, load: impl FnOnce(&Subject) -> Result<Measurement>) -> Result<f64> {
+    process::pin(1)?;
+    let running = server.start(Some(0))?;
+    Ok(load(&running.subject())?.cpu_ns_per_operation() / 1e3)
 }

@@ -28,8 +28,6 @@ pub enum Chart {
     Delivery,
     DeliveryInBursts,
     Publish,
-    Throughput,
-    ThreadCost,
     GatewayCpu,
     GatewayMemory,
     GatewayRate,
@@ -45,8 +43,6 @@ impl Chart {
             Self::Delivery => ("CPU per delivery, one message at a time, µs", "subscribers"),
             Self::DeliveryInBursts => ("CPU per delivery, in bursts of 8, µs", "subscribers"),
             Self::Publish => ("CPU per publish and its delivery, µs", "groups"),
-            Self::Throughput => ("Throughput of one hub, thousands per second", "threads"),
-            Self::ThreadCost => ("CPU per operation, µs", "threads"),
             Self::GatewayCpu => ("CPU, % of a core", "gateways"),
             Self::GatewayMemory => ("Resident memory, MiB", "gateways"),
             Self::GatewayRate => ("Publishes per second", "gateways"),
@@ -63,10 +59,7 @@ impl Chart {
 
     /// Returns true if less is better. The other charts show rates.
     fn is_cost(self) -> bool {
-        !matches!(
-            self,
-            Self::Throughput | Self::GatewayRate | Self::IsolationRate
-        )
+        !matches!(self, Self::GatewayRate | Self::IsolationRate)
     }
 }
 
@@ -163,17 +156,8 @@ fn spread(values: &[f64]) -> Option<Spread> {
 /// # Errors
 /// A file can't be written, or `sizing.md` has no place for the capacity.
 pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> Result<()> {
-    let Machine {
-        cpu_model,
-        cores,
-        kernel,
-        load_average,
-    } = machine;
-    let origin = format!(
-        "{cpu_model}, {cores} cores, Linux {kernel}, load average {load_average} at the start"
-    );
     let mut page = format!(
-        "# Growth\n\n`oncewire-bench growth` wrote this page, for version {}. Machine: {origin}.\n\n\
+        "# Growth\n\n`oncewire-bench growth` wrote this page, for version {}. Machine: {machine}.\n\n\
          A figure is the median of the rounds, followed by their range. Messages have 128 bytes, and clients use the reliable JSON\n\
          subprotocol. *Growth* is the highest cost of a row divided by its first, so it is 1.00 if the cost falls.\n\
          It is **marked** above {GROWTH_MAX}.\n",
@@ -195,9 +179,7 @@ pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> R
                 .map(|(chart, values)| table(values, chart.is_cost())),
         );
         // The rates of fixed loads only confirm that the load was sustained, so they are not plotted.
-        let plotted = drawn
-            .into_iter()
-            .filter(|(chart, _)| chart.is_cost() || *chart == Chart::Throughput);
+        let plotted = drawn.into_iter().filter(|(chart, _)| chart.is_cost());
         let svg = plot::lines(&plotted.map(|(_, values)| values).collect::<Vec<_>>());
         fs::write(docs.join("reference").join(picture), svg).context("cannot write a plot")?;
     }
@@ -205,12 +187,12 @@ pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> R
     let Some(capacity) = capacity(results) else {
         return Ok(());
     };
-    let text = format!("{load} Machine: {origin}.\n\n{capacity}");
+    let text = format!("{load} Machine: {machine}.\n\n{capacity}");
     report::replace_section(&docs.join("operations/sizing.md"), "growth", &text)
 }
 
 /// Returns each section's heading, text and charts.
-fn sections(load: &str) -> [(&'static str, String, &'static [Chart]); 5] {
+fn sections(load: &str) -> [(&'static str, String, &'static [Chart]); 4] {
     [
         (
             "Subscribers",
@@ -225,13 +207,6 @@ fn sections(load: &str) -> [(&'static str, String, &'static [Chart]); 5] {
              one message is sent at a time. With one session in all groups, the number of sockets stays the same."
                 .to_owned(),
             &[Chart::Publish],
-        ),
-        (
-            "Threads",
-            "Deliveries go to 1,000 subscribers in bursts of 8. Publishes come from 64 clients in bursts of 16, and have no subscribers.\n\
-             **On a machine with two cores, the second thread shares its core with the load.**"
-                .to_owned(),
-            &[Chart::Throughput, Chart::ThreadCost],
         ),
         (
             "Gateways",

@@ -1,23 +1,21 @@
 //! Bystanders that connect during a flood, one after another. Each publishes once and leaves.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::Result;
 
 use crate::endpoint::{ClientRole, Endpoint};
-use crate::frame::{self, Opcode};
-use crate::generator::clients::{Clients, STALL_TIMEOUT};
-use crate::message::{self, Downstream, HUB, RELIABLE_JSON, Stamp};
+use crate::generator::background::Background;
+use crate::generator::clients::Clients;
+use crate::generator::publisher::Publisher;
+use crate::message::HUB;
 
 /// The pause between two newcomers.
 pub const PAUSE: Duration = Duration::from_millis(50);
 /// One in this many newcomers connects to a hub that does not exist yet.
 const NEW_HUB_ONE_IN: u64 = 5;
-/// The close code that ends a session.
-pub const NORMAL_CLOSURE: u16 = 1000;
 
 /// The waits and failures of all newcomers.
 #[derive(Default)]
@@ -43,44 +41,22 @@ impl NewcomerStats {
     }
 }
 
-/// A thread that sends newcomers until it is stopped.
-pub struct Newcomers {
-    is_stopped: Arc<AtomicBool>,
-    thread: JoinHandle<NewcomerStats>,
-}
-
-impl Newcomers {
-    /// Starts the thread, on the cores of the calling one.
-    pub fn start(endpoint: &Endpoint) -> Self {
-        let is_stopped = Arc::new(AtomicBool::new(false));
-        let endpoint = endpoint.clone();
-        let flag = Arc::clone(&is_stopped);
-        let thread = thread::spawn(move || {
-            let mut visits = NewcomerStats::default();
-            for number in 1.. {
-                if let Err(error) = visit(&endpoint, number, &mut visits) {
-                    visits.failures.push(format!("{error:#}"));
-                }
-                thread::sleep(PAUSE);
-                if flag.load(Ordering::Relaxed) {
-                    break;
-                }
+/// Starts to send newcomers, on the cores of the calling thread.
+pub fn start(endpoint: &Endpoint) -> Background<NewcomerStats> {
+    let endpoint = endpoint.clone();
+    Background::start(move |is_stopped| {
+        let mut visits = NewcomerStats::default();
+        for number in 1.. {
+            if let Err(error) = visit(&endpoint, number, &mut visits) {
+                visits.failures.push(format!("{error:#}"));
             }
-            visits
-        });
-        Self { is_stopped, thread }
-    }
-
-    /// Waits for the current newcomer, and returns the results.
-    ///
-    /// # Errors
-    /// The thread panicked.
-    pub fn stop(self) -> Result<NewcomerStats> {
-        self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread
-            .join()
-            .map_err(|_| anyhow!("the newcomers panicked"))
-    }
+            thread::sleep(PAUSE);
+            if is_stopped.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        Ok(visits)
+    })
 }
 
 fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result<()> {
@@ -93,38 +69,14 @@ fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result
     let target = endpoint.client_target_in(hub, ClientRole::Publish, Some(&user));
     let mut client = Clients::new()?;
     let dialled = Instant::now();
-    let opened = client.open_all(1, endpoint, &target, RELIABLE_JSON);
+    let opened = client.open_all(1, endpoint, &target);
     visits.connects.push(dialled.elapsed());
     opened?;
 
-    let mut text = Vec::new();
-    let mut frames = Vec::new();
-    message::write_publish(
-        1,
-        Stamp {
-            publisher: 0,
-            number: 0,
-        },
-        128,
-        &mut text,
-    );
-    frame::push_client_frame(Opcode::Text, &text, &mut frames);
+    let mut publisher = Publisher::new(0, 0, 128);
     let sent = Instant::now();
-    client.send(0, &frames)?;
-    let mut is_acknowledged = false;
-    while !is_acknowledged {
-        ensure!(
-            sent.elapsed() < STALL_TIMEOUT,
-            "a publish was not acknowledged for {STALL_TIMEOUT:?}"
-        );
-        client.poll(PAUSE, |_, message| {
-            is_acknowledged |= matches!(message, Downstream::Ack { .. });
-            Ok(())
-        })?;
-    }
+    publisher.publish(&client, 1)?;
+    client.receive(1, |_, message| publisher.acknowledge(&message))?;
     visits.publishes.push(sent.elapsed());
-
-    frames.clear();
-    frame::push_client_frame(Opcode::Close, &NORMAL_CLOSURE.to_be_bytes(), &mut frames);
-    client.send(0, &frames)
+    client.send_close(0)
 }

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::newcomers::{NORMAL_CLOSURE, PAUSE};
+use super::newcomers::PAUSE;
 use crate::endpoint::Endpoint;
-use crate::frame::{self, Opcode};
 use crate::generator::clients::{Clients, STALL_TIMEOUT};
 use crate::message::{self, RELIABLE_JSON};
 
@@ -73,9 +72,7 @@ impl Session {
 
     /// Sends a text frame.
     pub fn send(&self, text: &str) -> Result<()> {
-        let mut bytes = Vec::new();
-        frame::push_client_frame(Opcode::Text, text.as_bytes(), &mut bytes);
-        self.clients.send(KEY, &bytes)
+        self.clients.send_text(KEY, text)
     }
 
     /// Waits for a message for which `is_wanted` holds, and takes it out of the inbox.
@@ -121,9 +118,7 @@ impl Session {
 
     /// Ends the session.
     pub fn close(mut self) -> Result<()> {
-        let mut bytes = Vec::new();
-        frame::push_client_frame(Opcode::Close, &NORMAL_CLOSURE.to_be_bytes(), &mut bytes);
-        self.clients.send(KEY, &bytes)?;
+        self.clients.send_close(KEY)?;
         // A socket that is dropped with unread data is reset, and the gateway might miss the close frame.
         let sent_at = Instant::now();
         while self.clients.poll_text(PAUSE, |_, _| Ok(())).is_ok() {

@@ -2,20 +2,22 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::handler;
 use super::kind::{self, ATTACKER, CALLS_MAX, Kind};
 use super::newcomers::{NewcomerStats, PAUSE};
 use super::session::Session;
 use crate::endpoint::Endpoint;
-use crate::generator::events;
-use crate::generator::queue::http::{Connection, RequestHead};
+use crate::generator::background::Background;
+use crate::generator::queue::http::Connection;
 use crate::message::{EVENT, HUB};
 
 /// The hub that no flood reaches.
@@ -53,7 +55,7 @@ impl Handler {
     pub fn start() -> Result<(Arc<Self>, String)> {
         let handler = Arc::new(Self::default());
         let shared = Arc::clone(&handler);
-        let address = events::start_handler_with(move |head| shared.handle(head))?;
+        let address = handler::start(move |head| shared.handle(head))?;
         let settings = hub_settings(HUB, address) + &hub_settings(OTHER_HUB, address);
         Ok((handler, settings))
     }
@@ -62,7 +64,7 @@ impl Handler {
         let event = header(head, "ce-eventName");
         if header(head, "ce-userId") != ATTACKER {
             let connection = header(head, "ce-connectionId");
-            let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut events = self.events.lock();
             events.insert((connection.to_owned(), event.to_owned()));
             return;
         }
@@ -74,7 +76,7 @@ impl Handler {
     }
 
     fn has_event(&self, connection: &str, event: &str) -> bool {
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.events.lock();
         events.contains(&(connection.to_owned(), event.to_owned()))
     }
 }
@@ -106,9 +108,8 @@ fn header<'a>(head: &'a str, name: &str) -> &'a str {
 
 /// The bystanders of one hub: a *resident* that is there before the flood, and a series of *visitors*.
 pub struct Witness {
-    is_stopped: Arc<AtomicBool>,
-    thread: JoinHandle<NewcomerStats>,
-    watchers: Vec<JoinHandle<Result<()>>>,
+    visits: Background<NewcomerStats>,
+    watchers: Vec<Background<()>>,
 }
 
 impl Witness {
@@ -127,11 +128,10 @@ impl Witness {
         for number in 0..KEPT_MESSAGES {
             resident.perform(kept_message(number))?;
         }
-        let is_stopped = Arc::new(AtomicBool::new(false));
         let mut watchers = Vec::new();
         if kind == Kind::WatchedRoom && hub == HUB {
-            watchers.push(start_watcher(endpoint, "slow", read_slowly, &is_stopped)?);
-            watchers.push(start_watcher(endpoint, "away", go_away, &is_stopped)?);
+            watchers.push(start_watcher(endpoint, "slow", read_slowly)?);
+            watchers.push(start_watcher(endpoint, "away", go_away)?);
         }
         let mut visits = Visits {
             endpoint: endpoint.clone(),
@@ -141,16 +141,11 @@ impl Witness {
             visitors: Vec::new(),
             stats: NewcomerStats::default(),
         };
-        let flag = Arc::clone(&is_stopped);
-        let thread = thread::spawn(move || {
-            visits.run(&flag);
-            visits.stats
+        let visits = Background::start(move |is_stopped| {
+            visits.run(is_stopped);
+            Ok(visits.stats)
         });
-        Ok(Self {
-            is_stopped,
-            thread,
-            watchers,
-        })
+        Ok(Self { visits, watchers })
     }
 
     /// Ends the visits, and checks what the bystanders have kept. The flood should still be running.
@@ -158,11 +153,9 @@ impl Witness {
     /// # Errors
     /// A thread panicked.
     pub fn stop(self) -> Result<NewcomerStats> {
-        self.is_stopped.store(true, Ordering::Relaxed);
-        let panicked = |_| anyhow!("a bystander panicked");
-        let mut stats = self.thread.join().map_err(panicked)?;
+        let mut stats = self.visits.stop()?;
         for watcher in self.watchers {
-            stats.note_loss("a watcher's session", watcher.join().map_err(panicked)?);
+            stats.note_loss("a watcher's session", watcher.stop());
         }
         Ok(stats)
     }
@@ -256,8 +249,7 @@ impl Visits {
 
     fn check_subscriptions(&self) -> Result<()> {
         let path = format!("/api/hubs/{}/subscriptions/jobs", self.hub);
-        let head = RequestHead::new(&self.endpoint, "PUT", &path, "")?;
-        Connection::open(&self.endpoint)?.call(&head, r#"{"groups":["jobs"]}"#)?;
+        Connection::open(&self.endpoint)?.call("PUT", &path, r#"{"groups":["jobs"]}"#)?;
         Ok(())
     }
 
@@ -318,12 +310,10 @@ fn start_watcher(
     endpoint: &Endpoint,
     user: &'static str,
     step: fn(&mut Session) -> Result<()>,
-    is_stopped: &Arc<AtomicBool>,
-) -> Result<JoinHandle<Result<()>>> {
+) -> Result<Background<()>> {
     let mut watcher = Session::open(endpoint, HUB, user)?;
     watcher.perform(watch(&kind::long_room()))?;
-    let is_stopped = Arc::clone(is_stopped);
-    Ok(thread::spawn(move || {
+    Ok(Background::start(move |is_stopped| {
         while !is_stopped.load(Ordering::Relaxed) {
             step(&mut watcher).context(user)?;
             watcher.inbox.clear();

@@ -29,7 +29,7 @@ pub enum Retention {
 pub struct Stream<'a> {
     nats: &'a Nats,
     /// The stream's name, which is also its subject.
-    name: String,
+    pub name: String,
     retention: Retention,
     /// The number of messages in the stream.
     stored: u64,
