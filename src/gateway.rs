@@ -350,10 +350,16 @@ impl Gateway {
         };
         let probes = admin::router(health.clone());
         let metrics = admin::metrics::router(engine.clone(), &config, storage.directory.clone());
+        let rest = Arc::new(RestApi {
+            config: Arc::clone(&config),
+            identity: identity.clone(),
+            continuation_tokens: ContinuationTokens::new(storage.reconnection_secret),
+            engine: engine.clone(),
+        });
 
         // Start the admin listener first, so that it responds even while the store is slow.
         let admin_task = listeners.admin.map(|listener| {
-            let (api, sampler) = admin::api::router(health.clone());
+            let (api, sampler) = admin::api::router(health.clone(), Arc::clone(&rest));
             let router = probes.clone().merge(metrics.clone()).merge(api);
             let config = Arc::clone(&config);
             let admission = Arc::clone(&admission);
@@ -387,12 +393,7 @@ impl Gateway {
             .reloader
             .map(|reloader| spawn(Watcher::new(reloader, None).run()));
 
-        let api = rest::router(RestApi {
-            config: Arc::clone(&config),
-            identity: identity.clone(),
-            continuation_tokens: ContinuationTokens::new(storage.reconnection_secret),
-            engine: engine.clone(),
-        });
+        let api = rest::router(rest);
         let api = if config.metrics && admin_task.is_none() {
             api.merge(metrics)
         } else {

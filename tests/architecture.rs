@@ -19,6 +19,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "engine",
             "query",
             "reload",
+            "rest",
             "store",
             "telemetry",
         ],
@@ -29,7 +30,6 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     (
         "edge",
         &[
-            "admin",
             "auth",
             "config",
             "engine",
@@ -76,7 +76,6 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     (
         "rest",
         &[
-            "admin",
             "auth",
             "config",
             "engine",

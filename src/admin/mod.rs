@@ -24,6 +24,7 @@ use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 
 use crate::engine::{Engine, MembershipState};
+use crate::rest::API_SUPPORTED_VERSIONS;
 
 /// The path of the health check, as in Azure Web PubSub's REST API.
 pub const HEALTH_PATH: &str = "/api/health";
@@ -31,11 +32,6 @@ pub const HEALTH_PATH: &str = "/api/health";
 /// The path of the liveness check. `GET` and `HEAD` return 200 regardless of the state of the store and the
 /// hubs.
 pub const LIVE_PATH: &str = "/livez";
-
-/// The supported versions of the REST API. Every response under `/api` lists them in the
-/// `api-supported-versions` header.
-pub const API_SUPPORTED_VERSIONS: &str =
-    "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
 /// Maximum number of damaged hubs, and of degraded subscriptions, named in a health response. The response's
 /// `damagedHubCount` also counts the hubs that are not named.

@@ -15,7 +15,6 @@
 //! * `rules.rs` keeps each hub's rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
 //! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
-//! * `subscription_json.rs` has the JSON forms of a subscription.
 //! * `backlog.rs` lists, replays and purges the messages of a subscription.
 //! * `scanner.rs` reads old records for history pages, and the backlogs of subscriptions.
 //! * `audit.rs` runs the delivery audit.
@@ -40,7 +39,6 @@ mod rules;
 mod scanner;
 mod stats;
 mod streams;
-mod subscription_json;
 mod subscription_warnings;
 mod subscriptions;
 mod task;
@@ -73,8 +71,6 @@ pub use stats::{
     EndedSession, HubClusterCounts, HubCounts, ReplayProgress, Throughput, ThroughputMeter,
     USER_BYTES_SHOWN_MAX,
 };
-pub use subscription_json::SubscriptionReport;
-pub(crate) use subscription_json::{Given, InvalidSettings, NamedSettings, ReplayBody};
 pub use subscriptions::PullError;
 pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
 pub use write_queue::{QueuedSocket, WriteQueue};

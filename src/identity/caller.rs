@@ -114,7 +114,7 @@ pub enum Forbidden {
     Right(Right),
 }
 
-/// The authenticated caller of a REST request. Displays as `key:primary`, `key:secondary` or
+/// The authenticated caller of a REST request. Displays as `key:primary`, `key:secondary`, `key:admin` or
 /// `oidc:<user>@<issuer>`.
 #[derive(Debug)]
 pub struct Caller(Credential);
@@ -123,6 +123,8 @@ pub struct Caller(Credential);
 enum Credential {
     /// A token that is signed with the primary or the secondary access key.
     AccessKey(KeyName),
+    /// The admin key, on the admin listener.
+    AdminKey,
     /// A token from an OpenID Connect identity provider.
     IssuedToken {
         user: String,
@@ -134,6 +136,16 @@ enum Credential {
 }
 
 impl Caller {
+    /// Returns the caller of a request that the admin listener has admitted.
+    pub(crate) fn operator() -> Self {
+        Self(Credential::AdminKey)
+    }
+
+    /// Returns true if the request has come through the admin listener.
+    pub(crate) fn is_operator(&self) -> bool {
+        matches!(self.0, Credential::AdminKey)
+    }
+
     pub(super) fn from_access_key(key: KeyName) -> Self {
         Self(Credential::AccessKey(key))
     }
@@ -156,10 +168,10 @@ impl Caller {
         }))
     }
 
-    /// Returns the user that the token names, or `None` for the holder of an access key.
+    /// Returns the user that the token names, or `None` for the holder of a key.
     pub fn user(&self) -> Option<&str> {
         match &self.0 {
-            Credential::AccessKey(_) => None,
+            Credential::AccessKey(_) | Credential::AdminKey => None,
             Credential::IssuedToken { user, .. } => Some(user),
         }
     }
@@ -171,6 +183,7 @@ impl Caller {
     pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
             Credential::AccessKey(_) => id.to_owned(),
+            Credential::AdminKey => format!("admin\n{id}"),
             Credential::IssuedToken { user, issuer, .. } => format!("{issuer}\n{user}\n{id}"),
         }
     }
@@ -183,6 +196,12 @@ impl Caller {
         let grants_right = |claimed_right: &String| right.is_granted_by(claimed_right);
         match &self.0 {
             Credential::AccessKey(_) => Ok(()),
+            Credential::AdminKey => match right {
+                Right::SubscriptionRead | Right::SubscriptionPeek | Right::SubscriptionWrite => {
+                    Ok(())
+                }
+                _ => Err(Forbidden::Right(right)),
+            },
             Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => {
                 tracing::debug!(?hubs, "an issuer's token is not valid for the hub");
                 Err(Forbidden::Hub)
@@ -204,6 +223,7 @@ impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Credential::AccessKey(key) => write!(f, "key:{key}"),
+            Credential::AdminKey => f.write_str("key:admin"),
             Credential::IssuedToken { user, issuer, .. } => write!(f, "oidc:{user}@{issuer}"),
         }
     }

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, request};
 use super::body::BulkChange;
 use super::query::Query;
 use super::route::OperationKind;
+use super::subscription_json::NamedSettings;
 use crate::telemetry::AuditEntry;
 
 /// The audit entry of one request. Empty if the request is not audited, such as a read.
@@ -85,6 +86,15 @@ impl RequestAudit {
     pub(super) fn add_bulk(&mut self, BulkChange { groups, filter }: &BulkChange) {
         let filter = filter.iter().map(|filter| ("filter", filter.as_str()));
         self.set_details(filter.chain(groups.iter().map(|group| ("group", group.as_str()))));
+    }
+
+    /// Sets the entry's details to the settings that a request names, as JSON.
+    pub(super) fn add_settings(&mut self, settings: &NamedSettings) {
+        if let Some(audit) = &mut self.0
+            && let Ok(json) = serde_json::to_string(settings)
+        {
+            audit.set_details(json);
+        }
     }
 
     /// Logs the entry, if there is one, as a success or a failure according to the response `status`.

@@ -3,9 +3,11 @@
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use oncewire_protocol::hub::ListedMessage;
-use oncewire_protocol::log::{MessageRef, MessageState, Offset, Time};
-use oncewire_protocol::wire::encode_rest_message;
+use oncewire_protocol::log::{MessageRef, MessageState, Offset, QueuedMessage, Time};
+use oncewire_protocol::wire::{Metadata, Payload, PayloadKind, UserId, encode_rest_message};
 use serde::Serialize;
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -17,13 +19,19 @@ use super::commands::response_error;
 use super::error::RestError;
 use super::history::format_time;
 use super::paging::{invalid_token, next_link, page_response};
+use super::subscription_json::ReplayBody;
 use super::subscriptions::existing_hub;
 use super::{DUPLICATE_HEADER, Request, RestApi, dedup};
-use crate::engine::{BacklogError, Purge, ReplayBody};
+use crate::engine::{BacklogError, Purge, USER_BYTES_SHOWN_MAX};
+use crate::telemetry::truncate_with_ellipsis;
 
 /// The maximum number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
 const PAGE_MESSAGES_DEFAULT: u32 = 100;
+/// The maximum number of messages in a page for an operator.
+const OPERATOR_MESSAGES_MAX: usize = 10;
+/// The length at which a message's data is truncated for an operator, in bytes.
+const OPERATOR_DATA_BYTES_MAX: usize = 1024;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -70,7 +78,10 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         None => MessageRef::default(),
     };
     let hub = existing_hub(api, request).await?;
-    let count_max = page_size.unwrap_or(PAGE_MESSAGES_DEFAULT) as usize;
+    let mut count_max = page_size.unwrap_or(PAGE_MESSAGES_DEFAULT) as usize;
+    if request.caller.is_operator() {
+        count_max = count_max.min(OPERATOR_MESSAGES_MAX);
+    }
     let list = hub
         .list_messages(call.subscription()?, state, from, count_max)
         .await?;
@@ -79,7 +90,10 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         next_link: None,
     };
     let now = hub.now();
-    for listed in list.messages {
+    for mut listed in list.messages {
+        if request.caller.is_operator() {
+            abridge(&mut listed.message);
+        }
         let entry = to_entry(&listed, now).map_err(|_| RestError::unavailable())?;
         page.value.push(entry);
     }
@@ -175,6 +189,26 @@ fn invalid_key(index: usize) -> RestError {
     RestError::bad_request("keys", message)
 }
 
+/// Reduces a message to what an operator sees: the start of its user id, and the start of its data as text, or
+/// in base64 if it is binary. The admin page asks for its list every few seconds.
+fn abridge(message: &mut QueuedMessage) {
+    let bytes = &message.payload.bytes;
+    // Twice the length keeps a character that is cut here out of the truncated text.
+    let start = &bytes[..bytes.len().min(2 * OPERATOR_DATA_BYTES_MAX)];
+    let text = match message.payload.kind {
+        PayloadKind::Text | PayloadKind::Json => String::from_utf8_lossy(start),
+        PayloadKind::Binary | PayloadKind::Any => BASE64_STANDARD.encode(start).into(),
+    };
+    message.payload = Payload {
+        kind: PayloadKind::Text,
+        bytes: truncate_with_ellipsis(&text, OPERATOR_DATA_BYTES_MAX).into(),
+    };
+    message.metadata = Metadata::default();
+    if let Some(user) = &mut message.user_id {
+        *user = UserId::new(&truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX));
+    }
+}
+
 /// Returns the JSON form of a listed message.
 fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValue>> {
     let message = &listed.message;
@@ -206,8 +240,8 @@ fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValu
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{DeathCause, MessageKey, OpenMessage, QueuedMessage};
-    use oncewire_protocol::wire::{GroupName, Metadata, Payload};
+    use oncewire_protocol::log::{DeathCause, MessageKey, OpenMessage};
+    use oncewire_protocol::wire::GroupName;
 
     use super::*;
 

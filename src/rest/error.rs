@@ -1,4 +1,4 @@
-//! REST errors, and their mapping to HTTP statuses and response bodies.
+//! The errors of the REST API and the admin API, and their mapping to HTTP statuses and response bodies.
 //!
 //! Applications may match on the codes and messages, so they are part of the API.
 
@@ -39,12 +39,12 @@ const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 /// `filter` expression has a problem details body (RFC 9457) instead. The error code is repeated in the
 /// `x-ms-error-code` header, because a response to `HEAD` has no body.
 #[derive(Debug, Serialize)]
-pub(super) struct RestError {
+pub(crate) struct RestError {
     #[serde(skip)]
-    pub(super) status: StatusCode,
+    pub(crate) status: StatusCode,
     /// The error code, such as `Error.BadRequest`.
     code: &'static str,
-    pub(super) message: Cow<'static, str>,
+    pub(crate) message: Cow<'static, str>,
     /// The parameter, header or resource that the error is about.
     target: &'static str,
     /// Always serialized as an empty list.
@@ -66,7 +66,7 @@ pub(super) struct ErrorSummary {
 }
 
 impl RestError {
-    fn new(
+    pub(crate) fn new(
         status: StatusCode,
         code: &'static str,
         target: &'static str,
@@ -95,7 +95,7 @@ impl RestError {
         self
     }
 
-    pub(super) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", target, message)
     }
 
@@ -175,6 +175,10 @@ impl RestError {
                 ..Self::unavailable()
             };
         }
+        Self::unauthorized(message)
+    }
+
+    pub(crate) fn unauthorized(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(
             StatusCode::UNAUTHORIZED,
             "Error.Unauthorized",
@@ -182,6 +186,15 @@ impl RestError {
             message,
         )
         .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+    }
+
+    pub(crate) fn forbidden(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(
+            StatusCode::FORBIDDEN,
+            "Error.Forbidden",
+            "Authorization",
+            message,
+        )
     }
 
     pub(super) fn unsupported_media_type() -> Self {
@@ -227,7 +240,7 @@ impl RestError {
         )
     }
 
-    pub(super) fn unavailable() -> Self {
+    pub(crate) fn unavailable() -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let message = "The hub is not available now.";
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
@@ -247,7 +260,7 @@ impl RestError {
     }
 
     /// Creates a 503 response that asks for a retry in a second.
-    pub(super) fn overloaded(message: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn overloaded(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "Error.ServiceUnavailable",
@@ -393,12 +406,7 @@ fn to_sentence(error: &TokenError) -> String {
 
 impl From<Forbidden> for RestError {
     fn from(error: Forbidden) -> Self {
-        Self::new(
-            StatusCode::FORBIDDEN,
-            "Error.Forbidden",
-            "Authorization",
-            error.to_string(),
-        )
+        Self::forbidden(error.to_string())
     }
 }
 

@@ -11,6 +11,8 @@
 //! The repeatability step checks the headers that let an application retry a request safely (see
 //! `dedup.rs`).
 //!
+//! The admin API shares the errors of this API, and mounts some of its operations (see `operator.rs`).
+//!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
 //! `tests/sdk/python/test/test_openapi.py` checks that the two files agree.
 
@@ -24,11 +26,13 @@ mod history;
 mod list_connections;
 mod metrics;
 mod operations;
+mod operator;
 mod paging;
 mod producers;
 mod query;
 mod route;
 mod streams;
+mod subscription_json;
 mod subscriptions;
 mod tokens;
 mod transaction;
@@ -48,7 +52,6 @@ use oncewire_protocol::wire::{HubName, UserId};
 use parking_lot::Mutex;
 use url::Url;
 
-use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::auth::{
     ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
 };
@@ -60,10 +63,18 @@ use crate::traces::SpanIds;
 use audit::RequestAudit;
 use body::{ChargedBody, MemoryCharge};
 use dedup::RepeatabilityHeaders;
-use error::{ErrorSummary, RestError};
+use error::ErrorSummary;
+pub(crate) use error::RestError;
 use metrics::RequestMetrics;
+pub(crate) use operator::serve_operator;
 use query::Query;
 use route::{Call, OperationKind};
+pub use subscription_json::SubscriptionReport;
+
+/// The supported versions of the REST API. Every response under `/api` lists them in the
+/// `api-supported-versions` header.
+pub const API_SUPPORTED_VERSIONS: &str =
+    "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
 /// Response header that marks a duplicate. It is `true` if the same request has already succeeded, or if its
 /// message was already published under the same message id.
@@ -107,7 +118,7 @@ pub struct RestApi {
 
 /// Returns the REST API's router. It matches every path under `/api`, so a route that is added elsewhere
 /// under `/api` takes precedence only if it is more specific.
-pub fn router(api: RestApi) -> Router {
+pub fn router(api: Arc<RestApi>) -> Router {
     let token_refusals =
         TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
     let connections_max = api.config.http_connections_max;
@@ -143,13 +154,22 @@ struct Request {
     /// The hub's window of request ids. It is read once, so that a reload can't change it between the check of
     /// `repeatability` and the command.
     id_window: RequestIdWindow,
-    /// The request's place in `RouterState::requests`.
-    charge: Mutex<Charge>,
+    /// The request's place in `RouterState::requests`. `None` on the admin listener, which has its own limit.
+    charge: Option<Mutex<Charge>>,
+}
+
+impl Request {
+    /// Sets the number of places that the request takes in `RouterState::requests`.
+    fn set_charge(&self, places: usize) {
+        if let Some(charge) = &self.charge {
+            charge.lock().set(places);
+        }
+    }
 }
 
 /// The router's state.
 struct RouterState {
-    api: RestApi,
+    api: Arc<RestApi>,
     token_refusals: TokenRefusalReporter,
     /// The authorized requests in progress, including pulls. The listener can't close their connections to make
     /// room, so the capacity leaves a quarter of `http_connections_max` to other hubs.
@@ -263,7 +283,7 @@ impl RouterState {
             caller,
             repeatability,
             id_window,
-            charge: Mutex::new(charge),
+            charge: Some(Mutex::new(charge)),
         };
         let operation = operations::run(&self.api, &request, body, audit);
         let result = SpanIds::scope(span, operation).await;
@@ -348,27 +368,27 @@ impl RestApi {
             .message_bytes_max
             .min(self.engine.message_bytes_max(&request.call.hub));
         // Slow uploads must not use up the pool. The listener closes their connections if it needs room.
-        request.charge.lock().set(0);
+        request.set_charge(0);
         let body = body::read(&request.head.headers, body, bytes_max, charge).await;
-        request.charge.lock().set(1);
+        request.set_charge(1);
         body
     }
 
     /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`
-    /// header.
-    fn base_url(&self, head: &request::Parts) -> Result<Url, RestError> {
+    /// header. The admin listener has no public URL.
+    fn base_url(&self, Request { head, caller, .. }: &Request) -> Result<Url, RestError> {
+        if let Some(url) = self.config.public_urls.first()
+            && !caller.is_operator()
+        {
+            return Ok(url.clone());
+        }
         let scheme = head
             .extensions
             .get::<Scheme>()
             .copied()
             .unwrap_or(Scheme::Http);
-        let requested_url = || Url::parse(&format!("{scheme}://{}/", host(&head.headers)?)).ok();
-        let url = self
-            .config
-            .public_urls
-            .first()
-            .cloned()
-            .or_else(requested_url);
+        let url =
+            host(&head.headers).and_then(|host| Url::parse(&format!("{scheme}://{host}/")).ok());
         url.ok_or(RestError::bad_request(
             "Host",
             "The Host header is missing or not valid.",

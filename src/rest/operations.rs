@@ -60,7 +60,9 @@ pub(super) async fn run(
         OperationKind::PutSubscription => {
             return subscriptions::put(api, request, body, audit).await;
         }
-        OperationKind::PatchSubscription => return subscriptions::patch(api, request, body).await,
+        OperationKind::PatchSubscription => {
+            return subscriptions::patch(api, request, body, audit).await;
+        }
         OperationKind::ListMessages => return backlog::list(api, request).await,
         OperationKind::Replay => return backlog::replay(api, request, body, audit).await,
         OperationKind::Purge => return backlog::purge(api, request, body).await,

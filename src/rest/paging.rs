@@ -85,7 +85,7 @@ pub(super) fn next_link(
     top: Option<u32>,
     token: &str,
 ) -> Result<Url, RestError> {
-    let mut url = api.base_url(&request.head)?;
+    let mut url = api.base_url(request)?;
     let path = format!(
         "{}{}",
         url.path().trim_end_matches('/'),

@@ -8,8 +8,8 @@ use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::ConnectionId;
 use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 
+use super::API_SUPPORTED_VERSIONS;
 use super::error::RestError;
-use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::query::parameters;
 
 /// The decoded query parameters as pairs of name and value, in the order of the query string.

@@ -22,11 +22,9 @@ use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
 use super::paging::{ChargedJson, page_response};
+use super::subscription_json::{Given, InvalidSettings, NamedSettings, SubscriptionReport};
 use super::{DUPLICATE_HEADER, Request, RestApi, producers};
-use crate::engine::{
-    Action, CommandError, CommandTarget, Given, HubHandle, InvalidSettings, NamedSettings,
-    SubscriptionReport,
-};
+use crate::engine::{Action, CommandError, CommandTarget, HubHandle};
 
 /// The longest and default wait of a pull, in seconds. It stays below 30 s, which most proxies and HTTP
 /// clients allow for a response.
@@ -150,9 +148,11 @@ pub(super) async fn patch(
     api: &RestApi,
     request: &Request,
     body: Body,
+    audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
     let name = request.call.subscription()?;
     let (named, body) = read_settings(api, request, body).await?;
+    audit.add_settings(&named);
     if named.from.0.is_some() {
         return Err(RestError::bad_request(
             "from",

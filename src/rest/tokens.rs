@@ -17,7 +17,6 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
     let Request {
         call,
         query,
-        head,
         repeatability,
         ..
     } = request;
@@ -56,7 +55,7 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         ));
     }
     let grant = ClientGrant {
-        endpoint: &api.base_url(head)?,
+        endpoint: &api.base_url(request)?,
         hub: &call.hub_as_given,
         user_id: query.get("userId")?.filter(|user_id| !user_id.is_empty()),
         roles: &roles,

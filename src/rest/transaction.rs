@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use super::body::{CappedList, parse_each, parse_fields};
 use super::error::RestError;
-use crate::engine::Given;
+use super::subscription_json::Given;
 use crate::identity::Right;
 
 #[derive(Deserialize)]

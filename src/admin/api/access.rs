@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::HeaderMap;
 use axum::http::header::HOST;
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use hmac::digest::CtOutput;
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
-use super::error::AdminError;
 use crate::auth::{bearer_token, url_from_authority};
 use crate::config::{ActiveConfig, DEVELOPMENT_ADMIN_KEY, is_loopback};
+use crate::rest::RestError;
 use crate::telemetry::LogThrottle;
 
 /// The maximum number of concurrent admin requests. It leaves the rest of the listener's capacity for health
@@ -52,9 +52,11 @@ pub(super) async fn authorize(
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     mut request: Request,
     next: Next,
-) -> Result<Response, AdminError> {
+) -> Result<Response, RestError> {
     access.check(request.headers(), peer)?;
-    let _permit = access.permits.try_acquire().map_err(|_| AdminError::Busy)?;
+    let _permit = access.permits.try_acquire().map_err(|_| {
+        RestError::overloaded("Too many admin requests are in progress. Try again in a moment.")
+    })?;
     request.extensions_mut().insert(Caller {
         name: "key:admin".to_owned(),
         address: Some(peer.ip()),
@@ -75,17 +77,25 @@ impl Access {
     /// Checks that the admin API is enabled, that the request is not cross-origin, and that it has the admin
     /// key. If the configured key is the public one of `oncewire dev`, the request needs no key, but must be
     /// local.
-    fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
+    fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), RestError> {
         let config = self.config.get();
         let Some(key) = &config.admin_key else {
-            return Err(AdminError::Disabled);
+            let message = "The admin API is disabled. Set admin_key in the gateway's configuration, or ONCEWIRE_ADMIN_KEY.";
+            return Err(RestError::new(
+                StatusCode::NOT_FOUND,
+                "Error.Admin.Disabled",
+                "Request",
+                message,
+            ));
         };
         let key = key.expose();
         if headers
             .get("sec-fetch-site")
             .is_some_and(|site| site != "same-origin" && site != "none")
         {
-            return Err(AdminError::CrossOrigin);
+            return Err(RestError::forbidden(
+                "The admin API does not allow cross-origin requests.",
+            ));
         }
         if key == DEVELOPMENT_ADMIN_KEY {
             let host = headers
@@ -96,18 +106,26 @@ impl Access {
             return if is_local {
                 Ok(())
             } else {
-                Err(AdminError::NotLoopback)
+                Err(RestError::forbidden(
+                    "In development mode the admin API is available only at localhost or a loopback address.",
+                ))
             };
         }
-        let token = bearer_token(headers).ok_or(AdminError::Unauthorized)?;
+        let token = bearer_token(headers).ok_or_else(wrong_key)?;
         if digest(token) == digest(key) {
             return Ok(());
         }
         if self.wrong_key_throttle.should_log(Instant::now()) {
             tracing::warn!(peer = %peer.ip(), "the admin API was called with a wrong key");
         }
-        Err(AdminError::Unauthorized)
+        Err(wrong_key())
     }
+}
+
+fn wrong_key() -> RestError {
+    RestError::unauthorized(
+        "The admin key is missing or wrong. Send it in the header Authorization: Bearer KEY.",
+    )
 }
 
 /// Hashes a key for comparison. Digests have a fixed length, so they can be compared in constant time even if

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
 
 use super::access::Caller;
-use super::error::AdminError;
 use super::responses::HubBackup;
+use crate::rest::RestError;
 use crate::store::EmbeddedStore;
 use crate::telemetry::AuditEntry;
 
@@ -28,8 +29,9 @@ pub(super) async fn create(
     State(store): State<Arc<EmbeddedStore>>,
     Extension(caller): Extension<Caller>,
     query: Result<Query<BackupQuery>, QueryRejection>,
-) -> Result<Json<Vec<HubBackup>>, AdminError> {
-    let Query(query) = query.map_err(|error| AdminError::BadRequest(error.body_text()))?;
+) -> Result<Json<Vec<HubBackup>>, RestError> {
+    let Query(query) =
+        query.map_err(|error| RestError::bad_request("Request", error.body_text()))?;
     let destination = query.to.display().to_string();
     let audit = AuditEntry::start(&caller.name, caller.address, "backup", &destination);
     tracing::info!(destination, "backup started");
@@ -40,8 +42,8 @@ pub(super) async fn create(
             Ok(Json(hubs))
         }
         Err(error) => {
-            tracing::warn!(destination, %error, "backup failed");
-            audit.failed(&error);
+            tracing::warn!(destination, error = %error.message, "backup failed");
+            audit.failed(&error.message);
             Err(error)
         }
     }
@@ -50,10 +52,10 @@ pub(super) async fn create(
 async fn back_up(
     store: Arc<EmbeddedStore>,
     destination: PathBuf,
-) -> Result<Vec<HubBackup>, AdminError> {
+) -> Result<Vec<HubBackup>, RestError> {
     if !destination.is_absolute() {
         let message = format!("{} is not an absolute path", destination.display());
-        return Err(AdminError::BadRequest(message));
+        return Err(RestError::bad_request("to", message));
     }
     let is_cancelled = Arc::new(AtomicBool::new(false));
     let _cancel_on_drop = CancelOnDrop(Arc::clone(&is_cancelled));
@@ -66,9 +68,14 @@ async fn back_up(
     });
     match task.await {
         Ok(Ok(hubs)) => Ok(hubs),
-        Ok(Err(error)) => Err(AdminError::BackupFailed(error.cause.to_string())),
-        Err(error) => Err(AdminError::BackupFailed(error.to_string())),
+        Ok(Err(error)) => Err(backup_failed(error.cause.to_string())),
+        Err(error) => Err(backup_failed(error.to_string())),
     }
+}
+
+fn backup_failed(cause: String) -> RestError {
+    let status = StatusCode::INTERNAL_SERVER_ERROR;
+    RestError::new(status, "Error.Backup.Failed", "Backup", cause)
 }
 
 /// Sets a backup's cancellation flag when dropped.

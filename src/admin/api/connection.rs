@@ -10,10 +10,10 @@ use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::access::Caller;
-use super::error::AdminError;
 use super::responses::{Connection, ConnectionDetails};
 use crate::admin::client_state_name;
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
+use crate::rest::RestError;
 use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
 /// The reason given when an operator closes a session. The client gets it, and so does the event handler, in
@@ -24,16 +24,16 @@ const CLOSE_REASON: &str = "Closed by an operator.";
 pub(super) async fn show(
     State(engine): State<Engine>,
     path: Result<Path<(String, String)>, PathRejection>,
-) -> Result<Json<ConnectionDetails>, AdminError> {
-    let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
+) -> Result<Json<ConnectionDetails>, RestError> {
+    let Path((hub, id)) = path.map_err(|_| no_such_connection())?;
     let name = parse_hub_name(&hub)?;
     let details = find_hub(&engine, &name)
         .await?
         .session_details(ConnectionId::new(&id))
         .await;
     let (session, groups) = details
-        .map_err(|_| AdminError::Unavailable)?
-        .ok_or(AdminError::NoSuchConnection)?;
+        .map_err(|_| RestError::unavailable())?
+        .ok_or_else(no_such_connection)?;
     let group_names = groups.iter().map(ToString::to_string).collect();
     Ok(Json(ConnectionDetails {
         connection: connection_row(&name, &session),
@@ -47,31 +47,31 @@ pub(super) async fn close(
     Extension(caller): Extension<Caller>,
     path: Result<Path<(String, String)>, PathRejection>,
     uri: Uri,
-) -> Result<StatusCode, AdminError> {
-    let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
+) -> Result<StatusCode, RestError> {
+    let Path((hub, id)) = path.map_err(|_| no_such_connection())?;
     let audit = AuditEntry::start(caller.name, caller.address, "close", uri.path());
     let outcome = close_session(&engine, &hub, ConnectionId::new(&id)).await;
     match &outcome {
         Ok(()) => audit.succeeded(),
-        Err(error) => audit.failed(error.status_and_code().0),
+        Err(error) => audit.failed(error.status),
     }
     outcome.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Closes a session by appending a record to its hub's log, as the REST API does. So in a cluster, this
 /// gateway need not be the session's holder.
-async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), AdminError> {
+async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), RestError> {
     let hub = find_hub(engine, &parse_hub_name(hub)?).await?;
     if engine.is_isolated() {
-        return Err(AdminError::Unavailable);
+        return Err(RestError::unavailable());
     }
     let audience = Audience::Connection(id);
     if !hub
         .has_sessions(audience.clone())
         .await
-        .map_err(|_| AdminError::Unavailable)?
+        .map_err(|_| RestError::unavailable())?
     {
-        return Err(AdminError::NoSuchConnection);
+        return Err(no_such_connection());
     }
     let close = Action::Close {
         selection: Selection::unfiltered(audience),
@@ -80,22 +80,32 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
     hub.execute(close, None)
         .await
         .map(drop)
-        .map_err(|_| AdminError::Unavailable)
+        .map_err(|_| RestError::unavailable())
 }
 
-/// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is closed and so has no
+/// Returns the hub. Fails with 404 if the hub does not exist, or is closed and so has no
 /// sessions.
-async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
+async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, RestError> {
     let hub = engine
         .hub_with_sessions(name)
         .await
-        .map_err(|_| AdminError::Unavailable)?;
-    hub.ok_or(AdminError::NoSuchConnection)
+        .map_err(|_| RestError::unavailable())?;
+    hub.ok_or_else(no_such_connection)
 }
 
-pub(super) fn parse_hub_name(name: &str) -> Result<HubName, AdminError> {
+fn no_such_connection() -> RestError {
+    let message = "This hub has no such connection. It may have ended.";
+    RestError::new(
+        StatusCode::NOT_FOUND,
+        "Error.Connection.NotExisted",
+        "Connection",
+        message,
+    )
+}
+
+pub(super) fn parse_hub_name(name: &str) -> Result<HubName, RestError> {
     HubName::new(name)
-        .map_err(|error| AdminError::BadRequest(format!("Invalid hub name: {error}.")))
+        .map_err(|error| RestError::bad_request("hub", format!("Invalid hub name: {error}.")))
 }
 
 /// Returns the session's user id, truncated if it is long.

@@ -17,12 +17,11 @@ use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use tokio::sync::Mutex;
 
 use super::connection::{self, display_user, parse_hub_name};
-use super::error::AdminError;
 use super::responses::{Connection, EndedSession, Group, HubAudit, List, Subscription};
-use super::subscription::subscription_row;
 use crate::admin::backlog_fill_ratio;
 use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
+use crate::rest::{RestError, SubscriptionReport};
 use crate::telemetry::{LabelValue as _, SessionEnd};
 
 /// The maximum number of rows in a response.
@@ -127,7 +126,10 @@ pub(super) async fn subscriptions(
         Some(())
     })
     .await;
-    Json(top_rows.into_list(is_complete, subscription_row))
+    Json(top_rows.into_list(is_complete, |hub, status| Subscription {
+        hub: hub.to_string(),
+        report: SubscriptionReport::new(status, wall_clock()),
+    }))
 }
 
 /// Handles `GET /admin/api/audits`. Runs the delivery audit of each running hub, and returns a row per hub.
@@ -235,17 +237,18 @@ pub(super) struct ListQuery {
 }
 
 impl<S: Sync> FromRequestParts<S> for ListQuery {
-    type Rejection = AdminError;
+    type Rejection = RestError;
 
-    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, AdminError> {
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, RestError> {
         let mut query = Self {
             limit: ROWS_DEFAULT,
             ..Self::default()
         };
         let list = head.uri.path().rsplit('/').next().unwrap_or_default();
         for Parameter { name, value, .. } in parameters(head.uri.query().unwrap_or_default()) {
-            let bad_parameter =
-                |rule: &str| AdminError::BadRequest(format!("The parameter {name} {rule}."));
+            let bad_parameter = |rule: &str| {
+                RestError::bad_request("Request", format!("The parameter {name} {rule}."))
+            };
             match (&*name, list) {
                 ("hub", _) => query.hub = Some(parse_hub_name(&value)?),
                 ("search", _) => query.search = value.to_lowercase(),

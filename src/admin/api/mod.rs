@@ -3,39 +3,38 @@
 //! to replace a hub's stored rules with those in the configuration.
 //!
 //! This module checks the admin key and limits the cost of each request. Only the list of a subscription's
-//! messages contains payloads.
+//! messages contains payloads. The operations on one subscription, and all errors, are those of the REST API.
 
 mod access;
 mod backup;
 mod connection;
-mod error;
 mod lists;
 mod overview;
 mod page;
 pub mod responses;
 mod rules;
-mod subscription;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use axum::Router;
+use axum::http::StatusCode;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{any, get, post};
 
 use super::Health;
 use crate::engine::Engine;
+use crate::rest::{RestApi, RestError, serve_operator};
 use crate::store::EmbeddedStore;
 use access::Access;
 pub(super) use access::Caller;
-use error::AdminError;
 use lists::Lists;
 use overview::Sampler;
 
 /// Returns the router for the admin page and API, and a future that samples throughput once a second. The
 /// caller must run that future alongside the router.
-pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
+pub fn router(health: Health, rest: Arc<RestApi>) -> (Router, impl Future<Output = ()>) {
     let engine = health.engine.clone();
     let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
@@ -54,13 +53,13 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
-        .merge(subscription_router(engine.clone()))
-        .merge(rules_router(engine))
         .route(
-            "/admin/api/{*other}",
-            any(async || AdminError::NoSuchOperation),
+            "/admin/api/hubs/{hub}/subscriptions/{*path}",
+            any(serve_operator).with_state(rest),
         )
-        .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
+        .merge(rules_router(engine))
+        .route("/admin/api/{*other}", any(no_such_operation))
+        .method_not_allowed_fallback(no_such_operation)
         .route_layer(from_fn_with_state(access, access::authorize))
         .with_state(lists);
     let router = api
@@ -78,14 +77,9 @@ pub(super) fn control_router(engine: Engine, store: Arc<EmbeddedStore>) -> Route
     rules_router(engine).route("/admin/api/backups", post(backup::create).with_state(store))
 }
 
-fn subscription_router<S>(engine: Engine) -> Router<S> {
-    const PATH: &str = "/admin/api/hubs/{hub}/subscriptions/{name}";
-    Router::new()
-        .route(PATH, get(subscription::show).patch(subscription::patch))
-        .route(&format!("{PATH}/messages"), get(subscription::messages))
-        .route(&format!("{PATH}/replay"), post(subscription::replay))
-        .route(&format!("{PATH}/purge"), post(subscription::purge))
-        .with_state(engine)
+async fn no_such_operation() -> RestError {
+    let message = "There is no such operation. Try /admin/api/overview.";
+    RestError::new(StatusCode::NOT_FOUND, "Error.NotFound", "Request", message)
 }
 
 fn rules_router<S>(engine: Engine) -> Router<S> {

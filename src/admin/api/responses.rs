@@ -4,7 +4,8 @@
 use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{DeliveryAudit, SubscriptionReport};
+use crate::engine::DeliveryAudit;
+use crate::rest::SubscriptionReport;
 use crate::store::HubBackupOutcome;
 
 /// The response to `GET /admin/api/overview`.
@@ -166,52 +167,6 @@ pub struct Subscription {
     /// The settings and counters, with the same JSON properties as in the REST API.
     #[serde(flatten)]
     pub report: SubscriptionReport,
-}
-
-/// Some of the messages of a subscription that are in one state.
-#[derive(Debug, Clone, Serialize)]
-pub struct MessagePage {
-    /// The messages, oldest first.
-    pub rows: Vec<Message>,
-    /// The query parameters of the next page, if there is one.
-    pub next: Option<PageStart>,
-}
-
-/// The place in a hub's log at which a page of messages starts.
-#[derive(Debug, Clone, Copy, Serialize)]
-pub struct PageStart {
-    /// The offset of a record.
-    pub offset: u64,
-    /// The index of a message in that record.
-    pub part: u32,
-}
-
-/// A message of a subscription.
-#[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Message {
-    /// The key, which is the same in all deliveries. Unlike a delivery id, it does not allow a settlement.
-    pub key: String,
-    /// The group that it was published to.
-    pub group: String,
-    /// The publisher's user id, truncated like [`Connection::user`].
-    pub user: Option<String>,
-    /// The data as text, or in base64 if it is binary. Beyond 1 KiB, it is truncated and ends with `…`.
-    pub data: String,
-    /// The time since it was published, in seconds.
-    pub age_seconds: u64,
-    /// The number of times that it has been delivered.
-    pub attempts: u8,
-    /// The last reason that a worker has given.
-    pub reason: Option<String>,
-    /// Why it is dead, if it is: `deadLetter`, `deliveriesMax` or `retention`.
-    pub cause: Option<&'static str>,
-    /// The name of the worker that has a lease on it, if that has given one.
-    pub worker: Option<String>,
-    /// The session that has a lease on it. `None` for a pull over HTTP.
-    pub connection_id: Option<String>,
-    /// The time until its lease or its delay ends, in seconds.
-    pub seconds_left: Option<u64>,
 }
 
 /// The delivery audit of a hub.

@@ -9,10 +9,10 @@ use oncewire_protocol::wire::HubName;
 
 use super::access::Caller;
 use super::connection::parse_hub_name;
-use super::error::AdminError;
 use super::responses::RulesOutcome;
 use crate::engine::{CommandError, CommandTarget, Engine, RulesChange};
 use crate::query::{Parameter, parameters};
+use crate::rest::RestError;
 use crate::telemetry::AuditEntry;
 
 /// The maximum number of hubs that are checked or changed at the same time. It is small, because a
@@ -29,10 +29,10 @@ pub(super) async fn changes(
     Extension(caller): Extension<Caller>,
     method: Method,
     uri: Uri,
-) -> Result<Json<Vec<RulesOutcome>>, AdminError> {
+) -> Result<Json<Vec<RulesOutcome>>, RestError> {
     let only_hub = hub_parameter(&uri)?;
     if engine.is_isolated() {
-        return Err(AdminError::Unavailable);
+        return Err(RestError::unavailable());
     }
     // The operator may have edited the file since the last periodic reload.
     crate::reload::poll_and_wait().await;
@@ -53,12 +53,13 @@ pub(super) async fn changes(
     Ok(Json(outcomes.collect().await))
 }
 
-fn hub_parameter(uri: &Uri) -> Result<Option<HubName>, AdminError> {
+fn hub_parameter(uri: &Uri) -> Result<Option<HubName>, RestError> {
     let mut hub = None;
     for Parameter { name, value, .. } in parameters(uri.query().unwrap_or_default()) {
         if name != "hub" || hub.is_some() {
-            return Err(AdminError::BadRequest(
-                "The only parameter is hub, at most once.".to_owned(),
+            return Err(RestError::bad_request(
+                "Request",
+                "The only parameter is hub, at most once.",
             ));
         }
         hub = Some(parse_hub_name(&value)?);

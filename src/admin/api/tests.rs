@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use super::*;
+use crate::auth::{AccessKeys, ContinuationTokens};
 use crate::config::{Config, Secret};
 use crate::engine::{Action, AttachedSocket, Engine, HubHandle, NewSession};
 use crate::store::MemoryStore;
@@ -67,11 +68,19 @@ impl Fixture {
             };
             sockets.push(hub.open(session).await.unwrap());
         }
-        let (router, sampler) = router(Health {
+        let keys = AccessKeys::new("a key of at least thirty-two bytes", None).unwrap();
+        let rest = RestApi {
+            config: engine.current_config().get(),
+            identity: keys.into(),
+            continuation_tokens: ContinuationTokens::new([1; 32]),
+            engine: engine.clone(),
+        };
+        let health = Health {
             readiness: Default::default(),
             engine,
             start_with_damaged_hubs: false,
-        });
+        };
+        let (router, sampler) = router(health, Arc::new(rest));
         tokio::spawn(sampler);
         Self {
             router,
@@ -174,7 +183,7 @@ async fn a_request_above_the_concurrency_limit_is_refused() {
     assert_eq!(
         responses
             .iter()
-            .filter(|response| response["code"] == "busy")
+            .filter(|response| response["code"] == "Error.ServiceUnavailable")
             .count(),
         1
     );
@@ -215,5 +224,5 @@ async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
 async fn the_admin_key_does_not_allow_a_backup() {
     let fixture = Fixture::new(0).await;
     let response = fixture.request(Method::POST, "backups?to=/nowhere").await;
-    assert_eq!(response["code"], "not_found");
+    assert_eq!(response["code"], "Error.NotFound");
 }

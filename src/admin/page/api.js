@@ -2,6 +2,19 @@
 
 const STORAGE_KEY = "oncewire/admin-key";
 const RESPONSE_TIMEOUT_MS = 15_000;
+const DENIED_CODES = ["Error.Unauthorized", "Error.Admin.Disabled", "Error.Forbidden"];
+/** The codes of errors that the same request would get again. */
+const PERMANENT_CODES = [
+  "Error.BadRequest",
+  "Error.NotFound",
+  "Error.Connection.NotExisted",
+  "Error.Subscription.NotExisted",
+  "Error.Subscription.MessagesLost",
+];
+/** The page's own messages for errors whose advice is meant for callers of the REST API. */
+const MESSAGES = {
+  "Error.Subscription.MessagesLost": "Some of these messages are lost. Restore a backup, or give the lost messages up.",
+};
 
 /**
  * Dispatches `denied` with the error when access is refused, and `pollerror` with the message of a failing poll. That message
@@ -46,7 +59,8 @@ export async function request(path, { method = "GET", body, signal } = {}) {
   }
   const json = response.headers.get("content-type") === "application/json" ? JSON.parse(text) : {};
   if (response.ok) return json;
-  throw Object.assign(new Error(json.message ?? `The gateway responded with status ${response.status}.`), { code: json.code });
+  const message = MESSAGES[json.code] ?? json.message ?? `The gateway responded with status ${response.status}.`;
+  throw Object.assign(new Error(message), { code: json.code });
 }
 
 /**
@@ -61,8 +75,8 @@ export async function poll(path, onResponse, { signal, intervalMs = 2000, onPerm
     if (isFirst || !(isPaused || document.hidden)) {
       const { body, error } = await request(path, { signal }).then((body) => ({ body }), (error) => ({ error }));
       if (signal.aborted) return;
-      if (["unauthorized", "disabled", "forbidden"].includes(error?.code)) return dispatch("denied", error);
-      const isPermanent = onPermanentError && ["not_found", "bad_request", "messages_lost"].includes(error?.code);
+      if (DENIED_CODES.includes(error?.code)) return dispatch("denied", error);
+      const isPermanent = onPermanentError && PERMANENT_CODES.includes(error?.code);
       setPollError(id, isPermanent ? undefined : error?.message);
       if (isPermanent) return onPermanentError(error);
       if (body) onResponse(body);

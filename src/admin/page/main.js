@@ -41,7 +41,7 @@ function showAccessDenied(error) {
   const wasKeyRefused = hasKey();
   setKey(null);
   resetView({ isSignedIn: false });
-  const content = error.code === "unauthorized" ? signInForm(wasKeyRefused) : [h("h1", {}, "No access"), h("p", {}, error.message)];
+  const content = error.code === "Error.Unauthorized" ? signInForm(wasKeyRefused) : [h("h1", {}, "No access"), h("p", {}, error.message)];
   main.replaceChildren(h("div", { class: "panel sign-in" }, content));
   main.querySelector("input")?.focus();
 }
@@ -83,7 +83,7 @@ pause.addEventListener("click", () => {
 });
 signOut.addEventListener("click", () => {
   setKey(null);
-  showAccessDenied({ code: "unauthorized" });
+  showAccessDenied({ code: "Error.Unauthorized" });
 });
 addEventListener("hashchange", () => {
   if (nav.hidden) return;

@@ -19,13 +19,13 @@ const FIELDS = {
 const MESSAGE_FIELDS = {
   Key: ({ key }) => h("code", {}, key),
   Group: ({ group }) => name(group),
-  User: (message) => user(message.user),
+  User: (message) => user(message.fromUserId),
   Data: ({ data }) => name(data),
   Cause: ({ cause }) => cause,
   Reason: ({ reason }) => reason && name(reason),
   Worker: ({ worker }) => worker && name(worker),
   Connection: ({ connectionId }) => connectionId && h("code", {}, connectionId),
-  "Ends in": ({ secondsLeft }) => secondsLeft !== null && duration(secondsLeft),
+  "Ends in": (message) => message.until && duration(secondsLeft(message)),
 };
 
 /** The pattern of each setting's text, and the function that parses it. */
@@ -89,7 +89,7 @@ export function openSubscription(subscription) {
   );
 
   function show(current) {
-    subscription = current;
+    subscription = { hub: subscription.hub, ...current };
     setChildren(fields, describe(FIELDS, subscription));
     giveUp.hidden = subscription.lost === 0;
   }
@@ -102,15 +102,16 @@ export function openSubscription(subscription) {
     listing = new AbortController();
     drawer.replaceChildren();
     replayAll.hidden = state !== "dead";
-    showPage({ rows: [] }, "Loading…");
+    showPage({ value: [] }, "Loading…");
     const query = new URLSearchParams({ state, ...pages.at(-1) });
     const signal = AbortSignal.any([polling.signal, listing.signal]);
-    poll(`${path}/messages?${query}`, showPage, { signal, onPermanentError: (error) => showPage({ rows: [] }, error.message) });
+    poll(`${path}/messages?${query}`, showPage, { signal, onPermanentError: (error) => showPage({ value: [] }, error.message) });
   }
 
   function showPage(page, emptyText = `No message is ${state}.`) {
-    messages = page.rows;
-    nextPage = page.next;
+    messages = page.value;
+    // The link itself is not followed, because a proxy may serve the page at another address.
+    nextPage = page.nextLink && Object.fromEntries(new URL(page.nextLink).searchParams);
     table.show(messages, emptyText);
     previous.disabled = pages.length === 1;
     next.disabled = !nextPage;
@@ -127,11 +128,11 @@ export function openSubscription(subscription) {
   }
 
   function replay(body) {
-    change(`${path}/replay`, "POST", body, ({ replayed }) => `Replayed ${plural(replayed, "message")}.`);
+    change(`${path}/:replay`, "POST", body, ({ replayed }) => `Replayed ${plural(replayed, "message")}.`);
   }
 
   function askToPurge(state) {
-    const click = () => change(`${path}/purge`, "POST", { state }, ({ purged }) => `Purged ${plural(purged, "message")}.`);
+    const click = () => change(`${path}/:purge?state=${state}`, "POST", {}, ({ purged }) => `Purged ${plural(purged, "message")}.`);
     const question = h("p", {}, `This drops all ${state} messages permanently.`);
     openDrawer(question, h("button", { class: "danger solid", click }, "Yes, drop them"));
   }
@@ -195,6 +196,12 @@ export function openSubscription(subscription) {
   dialog.showModal();
   list(state, pages);
   poll(path, show, { signal: polling.signal, intervalMs: 1000, onPermanentError: showDeleted });
+}
+
+/** Returns the time until a message's lease or delay ends. It does not depend on the browser's clock. */
+function secondsLeft({ time, ageSeconds, until }) {
+  const ageAtEnd = Math.ceil((Date.parse(until) - Date.parse(time)) / 1000);
+  return Math.max(ageAtEnd - ageSeconds, 0);
 }
 
 /** Returns the terms and descriptions of the fields that have a value. */

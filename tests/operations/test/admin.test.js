@@ -19,7 +19,7 @@ test("the API accepts only the admin key in its header, and only on the admin li
   const one = `hubs/chat/connections/${ada.id}`;
   const wrong = [{}, { cookie: `admin_key=${ADMIN_KEY}` }, ...[ACCESS_KEY, ADMIN_KEY.slice(0, -1), `${ADMIN_KEY}x`].map(bearer)];
   const jobs = "hubs/chat/subscriptions/jobs";
-  const ofSubscriptions = [[`${jobs}/messages`], [jobs, "PATCH"], [`${jobs}/replay`, "POST"], [`${jobs}/purge`, "POST"]];
+  const ofSubscriptions = [[`${jobs}/messages`], [jobs, "PATCH"], [`${jobs}/:replay`, "POST"], [`${jobs}/:purge`, "POST"]];
   for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ended-sessions"], [one], [one, "DELETE"], [one, "OPTIONS"], ...ofSubscriptions]) {
     for (const headers of wrong) {
       const response = await gateway.ask(`${operation}?access_token=${ADMIN_KEY}`, { method, headers: { ...headers, origin: "http://other.example" } });
@@ -28,8 +28,8 @@ test("the API accepts only the admin key in its header, and only on the admin li
     assert.equal((await gateway.ask(operation, { method, headers: { ...bearer(ADMIN_KEY), "sec-fetch-site": "same-site" } })).status, 403);
   }
   assert.equal((await gateway.get(one)).state, "connected");
-  for (const [operation, method] of [["hubs/chat/connections/%ff", "GET"], ["overview", "POST"]]) {
-    assert.equal((await (await gateway.ask(operation, { method })).json()).code, "not_found");
+  for (const [operation, method, code] of [["hubs/chat/connections/%ff", "GET", "Error.Connection.NotExisted"], ["overview", "POST", "Error.NotFound"]]) {
+    assert.equal((await (await gateway.ask(operation, { method })).json()).code, code);
   }
   assert.equal((await fetch(`${gateway.endpoint}/admin/api/overview`, { headers: bearer(ADMIN_KEY) })).status, 404);
   assert.equal((await fetch(`${gateway.admin}/api/health`)).status, 200);
@@ -146,26 +146,34 @@ test("a subscription's messages are listed in part, and only a valid JSON reques
   const jobs = "hubs/chat/subscriptions/jobs";
   await subscriptionCommand(gateway, "create", "jobs", "--group", "jobs", "--ack-wait-seconds", "600");
   const ada = await gateway.client("ada");
-  ada.send({ type: "sendToGroup", group: "jobs", dataType: "text", data: "x".repeat(5000) });
+  ada.send({ type: "sendToGroup", group: "jobs", dataType: "text", data: "x".repeat(5000), metadata: { secret: "s" } });
   await publish(ada, "jobs", 2);
   const worker = await Worker.connect(t, gateway, "jobs");
   await worker.settleNext("deadLetter");
   const { delivery } = await until("the next lease", () => worker.client.of("message")[1]);
-  assert.deepEqual((await gateway.get(`${jobs}/messages?state=dead`)).rows.map(({ data }) => data), [`${"x".repeat(1024)}…`]);
+  assert.deepEqual((await gateway.get(`${jobs}/messages?state=dead`)).value.map(({ data, metadata }) => [data, metadata]), [[`${"x".repeat(1024)}…`, undefined]]);
   const leased = JSON.stringify(await gateway.get(`${jobs}/messages?state=leased`));
   assert.ok(leased.includes(delivery.id.replace(/\.\d+$/, "")) && !leased.includes(delivery.id), "the key is shown, but not the id that settles it");
 
   const asForm = { authorization: `Bearer ${ADMIN_KEY}`, "content-type": "text/plain" };
   for (const [operation, request, status] of [
-    [`${jobs}/replay`, { method: "POST", json: {}, headers: asForm }, 400],
-    [`${jobs}/purge`, { method: "POST", json: { state: "dead" }, headers: asForm }, 400],
-    [`${jobs}/replay`, { method: "POST", json: { keys: null } }, 400],
-    [`${jobs}/replay`, { method: "POST", json: { key: "1.2.3" } }, 400],
-    [`${jobs}/purge`, { method: "POST", json: { state: "all" } }, 400],
+    [`${jobs}/:replay`, { method: "POST", json: {}, headers: asForm }, 400],
+    [`${jobs}/:purge?state=dead`, { method: "POST", json: {}, headers: asForm }, 400],
+    [`${jobs}/:replay`, { method: "POST", json: { keys: null } }, 400],
+    [`${jobs}/:replay`, { method: "POST", json: { key: "1.2.3" } }, 400],
+    [`${jobs}/:purge?state=dead`, { method: "POST" }, 400],
+    [`${jobs}/:purge?state=all`, { method: "POST", json: {} }, 400],
     [jobs, { method: "PATCH", json: { deliveriesMax: 0 } }, 400],
     [`${jobs}/messages?state=dead&offset=x`, {}, 400],
-    [`${jobs}x/replay`, { method: "POST", json: {} }, 404],
+    [`${jobs}/messages?state=dead&continuationToken=x`, {}, 400],
+    [`${jobs}x/:replay`, { method: "POST", json: {} }, 404],
     [`${jobs}x`, { method: "PATCH", json: {} }, 404],
+    // The admin key allows no other operation of the REST API.
+    [`${jobs}x`, { method: "PUT", json: { groups: ["jobs"] } }, 404],
+    [jobs, { method: "DELETE", json: {} }, 404],
+    [`${jobs}/:pull`, { method: "POST", json: {} }, 404],
+    [`${jobs}/:settle`, { method: "POST", json: { delivery: delivery.id, outcome: "complete" } }, 404],
+    ["hubs/chat/:send", { method: "POST", json: {} }, 404],
   ]) {
     assert.equal((await gateway.ask(operation, request)).status, status, `${operation} ${JSON.stringify(request.json)}`);
   }

@@ -56,13 +56,13 @@ test("the admin API's changes of a subscription are logged", async (t) => {
   await subscriptionCommand(gateway, "create", "jobs", "--group", "jobs");
   const jobs = "hubs/chat/subscriptions/jobs";
   await gateway.get(`${jobs}/messages?state=dead`);
-  await gateway.ask(`${jobs}/replay`, { method: "POST", json: {} });
-  await gateway.ask(`${jobs}/purge`, { method: "POST", json: { state: "dead" } });
+  await gateway.ask(`${jobs}/:replay`, { method: "POST", json: {} });
+  await gateway.ask(`${jobs}/:purge?state=dead`, { method: "POST", json: {} });
   await gateway.ask(jobs, { method: "PATCH", json: { deliveriesMax: 0 } });
   const lines = (await audited(gateway)).filter(({ caller }) => caller === "key:admin");
   assert.deepEqual(lines.map(({ action, object, details, outcome }) => [action, object, details, outcome]), [
-    ["replay", `/admin/api/${jobs}/replay`, "{}", "success"],
-    ["purge", `/admin/api/${jobs}/purge`, '{"state":"dead"}', "success"],
+    ["replay", `/admin/api/${jobs}/:replay`, undefined, "success"],
+    ["purge", `/admin/api/${jobs}/:purge`, "state=dead", "success"],
     ["patch_subscription", `/admin/api/${jobs}`, '{"deliveriesMax":0}', "failure"],
   ]);
 });

@@ -3,7 +3,7 @@
 use std::env::consts::{ARCH, OS};
 use std::sync::LazyLock;
 
-use oncewire::admin::API_SUPPORTED_VERSIONS;
+use oncewire::rest::API_SUPPORTED_VERSIONS;
 use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION, NATS_VERSION_MIN};
 use oncewire_protocol::log::{CHECKPOINT_VERSION, RECORD_VERSION};
 

@@ -137,7 +137,7 @@ fn explain_failure(origin: &str, response: &Response<Bytes>) -> Failure {
             response.status()
         ));
     };
-    if code == "unauthorized" {
+    if code == "Error.Unauthorized" {
         return usage_failure(
             "the admin key is missing or wrong: \
              set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config",

@@ -1,4 +1,4 @@
-//! The JSON forms of a subscription and of requests for it, which the REST API and the admin API share.
+//! The JSON forms of a subscription and of requests for it.
 
 use std::collections::BTreeSet;
 
@@ -76,25 +76,34 @@ impl SubscriptionReport {
 }
 
 /// The settings that a request names. `SubscriptionSettings` describes the fields.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub(crate) struct NamedSettings {
+pub(super) struct NamedSettings {
+    #[serde(skip_serializing_if = "Given::is_absent")]
     pub groups: Given<Vec<String>>,
     /// The subscription's starting point: `new`, `first` or a position. It is used only to
     /// create the subscription, and is not stored.
+    #[serde(skip_serializing_if = "Given::is_absent")]
     pub from: Given<String>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     ack_wait_seconds: Given<u32>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     deliveries_max: Given<u32>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     backoff_seconds: Given<Vec<u32>>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     outstanding_max: Given<u32>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     retention_seconds: Given<u32>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     backlog_max: Given<Option<u64>>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     backlog_bytes_max: Given<u64>,
 }
 
 /// The reason why the settings in a request are refused.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InvalidSettings {
+pub(super) enum InvalidSettings {
     #[error("backlogBytesMax must be at most {0}, a quarter of the store.")]
     BacklogTooLarge(u64),
     #[error(transparent)]
@@ -130,7 +139,7 @@ impl NamedSettings {
 /// The body of a replay. Without `keys`, all dead letters are replayed.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct ReplayBody {
+pub(super) struct ReplayBody {
     pub keys: Given<Vec<String>>,
 }
 
@@ -150,11 +159,15 @@ impl ReplayBody {
 
 /// A JSON property that may be left out. Unlike an `Option`, it accepts `null` only if `T` does. Its struct needs
 /// `#[serde(default)]`.
-#[derive(Default)]
-pub(crate) struct Given<T>(pub(crate) Option<T>);
+#[derive(Default, Serialize)]
+pub(super) struct Given<T>(pub(super) Option<T>);
 
 impl<T: Clone> Given<T> {
-    pub(crate) fn or(&self, default: T) -> T {
+    fn is_absent(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(super) fn or(&self, default: T) -> T {
         self.0.clone().unwrap_or(default)
     }
 }
