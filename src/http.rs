@@ -62,8 +62,11 @@ pub enum ClientError {
 /// A request could not be sent, or its response could not be read. Usually the server can't be reached or the
 /// connection was lost, so another attempt may succeed.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct NetworkError(String);
+#[error("{cause}")]
+pub struct NetworkError {
+    cause: String,
+    is_connect: bool,
+}
 
 impl NetworkError {
     /// Creates an error from the innermost source of `cause`, which is the most specific.
@@ -71,13 +74,24 @@ impl NetworkError {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        Self(cause.to_string())
+        Self {
+            cause: cause.to_string(),
+            is_connect: false,
+        }
+    }
+
+    /// Returns true if no connection could be made, so that nothing was sent.
+    pub fn is_connect(&self) -> bool {
+        self.is_connect
     }
 }
 
 impl From<reqwest::Error> for NetworkError {
     fn from(error: reqwest::Error) -> Self {
-        Self::new(&error.without_url())
+        Self {
+            is_connect: error.is_connect(),
+            ..Self::new(&error.without_url())
+        }
     }
 }
 
@@ -129,6 +143,14 @@ impl HttpClient {
     /// Fails if `is_https` is true and the CA certificates can't be loaded.
     pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
         Self::build(Client::builder().no_proxy(), is_https, tls_ca)
+    }
+
+    /// Creates a client that sends every `http` request to the Unix socket at `path`, whatever its URL's host.
+    ///
+    /// # Errors
+    /// Fails if the client can't be set up.
+    pub fn with_unix_socket(path: &Path) -> Result<Self, ClientError> {
+        Self::build(Client::builder().no_proxy().unix_socket(path), false, None)
     }
 
     /// Like [`HttpClient::new`], but uses the proxies in the environment variables `HTTP_PROXY` and
@@ -259,9 +281,10 @@ impl HttpClient {
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len());
         if header_sizes.sum::<usize>() > HEADERS_BYTES_MAX as usize {
-            return Err(NetworkError(
-                "the response's headers are too large".to_owned(),
-            ));
+            return Err(NetworkError {
+                cause: "the response's headers are too large".to_owned(),
+                is_connect: false,
+            });
         }
         Ok(response.into())
     }

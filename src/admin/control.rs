@@ -4,6 +4,7 @@
 //! Requests need no key, because the socket's file mode admits only the user that runs the gateway.
 //! Each connection carries one HTTP request.
 
+use std::fmt::Display;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -12,22 +13,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::http::{Method, Request};
+use axum::http::Method;
 use axum::{Extension, Router};
-use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tokio_util::task::AbortOnDropHandle;
-use url::form_urlencoded;
+use url::Url;
 
-use super::api::responses::ErrorBody;
 use super::api::{self, Caller};
 use crate::engine::Engine;
+use crate::http::{FetchError, HttpClient, Limits};
+use crate::rest::client::{ApiClient, CallError, Credential};
 use crate::store::{CONTROL_SOCKET, EmbeddedStore};
 use crate::telemetry::LogThrottle;
 
@@ -41,24 +40,29 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// operating system's limit. If the control socket's path is longer, a short path through a symbolic link to
 /// the data directory is used as its address.
 const ADDRESS_BYTES_MAX: usize = 100;
+/// The client's limits. There is no timeout, because a backup can take very long.
+const NO_LIMITS: Limits = Limits {
+    timeout: Duration::MAX,
+    body_bytes_max: usize::MAX,
+};
 
 /// An error from a request to a running gateway.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// Connecting to the control socket failed.
-    #[error("could not reach the gateway that uses {directory}: {source}")]
+    #[error("could not reach the gateway that uses {directory}: {cause}")]
     Unreachable {
         /// The data directory.
         directory: String,
-        /// The underlying I/O error.
-        source: io::Error,
+        /// The underlying error.
+        cause: String,
     },
     /// The connection ended before the response was complete.
     #[error("the gateway closed the connection before it had finished")]
-    Disconnected(#[from] hyper::Error),
+    Disconnected(#[source] FetchError),
     /// The request is invalid, the gateway refused it or failed, or the response can't be parsed.
-    #[error("{0}")]
-    Failed(String),
+    #[error(transparent)]
+    Failed(CallError),
 }
 
 /// The listening control socket. Dropping it removes the socket file.
@@ -82,7 +86,7 @@ impl ControlSocket {
             _ => {}
         }
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        with_address(directory, |address| socket.bind(address))?;
+        socket.bind(&SockAddr::unix(Address::of(directory)?.path())?)?;
         // It is safe to restrict the file mode after `bind`, because clients cannot connect until `listen` is
         // called.
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
@@ -146,7 +150,7 @@ async fn serve_connection(stream: UnixStream, router: Router) {
 }
 
 /// Requests `/admin/api/{operation}` from the gateway that uses `directory`, and parses the JSON
-/// response. There is no timeout, because a backup can take very long.
+/// response.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable, or does not complete the operation.
@@ -156,73 +160,75 @@ pub async fn call<T: DeserializeOwned>(
     operation: &str,
     query: &[(&str, &str)],
 ) -> Result<T, ControlError> {
-    let query = form_urlencoded::Serializer::new(String::new())
-        .extend_pairs(query)
-        .finish();
-    let request = Request::builder()
-        .method(method)
-        .uri(format!("/admin/api/{operation}?{query}"))
-        .body(Body::empty())
-        .map_err(|error| ControlError::Failed(error.to_string()))?;
-    let stream = connect(directory).map_err(|source| ControlError::Unreachable {
+    let unreachable = |cause: &dyn Display| ControlError::Unreachable {
         directory: directory.display().to_string(),
-        source,
-    })?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let _connection_task = AbortOnDropHandle::new(tokio::spawn(connection));
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    let body = response.into_body().collect().await?.to_bytes();
-    let unexpected = |_| ControlError::Failed(format!("unexpected response: {status}"));
-    if !status.is_success() {
-        let error: ErrorBody = serde_json::from_slice(&body).map_err(unexpected)?;
-        return Err(ControlError::Failed(error.message));
+        cause: cause.to_string(),
+    };
+    let address = Address::of(directory).map_err(|error| unreachable(&error))?;
+    let client = ApiClient {
+        http: HttpClient::with_unix_socket(&address.path()).map_err(|error| unreachable(&error))?,
+        base: Url::parse("http://localhost/admin/api").map_err(|error| unreachable(&error))?,
+        credential: Credential::None,
+        limits: NO_LIMITS,
+    };
+    match client.call_for_json(method, &[operation], query).await {
+        Ok(response) => Ok(response),
+        Err(CallError::NoResponse(FetchError::Network(error))) if error.is_connect() => {
+            Err(unreachable(&error))
+        }
+        Err(CallError::NoResponse(error)) => Err(ControlError::Disconnected(error)),
+        Err(error) => Err(ControlError::Failed(error)),
     }
-    serde_json::from_slice(&body).map_err(unexpected)
 }
 
-fn connect(directory: &Path) -> io::Result<UnixStream> {
-    let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    with_address(directory, |address| socket.connect(address))?;
-    socket.set_nonblocking(true)?;
-    UnixStream::from_std(OwnedFd::from(socket).into())
+/// A path to the control socket that is short enough for a socket address. It is valid until it is dropped.
+enum Address {
+    /// The socket's own path.
+    Direct(PathBuf),
+    /// The open data directory, to which `/proc/self/fd/N` is a link on Linux. Unlike `Link`, this needs no
+    /// writable `/tmp`, which a container may lack.
+    Descriptor(fs::File),
+    /// A temporary symbolic link to the data directory.
+    Link(PathBuf),
 }
 
-/// Calls `operation` with the address of the control socket in `directory`. If the socket's path is too long
-/// for a socket address, the address is a shorter path through a symbolic link to `directory`.
-fn with_address<T>(
-    directory: &Path,
-    operation: impl FnOnce(&SockAddr) -> io::Result<T>,
-) -> io::Result<T> {
-    let path = directory.join(CONTROL_SOCKET);
-    if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
-        return operation(&SockAddr::unix(&path)?);
+impl Address {
+    /// Returns the address of the control socket in `directory`.
+    fn of(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(CONTROL_SOCKET);
+        if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
+            return Ok(Self::Direct(path));
+        }
+        if cfg!(target_os = "linux") {
+            return Ok(Self::Descriptor(fs::File::open(directory)?));
+        }
+        Self::through_link(directory)
     }
-    if !cfg!(target_os = "linux") {
-        return with_temporary_link(directory, operation);
+
+    fn through_link(directory: &Path) -> io::Result<Self> {
+        // Don't use `TMPDIR`, whose path may itself be too long.
+        let link = PathBuf::from(format!("/tmp/oncewire-{}", uuid::Uuid::new_v4()));
+        std::os::unix::fs::symlink(fs::canonicalize(directory)?, &link)?;
+        Ok(Self::Link(link))
     }
-    // On Linux, open the directory, so that `/proc/self/fd/N` is a link to it. Unlike `with_temporary_link`,
-    // this needs no writable `/tmp`, which a container may lack.
-    let open_dir = fs::File::open(directory)?;
-    let path = Path::new("/proc/self/fd")
-        .join(open_dir.as_raw_fd().to_string())
-        .join(CONTROL_SOCKET);
-    operation(&SockAddr::unix(path)?)
+
+    fn path(&self) -> PathBuf {
+        match self {
+            Self::Direct(path) => path.clone(),
+            Self::Descriptor(directory) => {
+                format!("/proc/self/fd/{}/{CONTROL_SOCKET}", directory.as_raw_fd()).into()
+            }
+            Self::Link(link) => link.join(CONTROL_SOCKET),
+        }
+    }
 }
 
-/// Calls `operation` with a short address for the control socket in `directory`. The address goes through a
-/// symbolic link in `/tmp`, which exists only during the call.
-fn with_temporary_link<T>(
-    directory: &Path,
-    operation: impl FnOnce(&SockAddr) -> io::Result<T>,
-) -> io::Result<T> {
-    // Don't use `TMPDIR`, whose path may itself be too long.
-    let link = PathBuf::from(format!("/tmp/oncewire-{}", uuid::Uuid::new_v4()));
-    std::os::unix::fs::symlink(fs::canonicalize(directory)?, &link)?;
-    let result = SockAddr::unix(link.join(CONTROL_SOCKET)).and_then(|address| operation(&address));
-    let _ = fs::remove_file(&link);
-    result
+impl Drop for Address {
+    fn drop(&mut self) {
+        if let Self::Link(link) = self {
+            let _ = fs::remove_file(link);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -269,6 +275,12 @@ mod tests {
         }
     }
 
+    fn connect(directory: &Path) -> io::Result<UnixStream> {
+        let stream = std::os::unix::net::UnixStream::connect(Address::of(directory)?.path())?;
+        stream.set_nonblocking(true)?;
+        UnixStream::from_std(stream)
+    }
+
     /// Sends these bytes and returns the whole response.
     async fn send_raw(server: &TestServer, request: &[u8]) -> String {
         let mut stream = connect(&server.directory).unwrap();
@@ -308,18 +320,25 @@ mod tests {
     #[tokio::test]
     async fn a_temporary_link_reaches_a_long_socket_path_and_is_removed() {
         let server = serve(200);
-        let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
-        let connect = |address: &SockAddr| socket.connect(address).map(|()| address.clone());
-        let address = with_temporary_link(&server.directory, connect).unwrap();
-        assert!(
-            !address
-                .as_pathname()
-                .unwrap()
-                .parent()
-                .unwrap()
-                .is_symlink()
-        );
+        let address = Address::through_link(&server.directory).unwrap();
+        let path = address.path();
+        UnixStream::connect(&path).await.unwrap();
+        drop(address);
+        assert!(!path.parent().unwrap().is_symlink());
         assert!(server.directory.join(CONTROL_SOCKET).exists());
+    }
+
+    #[tokio::test]
+    async fn a_missing_gateway_is_told_from_one_that_closes_the_connection() {
+        let directory = TempDir::new().unwrap();
+        let request = || call::<Value>(directory.path(), Method::GET, "rule-changes", &[]);
+        let error = request().await.unwrap_err();
+        assert!(matches!(error, ControlError::Unreachable { .. }), "{error}");
+        let listener = UnixListener::bind(directory.path().join(CONTROL_SOCKET)).unwrap();
+        let close = async { drop(listener.accept().await.unwrap()) };
+        let (outcome, ()) = tokio::join!(request(), close);
+        let error = outcome.unwrap_err();
+        assert!(matches!(error, ControlError::Disconnected(_)), "{error}");
     }
 
     #[tokio::test]

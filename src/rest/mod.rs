@@ -19,6 +19,7 @@
 mod audit;
 mod backlog;
 mod body;
+pub mod client;
 mod commands;
 mod dedup;
 mod error;

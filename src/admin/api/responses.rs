@@ -241,13 +241,3 @@ impl HubBackup {
         }
     }
 }
-
-/// The body of an error response.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ErrorBody {
-    /// A stable, machine-readable error code.
-    pub code: String,
-    /// A human-readable explanation, usually with a remedy.
-    pub message: String,
-}

@@ -5,15 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use axum::http::header::AUTHORIZATION;
-use axum::http::{Method, Request, Response};
-use bytes::Bytes;
+use axum::http::{Method, StatusCode};
 use clap::Args;
-use oncewire::admin::api::responses::ErrorBody;
 use oncewire::config::{
     Config, DEVELOPMENT_ADMIN_PORT, DefaultArgs, Overrides, Secret, parse_public_url, parse_secret,
 };
 use oncewire::http::{HttpClient, Limits};
+use oncewire::rest::client::{ApiClient, CallError, Credential};
 use serde::de::DeserializeOwned;
 use url::Url;
 
@@ -75,11 +73,7 @@ impl AdminArgs {
 }
 
 /// A client for the admin API of one gateway.
-pub struct AdminClient {
-    client: HttpClient,
-    url: Url,
-    admin_key: Option<Secret>,
-}
+pub struct AdminClient(ApiClient);
 
 impl AdminClient {
     /// Creates a client from the flags and the configuration file. Does not connect yet.
@@ -90,13 +84,20 @@ impl AdminClient {
                 .parse()
                 .map_err(usage_failure)?,
         };
-        let client = HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref())
-            .map_err(usage_failure)?;
-        Ok(Self {
-            client,
-            url,
-            admin_key: config.admin_key,
-        })
+        // Keep the URL's path as a prefix, because a proxy may serve the admin listener under one. Remove a
+        // trailing `/admin`, which is there if the user has given the URL of the admin page.
+        let prefix = url.path().trim_end_matches('/');
+        let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
+        let origin = url.origin().ascii_serialization();
+        Ok(Self(ApiClient {
+            http: HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref())
+                .map_err(usage_failure)?,
+            base: Url::parse(&format!("{origin}{prefix}/admin/api")).map_err(usage_failure)?,
+            credential: config
+                .admin_key
+                .map_or(Credential::None, Credential::AdminKey),
+            limits: LIMITS,
+        }))
     }
 
     /// Requests `/admin/api/{operation}` and parses the JSON response.
@@ -106,45 +107,36 @@ impl AdminClient {
         operation: &str,
         query: &[(&str, &str)],
     ) -> Result<T, Failure> {
-        // Keep the URL's path as a prefix, because a proxy may serve the admin listener under one. Remove a
-        // trailing `/admin`, which is there if the user has given the URL of the admin page.
-        let prefix = self.url.path().trim_end_matches('/');
-        let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
-        let origin = self.url.origin().ascii_serialization();
-        let url = Url::parse_with_params(&format!("{origin}{prefix}/admin/api/{operation}"), query)
-            .map_err(usage_failure)?;
-        let mut request = Request::builder().method(method).uri(url.as_str());
-        if let Some(admin_key) = &self.admin_key {
-            request = request.header(AUTHORIZATION, format!("Bearer {}", admin_key.expose()));
-        }
-        let request = request.body(Bytes::new()).map_err(usage_failure)?;
-        let response = self.client.fetch(request, LIMITS).await.map_err(|error| {
-            anyhow!(
+        let outcome = self.0.call_for_json(method, &[operation], query).await;
+        outcome.map_err(|error| self.explain(error))
+    }
+
+    /// Describes a failed call, with advice.
+    fn explain(&self, error: CallError) -> Failure {
+        let origin = self.0.base.origin().ascii_serialization();
+        match error {
+            CallError::Invalid(reason) => Failure::Usage(reason),
+            CallError::NoResponse(error) => Failure::Runtime(anyhow!(
                 "no response from {origin}: {error}. \
                  Start the gateway, or name its admin listener with --url"
-            )
-        })?;
-        serde_json::from_slice(response.body()).map_err(|_| explain_failure(&origin, &response))
+            )),
+            CallError::Refused {
+                status: StatusCode::UNAUTHORIZED,
+                ..
+            } => usage_failure(
+                "the admin key is missing or wrong: \
+                 set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config",
+            ),
+            CallError::Refused { message, .. } => {
+                let message = escape_controls(&message);
+                Failure::Runtime(anyhow!("{origin} returned an error: {message}"))
+            }
+            CallError::Unexpected(status) => Failure::Runtime(anyhow!(
+                "the response from {origin} ({status}) is not from the admin API: \
+                 --url needs the address of admin_listen, not the client address"
+            )),
+        }
     }
-}
-
-/// Describes a response that is not the result of the operation.
-fn explain_failure(origin: &str, response: &Response<Bytes>) -> Failure {
-    let Ok(ErrorBody { code, message }) = serde_json::from_slice(response.body()) else {
-        return Failure::Runtime(anyhow!(
-            "the response from {origin} ({}) is not from the admin API: \
-             --url needs the address of admin_listen, not the client address",
-            response.status()
-        ));
-    };
-    if code == "Error.Unauthorized" {
-        return usage_failure(
-            "the admin key is missing or wrong: \
-             set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config",
-        );
-    }
-    let message = escape_controls(&message);
-    Failure::Runtime(anyhow!("{origin} returned an error: {message}"))
 }
 
 /// Returns the address at which this machine can reach an admin listener bound to `listen`. If `listen` is

@@ -5,31 +5,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
-use axum::http::{Method, Request, Response, StatusCode};
+use axum::http::{Method, Response, StatusCode};
 use bytes::Bytes;
 use clap::Args;
-use oncewire::auth::AccessKeys;
 use oncewire::config::{Secret, parse_listen_address, parse_secret};
-use oncewire::engine::wall_clock;
 use oncewire::http::{HttpClient, Limits};
+use oncewire::rest::client::{ApiClient, CallError, Credential};
 use oncewire_protocol::wire::HubName;
-use serde::Deserialize;
-use url::Url;
 
 use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
 use crate::commands::client::{Gateway, escape_controls, parse_gateway};
 use crate::failure::{Failure, usage_failure};
 
-const API_VERSION: &str = "2024-12-01";
 /// The timeout and the maximum response size of each request. The largest response is a full list of
 /// subscriptions with long patterns.
 const LIMITS: Limits = Limits {
     timeout: Duration::from_secs(60),
     body_bytes_max: 64 << 20,
 };
-/// The lifetime of each request's token, in seconds.
-const TOKEN_SECONDS: u64 = 300;
 
 /// The flags that select the gateway and the hub.
 #[derive(Debug, Args)]
@@ -55,18 +48,11 @@ pub struct RestArgs {
 
 /// A client for the REST API of one hub.
 pub struct RestClient {
-    client: HttpClient,
-    endpoint: Url,
-    keys: Box<AccessKeys>,
-    /// True if `keys` holds the publicly known access key of `oncewire dev`. This only affects the advice in
+    client: ApiClient,
+    /// True if the client has the publicly known access key of `oncewire dev`. This only affects the advice in
     /// error messages.
     is_dev: bool,
     pub hub: HubName,
-}
-
-#[derive(Deserialize)]
-struct ErrorBody {
-    message: String,
 }
 
 impl RestClient {
@@ -82,12 +68,16 @@ impl RestClient {
                 "--connect or ONCEWIRE_CONNECT: a client URL can't manage subscriptions; give a connection string",
             ));
         };
-        let client = HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref())
+        let http = HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref())
             .map_err(usage_failure)?;
+        let client = ApiClient {
+            http,
+            base: endpoint,
+            credential: Credential::AccessKeys(keys),
+            limits: LIMITS,
+        };
         Ok(Self {
             client,
-            endpoint,
-            keys,
             is_dev,
             hub: args.hub.clone(),
         })
@@ -108,51 +98,40 @@ impl RestClient {
         query: &[(&str, &str)],
         body: String,
     ) -> Result<Response<Bytes>, Failure> {
-        let mut url = self.endpoint.clone();
-        url.path_segments_mut()
-            .map_err(|()| usage_failure("Endpoint must be an http or https URL"))?
-            .pop_if_empty()
-            .extend(["api", "hubs", self.hub.as_str()].iter().chain(path));
-        let token = self
-            .keys
-            .sign_rest_token(&url, wall_clock().unix_seconds(), TOKEN_SECONDS)?;
-        url.query_pairs_mut()
-            .append_pair("api-version", API_VERSION)
-            .extend_pairs(query);
-        let request = Request::builder()
-            .method(method)
-            .uri(url.as_str())
-            .header(AUTHORIZATION, format!("Bearer {token}"))
-            .header(CONTENT_TYPE, "application/json")
-            .body(body.into())?;
-        let response = self.client.fetch(request, LIMITS).await.map_err(|error| {
-            let origin = self.endpoint.origin().ascii_serialization();
-            let advice = if self.is_dev {
-                ". Start `oncewire dev`, or name a gateway with --connect"
-            } else {
-                ""
-            };
-            anyhow!("no response from {origin}: {error}{advice}")
-        })?;
-        self.check_status(response)
+        let path = [&["api", "hubs", self.hub.as_str()], path].concat();
+        let outcome = self.client.call(method, &path, query, body).await;
+        outcome.map_err(|error| self.explain(error))
     }
 
-    /// Turns a response whose status is not 2xx into a failure with the gateway's explanation.
-    fn check_status(&self, response: Response<Bytes>) -> Result<Response<Bytes>, Failure> {
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        let Ok(ErrorBody { message }) = serde_json::from_slice(response.body()) else {
-            return Err(anyhow!("the response ({status}) is not from a gateway's REST API").into());
-        };
-        let message = format!("hub {}: {}", self.hub, escape_controls(&message));
-        Err(match status {
-            StatusCode::UNAUTHORIZED if self.is_dev => usage_failure(
+    /// Describes a failed call, with advice.
+    fn explain(&self, error: CallError) -> Failure {
+        match error {
+            CallError::Invalid(reason) => Failure::Usage(reason),
+            CallError::NoResponse(error) => {
+                let origin = self.client.base.origin().ascii_serialization();
+                let advice = if self.is_dev {
+                    ". Start `oncewire dev`, or name a gateway with --connect"
+                } else {
+                    ""
+                };
+                anyhow!("no response from {origin}: {error}{advice}").into()
+            }
+            CallError::Refused {
+                status: StatusCode::UNAUTHORIZED,
+                ..
+            } if self.is_dev => usage_failure(
                 "this gateway is not `oncewire dev`: give its connection string in ONCEWIRE_CONNECT",
             ),
-            StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED => Failure::Usage(message),
-            _ => anyhow!("{message}").into(),
-        })
+            CallError::Refused { status, message } => {
+                let message = format!("hub {}: {}", self.hub, escape_controls(&message));
+                match status {
+                    StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED => Failure::Usage(message),
+                    _ => anyhow!("{message}").into(),
+                }
+            }
+            CallError::Unexpected(status) => {
+                anyhow!("the response ({status}) is not from a gateway's REST API").into()
+            }
+        }
     }
 }
