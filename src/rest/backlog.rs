@@ -8,10 +8,8 @@ use base64::prelude::BASE64_STANDARD;
 use oncewire_protocol::hub::ListedMessage;
 use oncewire_protocol::log::{MessageRef, MessageState, Offset, QueuedMessage, Time};
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind, UserId, encode_rest_message};
-use serde::Serialize;
 use serde_json::json;
 use serde_json::value::RawValue;
-use url::Url;
 
 use super::audit::RequestAudit;
 use super::body::{self, MediaType, parse_fields};
@@ -19,7 +17,7 @@ use super::commands::response_error;
 use super::error::RestError;
 use super::history::format_time;
 use super::paging::{invalid_token, next_link, page_response};
-use super::subscription_json::ReplayBody;
+use super::subscription_json::{List, MessageDetails, ReplayBody};
 use super::subscriptions::existing_hub;
 use super::{DUPLICATE_HEADER, Request, RestApi, dedup};
 use crate::engine::{BacklogError, Purge, USER_BYTES_SHOWN_MAX};
@@ -32,36 +30,6 @@ const PAGE_MESSAGES_DEFAULT: u32 = 100;
 const OPERATOR_MESSAGES_MAX: usize = 10;
 /// The length at which a message's data is truncated for an operator, in bytes.
 const OPERATOR_DATA_BYTES_MAX: usize = 1024;
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Page {
-    value: Vec<Box<RawValue>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next_link: Option<Url>,
-}
-
-/// The properties that a listed message has in addition to those of an entry of history.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Details<'a> {
-    group: &'a str,
-    key: String,
-    age_seconds: u64,
-    attempts: u8,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cause: Option<&'static str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    worker: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    connection_id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    died_at: Option<String>,
-}
 
 /// Returns one page of the messages that are in one state, oldest first.
 pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
@@ -85,7 +53,7 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     let list = hub
         .list_messages(call.subscription()?, state, from, count_max)
         .await?;
-    let mut page = Page {
+    let mut page = List {
         value: Vec::new(),
         next_link: None,
     };
@@ -214,15 +182,15 @@ fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValu
     let message = &listed.message;
     let lease = listed.lease.as_ref();
     let cause = listed.open.and_then(|open| open.cause);
-    let mut details = Details {
-        group: message.group.as_str(),
+    let mut details = MessageDetails {
+        group: message.group.to_string(),
         key: message.key.to_string(),
         age_seconds: now.0.saturating_sub(message.published_at.0) / 1000,
         attempts: listed.open.map_or(0, |open| open.attempts),
-        reason: listed.reason.as_deref(),
-        cause: cause.map(|cause| cause.as_str()),
-        worker: lease.and_then(|lease| Some(lease.worker.as_ref()?.as_str())),
-        connection_id: lease.and_then(|lease| Some(lease.connection_id.as_ref()?.as_str())),
+        reason: listed.reason.clone(),
+        cause: cause.map(|cause| cause.as_str().to_owned()),
+        worker: lease.and_then(|lease| Some(lease.worker.as_ref()?.to_string())),
+        connection_id: lease.and_then(|lease| Some(lease.connection_id.as_ref()?.to_string())),
         until: listed.open.map(|open| format_time(open.time)),
         died_at: None,
     };

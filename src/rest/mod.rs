@@ -70,7 +70,7 @@ use metrics::RequestMetrics;
 pub(crate) use operator::serve_operator;
 use query::Query;
 use route::{Call, OperationKind};
-pub use subscription_json::SubscriptionReport;
+pub use subscription_json::{List, MessageDetails, SubscriptionReport};
 
 /// The supported versions of the REST API. Every response under `/api` lists them in the
 /// `api-supported-versions` header.

@@ -1,43 +1,45 @@
-//! The JSON forms of a subscription and of requests for it.
+//! The JSON forms of a subscription and of requests for it. The command line reads the same types.
 
 use std::collections::BTreeSet;
 
 use oncewire_protocol::hub::{SettingsError, SubscriptionStatus};
 use oncewire_protocol::log::{MessageKey, SubscriptionSettings, Time};
 use serde::{Deserialize, Deserializer, Serialize};
+use url::Url;
 
 /// The JSON form of a subscription: its settings and its counters. `SubscriptionStatus` and
 /// `SubscriptionCounts` describe the counters.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[expect(missing_docs, reason = "`openapi.yaml` describes the fields")]
 pub struct SubscriptionReport {
-    name: String,
-    groups: Vec<String>,
-    ack_wait_seconds: u32,
-    deliveries_max: u32,
-    backoff_seconds: Vec<u32>,
-    outstanding_max: u32,
-    retention_seconds: u32,
+    pub name: String,
+    pub groups: Vec<String>,
+    pub ack_wait_seconds: u32,
+    pub deliveries_max: u32,
+    pub backoff_seconds: Vec<u32>,
+    pub outstanding_max: u32,
+    pub retention_seconds: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    backlog_max: Option<u64>,
-    backlog_bytes_max: u64,
-    position: String,
-    waiting: u64,
-    outstanding: u64,
-    leased: u64,
-    delayed: u64,
-    dead: u64,
-    lost: u64,
+    pub backlog_max: Option<u64>,
+    pub backlog_bytes_max: u64,
+    pub position: String,
+    pub waiting: u64,
+    pub outstanding: u64,
+    pub leased: u64,
+    pub delayed: u64,
+    pub dead: u64,
+    pub lost: u64,
     /// The age of the oldest waiting message, or 0 if none waits.
-    oldest_waiting_seconds: u64,
-    stalled: bool,
-    completed: u64,
-    redelivered: u64,
-    dead_lettered: u64,
-    replayed: u64,
-    skipped: u64,
-    workers: u64,
-    backlog_bytes: u64,
+    pub oldest_waiting_seconds: u64,
+    pub stalled: bool,
+    pub completed: u64,
+    pub redelivered: u64,
+    pub dead_lettered: u64,
+    pub replayed: u64,
+    pub skipped: u64,
+    pub workers: u64,
+    pub backlog_bytes: u64,
 }
 
 impl SubscriptionReport {
@@ -73,6 +75,40 @@ impl SubscriptionReport {
             backlog_bytes: status.backlog_bytes,
         }
     }
+}
+
+/// A response that is a list, or a page of one.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct List<T> {
+    /// The items.
+    pub value: Vec<T>,
+    /// The URL of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_link: Option<Url>,
+}
+
+/// The properties that a listed message has in addition to those of an entry of history.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[expect(missing_docs, reason = "`openapi.yaml` describes the fields")]
+pub struct MessageDetails {
+    pub group: String,
+    pub key: String,
+    pub age_seconds: u64,
+    pub attempts: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connection_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub died_at: Option<String>,
 }
 
 /// The settings that a request names. `SubscriptionSettings` describes the fields.

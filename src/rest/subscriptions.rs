@@ -13,8 +13,8 @@ use oncewire_protocol::log::{
     SubscriptionStart,
 };
 use oncewire_protocol::wire::WorkerName;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
 use super::audit::RequestAudit;
 use super::body::{self, ChargedBody, MediaType, MemoryCharge, parse_fields, parse_object};
@@ -22,7 +22,7 @@ use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
 use super::paging::{ChargedJson, page_response};
-use super::subscription_json::{Given, InvalidSettings, NamedSettings, SubscriptionReport};
+use super::subscription_json::{Given, InvalidSettings, List, NamedSettings, SubscriptionReport};
 use super::{DUPLICATE_HEADER, Request, RestApi, producers};
 use crate::engine::{Action, CommandError, CommandTarget, HubHandle};
 
@@ -104,12 +104,6 @@ impl Start {
             }
         }
     }
-}
-
-/// A response that is a list.
-#[derive(Serialize)]
-struct List<T> {
-    value: Vec<T>,
 }
 
 /// Creates a subscription, and its hub if necessary, or replaces the subscription's settings. Responds like
@@ -230,7 +224,14 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
             value.push(SubscriptionReport::new(status, hub.now()));
         }
     }
-    page_response(api, request, &List { value })
+    page_response(
+        api,
+        request,
+        &List {
+            value,
+            next_link: None,
+        },
+    )
 }
 
 /// Waits for messages of a subscription, and leases them to the caller.
@@ -272,6 +273,7 @@ pub(super) async fn pull(
             .into_iter()
             .map(to_entry)
             .collect::<Result<_, _>>()?,
+        next_link: None,
     };
     let (json, _is_within_budget) = ChargedJson::new(api, request, &list)?;
     Ok(json.into_response())

@@ -4,11 +4,13 @@ use axum::http::Method;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use indicatif::HumanCount;
+use oncewire::rest::{List, MessageDetails};
 use oncewire::telemetry::truncate_with_ellipsis;
 use oncewire_protocol::log::MessageState;
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
+use url::Url;
 
 use super::{Target, format_age, parse, print_json};
 use crate::commands::client::{escape_controls, print_notice};
@@ -62,29 +64,6 @@ pub struct PurgeArgs {
     target: Target,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Page<'a> {
-    #[serde(borrow)]
-    value: Vec<&'a RawValue>,
-    next_link: Option<String>,
-}
-
-/// The fields of a listed message that the table shows.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Entry {
-    key: String,
-    age_seconds: u64,
-    attempts: u32,
-    group: String,
-    data: Box<RawValue>,
-    reason: Option<String>,
-    cause: Option<String>,
-    worker: Option<String>,
-    connection_id: Option<String>,
-}
-
 pub async fn list(args: &MessagesArgs) -> Result<(), Failure> {
     let MessagesArgs { state, target, .. } = args;
     let client = target.client()?;
@@ -101,16 +80,16 @@ pub async fn list(args: &MessagesArgs) -> Result<(), Failure> {
         let response = client
             .call(Method::GET, &path, &query, String::new())
             .await?;
-        let page: Page = parse(response.body())?;
+        let page: List<&RawValue> = parse(response.body())?;
         count_left = count_left.saturating_sub(page.value.len() as u32);
         for entry in page.value {
             if args.json {
                 print_json(entry)?;
             } else {
-                rows.push(table_row(parse(entry.get().as_bytes())?));
+                rows.push(table_row(entry)?);
             }
         }
-        token = page.next_link.as_deref().and_then(continuation_token);
+        token = page.next_link.as_ref().and_then(continuation_token);
         if token.is_none() || count_left == 0 {
             break;
         }
@@ -134,15 +113,21 @@ pub async fn list(args: &MessagesArgs) -> Result<(), Failure> {
 
 /// Returns the token in the link to a next page. The link itself is not followed, because it has the gateway's
 /// public URL, which may not be reachable from here.
-fn continuation_token(link: &str) -> Option<String> {
-    let url = url::Url::parse(link).ok()?;
-    let (_, token) = url
+fn continuation_token(link: &Url) -> Option<String> {
+    let (_, token) = link
         .query_pairs()
         .find(|(name, _)| name == "continuationToken")?;
     Some(token.into_owned())
 }
 
-fn table_row(entry: Entry) -> [String; 7] {
+fn table_row(json: &RawValue) -> Result<[String; 7], Failure> {
+    #[derive(Deserialize)]
+    struct Content {
+        data: Box<RawValue>,
+    }
+    // Parsed twice, because a `RawValue` can't be combined with a flattened struct.
+    let entry: MessageDetails = parse(json.get().as_bytes())?;
+    let Content { data } = parse(json.get().as_bytes())?;
     let text = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let cells = [
         entry.key,
@@ -151,9 +136,9 @@ fn table_row(entry: Entry) -> [String; 7] {
         text(entry.worker.or(entry.connection_id)),
         truncate_with_ellipsis(&text(entry.reason.or(entry.cause)), CELL_BYTES_MAX),
         entry.group,
-        truncate_with_ellipsis(entry.data.get(), CELL_BYTES_MAX),
+        truncate_with_ellipsis(data.get(), CELL_BYTES_MAX),
     ];
-    cells.map(|cell| escape_controls(&cell))
+    Ok(cells.map(|cell| escape_controls(&cell)))
 }
 
 pub async fn replay(ReplayArgs { keys, target }: &ReplayArgs) -> Result<(), Failure> {

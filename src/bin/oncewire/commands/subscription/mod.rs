@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use axum::http::{Method, StatusCode};
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
+use oncewire::rest::{List, SubscriptionReport};
 use oncewire_protocol::wire::SubscriptionName;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -148,50 +149,6 @@ struct CreateBody<'a> {
     from: Option<&'a str>,
 }
 
-/// A subscription, as the REST API describes it. `openapi.yaml` explains the fields.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Subscription {
-    name: String,
-    groups: Vec<String>,
-    #[serde(flatten)]
-    settings: Settings,
-    position: String,
-    waiting: u64,
-    oldest_waiting_seconds: u64,
-    leased: u64,
-    delayed: u64,
-    dead: u64,
-    lost: u64,
-    stalled: bool,
-    completed: u64,
-    redelivered: u64,
-    dead_lettered: u64,
-    replayed: u64,
-    skipped: u64,
-    workers: u64,
-    backlog_bytes: u64,
-}
-
-impl Subscription {
-    fn oldest_waiting(&self) -> String {
-        if self.waiting == 0 {
-            return "none".to_owned();
-        }
-        format_age(self.oldest_waiting_seconds)
-    }
-
-    fn stalled(&self) -> String {
-        if self.stalled { "yes" } else { "no" }.to_owned()
-    }
-}
-
-/// The body of a REST response that lists items.
-#[derive(Deserialize)]
-struct List<T> {
-    value: Vec<T>,
-}
-
 /// Runs the subcommand.
 pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
     block_on(async {
@@ -250,7 +207,7 @@ async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    let subscriptions = parse::<List<Subscription>>(&body)?.value;
+    let subscriptions = parse::<List<SubscriptionReport>>(&body)?.value;
     if subscriptions.is_empty() {
         return print(&format!("hub {} has no subscriptions", client.hub));
     }
@@ -279,7 +236,7 @@ async fn delete(target: &Target) -> Result<(), Failure> {
     let client = target.client()?;
     // Fetch the subscription first, which fails if it does not exist. `DELETE` succeeds even then, and would
     // hide a wrong hub or name.
-    let before: Subscription = parse(&client.get(&target.path()).await?)?;
+    let before: SubscriptionReport = parse(&client.get(&target.path()).await?)?;
     client
         .call(Method::DELETE, &target.path(), &[], String::new())
         .await?;
@@ -305,17 +262,28 @@ fn format_age(seconds: u64) -> String {
     format!("{:#}", HumanDuration(Duration::from_secs(seconds)))
 }
 
-fn table_row(subscription: &Subscription) -> [String; 11] {
+fn format_oldest_waiting(subscription: &SubscriptionReport) -> String {
+    if subscription.waiting == 0 {
+        return "none".to_owned();
+    }
+    format_age(subscription.oldest_waiting_seconds)
+}
+
+fn format_stalled(subscription: &SubscriptionReport) -> String {
+    if subscription.stalled { "yes" } else { "no" }.to_owned()
+}
+
+fn table_row(subscription: &SubscriptionReport) -> [String; 11] {
     let count = |count| HumanCount(count).to_string();
     [
         escape_controls(&subscription.name),
         count(subscription.waiting),
-        subscription.oldest_waiting(),
+        format_oldest_waiting(subscription),
         count(subscription.leased),
         count(subscription.delayed),
         count(subscription.dead),
         count(subscription.lost),
-        subscription.stalled(),
+        format_stalled(subscription),
         count(subscription.workers),
         HumanBytes(subscription.backlog_bytes).to_string(),
         escape_controls(&subscription.groups.join(", ")),
@@ -323,7 +291,7 @@ fn table_row(subscription: &Subscription) -> [String; 11] {
 }
 
 /// Formats one indented line for each setting and counter. Settings are named like their flags.
-fn format_details(subscription: &Subscription) -> String {
+fn format_details(subscription: &SubscriptionReport) -> String {
     fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
         let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
         if values.is_empty() {
@@ -332,20 +300,25 @@ fn format_details(subscription: &Subscription) -> String {
             values.join(", ")
         }
     }
-    let settings = &subscription.settings;
     let count = |count| HumanCount(count).to_string();
     let lines = [
         ("groups", list(&subscription.groups)),
-        ("ack-wait-seconds", list(settings.ack_wait_seconds)),
-        ("deliveries-max", list(settings.deliveries_max)),
-        ("backoff-seconds", list(&settings.backoff_seconds)),
-        ("outstanding-max", list(settings.outstanding_max)),
-        ("retention-seconds", list(settings.retention_seconds)),
         (
-            "backlog-max",
-            list(settings.backlog_max.and_then(|limit| limit.0)),
+            "ack-wait-seconds",
+            subscription.ack_wait_seconds.to_string(),
         ),
-        ("backlog-bytes-max", list(settings.backlog_bytes_max)),
+        ("deliveries-max", subscription.deliveries_max.to_string()),
+        ("backoff-seconds", list(&subscription.backoff_seconds)),
+        ("outstanding-max", subscription.outstanding_max.to_string()),
+        (
+            "retention-seconds",
+            subscription.retention_seconds.to_string(),
+        ),
+        ("backlog-max", list(subscription.backlog_max)),
+        (
+            "backlog-bytes-max",
+            subscription.backlog_bytes_max.to_string(),
+        ),
         ("position", subscription.position.clone()),
         (
             "backlog",
@@ -353,12 +326,12 @@ fn format_details(subscription: &Subscription) -> String {
         ),
         ("workers", count(subscription.workers)),
         ("waiting", count(subscription.waiting)),
-        ("oldest-waiting", subscription.oldest_waiting()),
+        ("oldest-waiting", format_oldest_waiting(subscription)),
         ("leased", count(subscription.leased)),
         ("delayed", count(subscription.delayed)),
         ("dead", count(subscription.dead)),
         ("lost", count(subscription.lost)),
-        ("stalled", subscription.stalled()),
+        ("stalled", format_stalled(subscription)),
         ("completed", count(subscription.completed)),
         ("redelivered", count(subscription.redelivered)),
         ("dead-lettered", count(subscription.dead_lettered)),

@@ -3,10 +3,10 @@
 use std::num::ParseIntError;
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// The settings of a subscription that can be changed, as flags and as JSON.
-#[derive(Debug, Args, Serialize, Deserialize)]
+#[derive(Debug, Args, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Settings {
     /// Time that a worker has to settle a message or to renew its lease [default: 30]
@@ -21,7 +21,7 @@ pub struct Settings {
 
     /// Delays before the second and later attempts, such as 30,120. The last one repeats [default: 1,5,30]
     #[arg(long, value_name = "SECONDS", value_delimiter = ',')]
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backoff_seconds: Vec<u32>,
 
     /// Number of messages that may be leased at once. 1 keeps their order [default: 100]
@@ -48,7 +48,7 @@ pub struct Settings {
 }
 
 /// A limit, or `None` for no limit, which is `null` in JSON.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize)]
 pub struct Limit(pub Option<u64>);
 
 fn parse_limit(text: &str) -> Result<Limit, ParseIntError> {
