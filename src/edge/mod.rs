@@ -22,6 +22,8 @@
 //!
 //! A reader of Server-Sent Events passes steps 1 to 3 too, and counts as a socket. `sse` writes its response.
 //!
+//! Imports between the submodules run one way. `tests/architecture.rs` has their order.
+//!
 //! # Terms
 //!
 //! A connection is a TCP connection, and a socket is a connection that has been upgraded to WebSocket.
@@ -35,10 +37,13 @@ mod listener;
 mod origin;
 mod proxy;
 mod query;
+mod refusal;
 mod routes;
+mod shared;
 mod socket;
 mod sse;
 mod tls;
+mod turns;
 mod unsupported;
 mod upgrade;
 
@@ -52,45 +57,25 @@ use axum::http::header::CONNECTION;
 use axum::middleware::map_response;
 use axum::response::Response;
 use futures_util::future::join_all;
-use oncewire_protocol::session;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 pub use admission::Admission;
 pub use listener::listen;
 pub use routes::HttpRoutes;
+pub use shared::Edge;
 pub use socket::{Fault, FaultInjector, SocketFilter};
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
-use crate::auth::ReconnectionTokens;
 use crate::config::Config;
-use crate::engine::Engine;
-use crate::identity::Authenticator;
 use crate::telemetry::{Counters, RequestAbort};
-use admission::{Pool, SocketRegistry};
+use admission::Pool;
 use listener::{Listener, ListenerKind};
-use socket::PartialMessages;
-use upgrade::{DISCONNECT_EVENTS_MAX, RefusalReporter};
+use shared::Shared;
 
 /// The time that clients get to disconnect after the drain. Sockets that are still open then are treated as
 /// lost connections.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
-
-/// The dependencies of client sockets on the rest of the gateway.
-pub struct Edge {
-    /// The gateway's configuration.
-    pub config: Arc<Config>,
-    /// The verifier of client access tokens.
-    pub identity: Authenticator,
-    /// The issuer and verifier of reconnection tokens.
-    pub reconnection_tokens: ReconnectionTokens,
-    /// The engine that runs the hubs and their sessions.
-    pub engine: Engine,
-    /// The fault injector, if fault injection is enabled.
-    pub faults: Option<Arc<FaultInjector>>,
-}
 
 /// The listeners for clients and applications.
 pub struct Listeners {
@@ -104,69 +89,6 @@ pub struct Listeners {
 
 /// The maximum number of concurrent HTTP connections of [`serve_admin`].
 const ADMIN_CONNECTIONS_MAX: usize = 64;
-
-/// The state shared by all connections.
-struct Shared {
-    edge: Edge,
-    admission: Arc<Admission>,
-    /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
-    /// `connect` event handler accepts a session that then fails to open, the application is told so with
-    /// such an event. An event that the pool refuses is dropped.
-    disconnect_events: Arc<session::Pool>,
-    /// The open sockets, so that they can be counted, limited and closed.
-    sockets: Arc<SocketRegistry>,
-    /// Accounts for the memory of client messages that have arrived only in part.
-    partial_messages: Arc<PartialMessages>,
-    /// The new sessions that wait for the rate for changes of membership.
-    turns: upgrade::Turns,
-    /// Logs and counts refused upgrades.
-    refusals: RefusalReporter,
-    /// Tracks the tasks that shutdown waits for.
-    tasks: TaskTracker,
-    /// Cancelled at shutdown, after the sockets have been asked to close.
-    shutdown_token: CancellationToken,
-}
-
-impl Shared {
-    fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
-        let engine = edge.engine.clone();
-        let budget = match edge.config.limits.sockets_max {
-            Some(count) => Some(admission::SocketBudget::for_sockets(count)),
-            None => admission.socket_budget(move || {
-                engine.hub_descriptors() + engine.event_handlers().descriptors()
-            }),
-        };
-        let counters = edge.engine.counters();
-        let sockets = SocketRegistry::with_budget(budget, Arc::clone(counters));
-        admission.register_sockets(Arc::downgrade(&sockets));
-        let registry = Arc::downgrade(&sockets);
-        let spare = move || {
-            registry
-                .upgrade()
-                .map_or(0, |sockets| sockets.spare_descriptors())
-        };
-        edge.engine
-            .event_handlers()
-            .limit_connections(Box::new(spare));
-        Arc::new(Self {
-            admission,
-            sockets,
-            partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
-            disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
-            turns: upgrade::Turns::default(),
-            refusals: RefusalReporter::new(counters),
-            tasks: TaskTracker::new(),
-            shutdown_token: CancellationToken::new(),
-            edge,
-        })
-    }
-
-    /// Spawns a task that is cancelled at shutdown.
-    fn spawn_until_shutdown(&self, task: impl Future<Output: Send> + Send + 'static) {
-        self.tasks
-            .spawn(self.shutdown_token.clone().run_until_cancelled_owned(task));
-    }
-}
 
 /// Serves client sockets and `http_routes` until `shutdown` completes, then shuts down gracefully.
 ///
@@ -318,7 +240,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::auth::AccessKeys;
+    use crate::auth::{AccessKeys, ReconnectionTokens};
+    use crate::engine::Engine;
     use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 
-use super::upgrade::Refusal;
+use super::refusal::Refusal;
 use crate::query::{Parameter, parameters};
 
 /// The most parameters that an upgrade's query may have. Each is passed on to the `connect` handler.

@@ -18,7 +18,8 @@ use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
 
-use super::{Shared, origin, upgrade};
+use super::shared::Shared;
+use super::{origin, upgrade};
 use crate::config::ActiveConfig;
 use crate::telemetry::RequestAbort;
 pub(super) use limits::with_limits;

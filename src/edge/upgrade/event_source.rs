@@ -13,13 +13,14 @@ use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
 use super::new_session::GroupReader;
-use super::refusal::Refusal;
 use super::request::{SubprotocolSelection, access_token, authenticate};
 use super::{AttachedClient, Handshake, describe};
 use crate::edge::admission::PoolHandle;
 use crate::edge::origin::{may_be_rebound, may_upgrade};
 use crate::edge::query::Query;
-use crate::edge::{Shared, sse};
+use crate::edge::refusal::Refusal;
+use crate::edge::shared::Shared;
+use crate::edge::sse;
 use crate::engine;
 use crate::query::parameters;
 

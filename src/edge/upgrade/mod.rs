@@ -11,10 +11,8 @@
 mod connect_event;
 mod event_source;
 mod new_session;
-mod refusal;
 mod request;
 mod resume;
-mod turns;
 
 use std::sync::Arc;
 
@@ -39,16 +37,14 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
 use super::listener::TimeoutStream;
 use super::query::Query;
+use super::refusal::{Refusal, RequestInfo};
+use super::shared::Shared;
 use super::unsupported::{UnsupportedProtocol, is_socket_io, offers_mqtt};
-use super::{Shared, socket, sse, tls};
+use super::{socket, sse, tls};
 use crate::config::Config;
 use crate::engine::{self, AttachedSocket};
-pub(super) use new_session::DISCONNECT_EVENTS_MAX;
 use new_session::{GroupReader, Opening, PendingSession};
-use refusal::RequestInfo;
-pub(super) use refusal::{Refusal, RefusalReporter};
 use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
-pub(super) use turns::Turns;
 
 /// Returns the routes of the client endpoint: `/client/hubs/{hub}`, `/client/?hub={hub}`, and the events of a group.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {

@@ -30,20 +30,17 @@ use uuid::Uuid;
 
 use super::AttachedClient;
 use super::connect_event::{build_connect_event, select_subprotocol};
-use super::refusal::Refusal;
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
-use super::turns::Turn;
 use crate::auth::TokenError;
-use crate::edge::Shared;
 use crate::edge::admission::{SocketOwner, SocketSlot};
+use crate::edge::refusal::Refusal;
+use crate::edge::shared::Shared;
+use crate::edge::turns::Turn;
 use crate::engine::{
     self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Principal,
     client_network,
 };
 
-/// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
-/// opened.
-pub const DISCONNECT_EVENTS_MAX: usize = 256;
 /// The time to keep waiting for the `connect` handler after the client has disconnected, so that a handler
 /// that still accepts the client can be sent `disconnected`. The call counts against the handler's
 /// concurrency limit meanwhile.

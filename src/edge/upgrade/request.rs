@@ -16,11 +16,11 @@ use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
-use super::refusal::Refusal;
 use crate::auth::{ClientAudience, TokenError, bearer_token, expiry_of};
 use crate::config::Config;
 use crate::edge::origin::may_upgrade;
 use crate::edge::query::Query;
+use crate::edge::refusal::Refusal;
 use crate::identity::Authenticator;
 
 /// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).

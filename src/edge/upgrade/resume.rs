@@ -10,11 +10,11 @@ use axum::http::header::USER_AGENT;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::wire::ReconnectionToken;
 
-use super::refusal::Refusal;
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::{AttachedClient, Handshake, Outcome};
 use crate::auth::ReconnectionError;
 use crate::edge::admission::SocketOwner;
+use crate::edge::refusal::Refusal;
 use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::*;
 use crate::auth::{AccessKeys, ReconnectionTokens};
 use crate::config::{Config, HubOverrides, Limits, Store};
+use crate::edge::shared::DISCONNECT_EVENTS_MAX;
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
     ConnectError, ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers,

@@ -11,8 +11,8 @@ use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::RewindError;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
+use super::unsupported::UnsupportedProtocol;
 use crate::auth::{TokenError, TokenRefusalReporter};
-use crate::edge::unsupported::UnsupportedProtocol;
 use crate::engine::{
     ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS,
 };
@@ -31,7 +31,7 @@ const HUB_CHARS_MAX: usize = 128;
 /// The message is the response body. It echoes nothing from the request, except the requested URL when a
 /// token was issued for a different one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(in crate::edge) enum Refusal {
+pub(super) enum Refusal {
     #[error("expected a WebSocket upgrade request, version 13")]
     NotAnUpgrade,
     #[error("{}", .0.explanation())]

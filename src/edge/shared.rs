@@ -1,0 +1,97 @@
+//! The state that all connections share.
+
+use std::sync::Arc;
+
+use oncewire_protocol::session;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::admission::{Admission, SocketBudget, SocketRegistry};
+use super::refusal::RefusalReporter;
+use super::socket::{FaultInjector, PartialMessages};
+use super::turns::Turns;
+use crate::auth::ReconnectionTokens;
+use crate::config::Config;
+use crate::engine::Engine;
+use crate::identity::Authenticator;
+
+/// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
+/// opened.
+pub const DISCONNECT_EVENTS_MAX: usize = 256;
+
+/// The dependencies of client sockets on the rest of the gateway.
+pub struct Edge {
+    /// The gateway's configuration.
+    pub config: Arc<Config>,
+    /// The verifier of client access tokens.
+    pub identity: Authenticator,
+    /// The issuer and verifier of reconnection tokens.
+    pub reconnection_tokens: ReconnectionTokens,
+    /// The engine that runs the hubs and their sessions.
+    pub engine: Engine,
+    /// The fault injector, if fault injection is enabled.
+    pub faults: Option<Arc<FaultInjector>>,
+}
+
+/// The state shared by all connections.
+pub(super) struct Shared {
+    pub edge: Edge,
+    pub admission: Arc<Admission>,
+    /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
+    /// `connect` event handler accepts a session that then fails to open, the application is told so with
+    /// such an event. An event that the pool refuses is dropped.
+    pub disconnect_events: Arc<session::Pool>,
+    /// The open sockets, so that they can be counted, limited and closed.
+    pub sockets: Arc<SocketRegistry>,
+    /// Accounts for the memory of client messages that have arrived only in part.
+    pub partial_messages: Arc<PartialMessages>,
+    /// The new sessions that wait for the rate for changes of membership.
+    pub turns: Turns,
+    /// Logs and counts refused upgrades.
+    pub refusals: RefusalReporter,
+    /// Tracks the tasks that shutdown waits for.
+    pub tasks: TaskTracker,
+    /// Cancelled at shutdown, after the sockets have been asked to close.
+    pub shutdown_token: CancellationToken,
+}
+
+impl Shared {
+    pub fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
+        let engine = edge.engine.clone();
+        let budget = match edge.config.limits.sockets_max {
+            Some(count) => Some(SocketBudget::for_sockets(count)),
+            None => admission.socket_budget(move || {
+                engine.hub_descriptors() + engine.event_handlers().descriptors()
+            }),
+        };
+        let counters = edge.engine.counters();
+        let sockets = SocketRegistry::with_budget(budget, Arc::clone(counters));
+        admission.register_sockets(Arc::downgrade(&sockets));
+        let registry = Arc::downgrade(&sockets);
+        let spare = move || {
+            registry
+                .upgrade()
+                .map_or(0, |sockets| sockets.spare_descriptors())
+        };
+        edge.engine
+            .event_handlers()
+            .limit_connections(Box::new(spare));
+        Arc::new(Self {
+            admission,
+            sockets,
+            partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
+            disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
+            turns: Turns::default(),
+            refusals: RefusalReporter::new(counters),
+            tasks: TaskTracker::new(),
+            shutdown_token: CancellationToken::new(),
+            edge,
+        })
+    }
+
+    /// Spawns a task that is cancelled at shutdown.
+    pub fn spawn_until_shutdown(&self, task: impl Future<Output: Send> + Send + 'static) {
+        self.tasks
+            .spawn(self.shutdown_token.clone().run_until_cancelled_owned(task));
+    }
+}
