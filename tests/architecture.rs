@@ -105,6 +105,30 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("wire", &["cbor"]),
 ];
 
+/// Directories whose modules import each other in one direction: the source root, the directory in it, and its
+/// modules from the lowest to the highest. See [`cycles::order_violations`].
+const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[(
+    "src/",
+    "edge",
+    &[
+        "unsupported",
+        "refusal",
+        "query",
+        "proxy",
+        "origin",
+        "tls",
+        "admission",
+        "turns",
+        "socket",
+        "sse",
+        "listener",
+        "shared",
+        "upgrade",
+        "routes",
+        "mod",
+    ],
+)];
+
 /// The files that may have an `impl Hub`. Other code gets an `ApplyContext` or a `LiveContext` instead.
 const HUB_IMPL_FILES: &[&str] = &[
     "protocol/src/hub/checkpoint/mod.rs",
@@ -241,6 +265,14 @@ fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
 fn imports_run_one_way() {
     check_imports("src/", GATEWAY_IMPORTS);
     check_imports("protocol/src/", PROTOCOL_IMPORTS);
+}
+
+#[test]
+fn modules_import_only_those_below_them() {
+    for (source_root, directory, order) in MODULE_ORDERS {
+        let violations = cycles::order_violations(source_root, directory, order);
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
+    }
 }
 
 #[test]

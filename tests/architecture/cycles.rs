@@ -1,5 +1,4 @@
-//! Finds import cycles between files. Imports between a module and its own descendants are allowed, because a parent
-//! defines the types that they share and re-exports theirs.
+//! Finds import cycles between files, and imports that go against the order of a directory's modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,16 +28,79 @@ enum Token {
     Other,
 }
 
-/// Returns the top-level modules that contain a cycle, each with a list of the imports involved.
+/// Returns the top-level modules that contain a cycle, each with a list of the imports involved. Imports
+/// between a module and its own descendants are allowed, because a parent defines the types that they share and
+/// re-exports theirs.
 pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String> {
+    let mut import_graph = import_graph(source_root);
+    for (own, needed) in &mut import_graph {
+        needed.retain(|other| !own.starts_with(other) && !other.starts_with(own));
+    }
     let mut modules = BTreeMap::<String, String>::new();
-    for (module, needed) in only_cycles(import_graph(source_root)) {
+    for (module, needed) in only_cycles(import_graph) {
         let text = modules.entry(module[0].clone()).or_default();
         needed.iter().for_each(|other| {
             *text += &format!("{} imports {}\n", module.join("::"), other.join("::"))
         });
     }
     modules
+}
+
+/// Describes each violation of the `order` of the modules in `directory`, which is relative to `source_root`.
+///
+/// A module may import only those before it. Each entry is a path in the directory, such as `socket` or
+/// `features/hooks`, and includes the descendants that have no entry of their own. `mod` is the directory's own file.
+/// An import through a re-export counts as one from the module that defines the item.
+pub(super) fn order_violations(source_root: &str, directory: &str, order: &[&str]) -> Vec<String> {
+    check_order(&import_graph(source_root), directory, order)
+}
+
+fn check_order(import_graph: &ImportGraph, directory: &str, order: &[&str]) -> Vec<String> {
+    let directory: Module = directory.split('/').map(str::to_owned).collect();
+    let mut violations = Vec::new();
+    let mut places = BTreeMap::new();
+    for module in import_graph.keys() {
+        let Some(path) = module.strip_prefix(directory.as_slice()) else {
+            continue;
+        };
+        match place_in_order(path, order) {
+            Some(place) => {
+                places.insert(module, place);
+            }
+            None => violations.push(format!("{} is missing from the order", module.join("::"))),
+        }
+    }
+    for (place, entry) in order.iter().enumerate() {
+        if !places.values().any(|used| *used == place) {
+            violations.push(format!("{entry} is not a module"));
+        }
+    }
+    for (module, place) in &places {
+        for other in &import_graph[*module] {
+            if places
+                .get(other)
+                .is_some_and(|other_place| other_place > place)
+            {
+                violations.push(format!(
+                    "{} imports {}",
+                    module.join("::"),
+                    other.join("::")
+                ));
+            }
+        }
+    }
+    violations
+}
+
+/// Returns the index of the entry for the module at `path`, or else for its nearest ancestor in the directory.
+fn place_in_order(path: &[String], order: &[&str]) -> Option<usize> {
+    let place_of = |name: &str| order.iter().position(|entry| *entry == name);
+    if path.is_empty() {
+        return place_of("mod");
+    }
+    (1..=path.len())
+        .rev()
+        .find_map(|length| place_of(&path[..length].join("/")))
 }
 
 /// Keeps only the imports that are part of a cycle.
@@ -98,7 +160,6 @@ fn import_graph(source_root: &str) -> ImportGraph {
         let others = names[own]
             .iter()
             .map(|(module, named)| origin(&names, module, named));
-        let others = others.filter(|other| !own.starts_with(other) && !other.starts_with(own));
         others.cloned().collect()
     };
     names.keys().map(|own| (own.clone(), needed(own))).collect()
@@ -227,6 +288,7 @@ fn imports_in(tokens: &[Token]) -> Vec<Import> {
     let mut at = 0;
     while let Some(token) = tokens.get(at) {
         at = match token {
+            Token::Word(word) if word == "pub" => skip_visibility(tokens, at),
             Token::Word(word) if word == "use" => use_tree(tokens, at + 1, &[], &mut names),
             Token::Word(word) if ["crate", "super", "self"].contains(&word.as_str()) => {
                 let mut path = vec![word.clone()];
@@ -247,6 +309,17 @@ fn imports_in(tokens: &[Token]) -> Vec<Import> {
         };
     }
     names
+}
+
+/// Returns the index after the `pub` at `at`, and after the path if it is a `pub(in path)`, which imports nothing.
+fn skip_visibility(tokens: &[Token], at: usize) -> usize {
+    match &tokens[at + 1..] {
+        [Token::Other, Token::Word(word), path @ ..] if word == "in" => {
+            let path = path.iter().take_while(|token| **token != Token::Other);
+            at + 3 + path.count()
+        }
+        _ => at + 1,
+    }
 }
 
 /// Parses the tree of a `use` declaration, and returns the index after its end.
@@ -287,7 +360,7 @@ fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<
 
 #[test]
 fn every_import_of_a_file_is_found() {
-    let text = "pub use a::{b::{self, C as D}, e::*, super::F}; fn g(h: crate::i::J) { k!(\"x\", super::l::M) } // crate::n";
+    let text = "pub use a::{b::{self, C as D}, e::*, super::F}; pub(in crate::o) fn g(h: crate::i::J) { k!(\"x\", super::l::M) } // crate::n";
     let found: Vec<_> = imports_in(&tokens(text.parse().unwrap()))
         .into_iter()
         .map(|named| named.path.join("::"))
@@ -327,6 +400,36 @@ fn a_cycle_is_found_and_imports_that_only_lead_to_it_are_not_reported() {
         only_cycles(of(&[&both[..], &around].concat())),
         of(&both),
         "e only lies between two cycles"
+    );
+}
+
+#[test]
+fn imports_against_the_order_are_found() {
+    let module = |path: &str| Module::from_iter(path.split('/').map(str::to_owned));
+    let mut import_graph = ImportGraph::new();
+    for (own, needed) in [
+        ("hub", "hub/b"),
+        ("hub/a", "log"),
+        ("hub/a/late", "hub/b"),
+        ("hub/b", "hub/a"),
+        ("hub/b/child", "hub"),
+        ("log", "hub"),
+    ] {
+        import_graph.insert(module(own), BTreeSet::from([module(needed)]));
+    }
+    let check = |order: &[&str]| check_order(&import_graph, "hub", order);
+    assert_eq!(
+        check(&["a", "b", "mod"]),
+        ["hub::a::late imports hub::b", "hub::b::child imports hub"]
+    );
+    assert_eq!(check(&["a", "b", "a/late", "mod", "b/child"]), [""; 0]);
+    assert_eq!(
+        check(&["a", "c", "mod"]),
+        [
+            "hub::b is missing from the order",
+            "hub::b::child is missing from the order",
+            "c is not a module"
+        ]
     );
 }
 
