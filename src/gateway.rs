@@ -13,9 +13,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use axum::Router;
 use futures_util::future::{BoxFuture, join};
 use oncewire_protocol::log::BootId;
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::control::ControlSocket;
@@ -29,7 +31,7 @@ use crate::events::{WebhookConfigError, Webhooks};
 use crate::identity::{Authenticator, AuthenticatorError};
 use crate::reload::Watcher;
 use crate::rest::{self, RestApi};
-use crate::store::{EmbeddedStore, StoreError};
+use crate::store::StoreError;
 use crate::telemetry::Counters;
 
 pub use config_file::{ConfigReloader, ReloadError};
@@ -150,21 +152,6 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
         https: https?,
         admin: admin?,
     })
-}
-
-/// Opens the control socket, a Unix socket through which the command-line tool asks for backups and for
-/// changes to a hub's rules. On failure, logs a warning and returns `None`: the gateway then runs without
-/// the socket.
-fn bind_control_socket(
-    config: &Config,
-    store: &Arc<EmbeddedStore>,
-    engine: &Engine,
-) -> Option<ControlSocket> {
-    ControlSocket::listen(&config.data_dir, Arc::clone(store), engine.clone())
-        .inspect_err(
-            |error| tracing::warn!(%error, "can't open the control socket; online backups are disabled"),
-        )
-        .ok()
 }
 
 /// Spawns a background task that is aborted when its handle is dropped.
@@ -330,124 +317,158 @@ impl Gateway {
     }
 
     async fn run(
-        self,
+        mut self,
         listeners: Listeners,
         shutdown: BoxFuture<'static, ()>,
     ) -> Result<(), GatewayError> {
-        let Self {
-            config,
-            identity,
-            storage,
-            readiness,
-            engine,
-            ..
-        } = self;
-        let admission = Admission::new(&config, Arc::clone(engine.counters()));
-        let health = Health {
-            readiness: readiness.clone(),
-            engine: engine.clone(),
-            start_with_damaged_hubs: config.start_with_damaged_hubs,
-        };
-        let probes = admin::router(health.clone());
-        let metrics = admin::metrics::router(engine.clone(), &config, storage.directory.clone());
-        let rest = Arc::new(RestApi {
-            config: Arc::clone(&config),
-            identity: identity.clone(),
-            continuation_tokens: ContinuationTokens::new(storage.reconnection_secret),
-            engine: engine.clone(),
-        });
-
+        let admission = Admission::new(&self.config, Arc::clone(self.engine.counters()));
+        let apis = self.shared_apis();
         // Start the admin listener first, so that it responds even while the store is slow.
-        let admin_task = listeners.admin.map(|listener| {
-            let (api, sampler) = admin::api::router(health.clone(), Arc::clone(&rest));
-            let router = probes.clone().merge(metrics.clone()).merge(api);
-            let config = Arc::clone(&config);
-            let admission = Arc::clone(&admission);
-            let counters = Arc::clone(engine.counters());
-            spawn(join(
-                edge::serve_admin(config, admission, listener, router, counters),
-                sampler,
-            ))
-        });
-        let _key_fetch_task = spawn(identity.clone().fetch_keys(Arc::clone(engine.counters())));
-        let stored_hubs = engine.start_stored_hubs().await?;
-        let reconnection_tokens = ReconnectionTokens::new(storage.reconnection_secret);
-        let fingerprint = reconnection_tokens.fingerprint();
-        let _cluster_task = spawn(
-            engine
+        let admin_task = listeners
+            .admin
+            .map(|listener| self.spawn_admin_listener(listener, &admission, &apis));
+        let _key_fetch_task = spawn(
+            self.identity
                 .clone()
-                .run_cluster_task(fingerprint, move || health.status()),
+                .fetch_keys(Arc::clone(self.engine.counters())),
         );
-        let _hubs_task = spawn(engine.clone().run_hub_sweeper());
-        let _rules_task = spawn(engine.clone().run_rules_task());
-        let _audit_task = spawn(engine.clone().run_delivery_audit());
-        let _warnings_task = spawn(engine.clone().run_subscription_warnings());
-        let _lag_task = spawn(engine.clone().monitor_lag());
-        let _storage_task = spawn(engine.clone().monitor_storage());
-        let control = storage
-            .disk_store
-            .as_ref()
-            .and_then(|store| bind_control_socket(&config, store, &engine));
-        let control_task = control.map(|control| spawn(control.serve()));
+        let stored_hubs = self.engine.start_stored_hubs().await?;
+        let reconnection_tokens = ReconnectionTokens::new(self.storage.reconnection_secret);
+        let _engine_tasks = self.spawn_engine_tasks(&reconnection_tokens);
+        let control_task = self
+            .bind_control_socket()
+            .map(|control| spawn(control.serve()));
         let _reload_task = self
             .reloader
+            .take()
             .map(|reloader| spawn(Watcher::new(reloader, None).run()));
 
-        let api = rest::router(rest);
-        let api = if config.metrics && admin_task.is_none() {
-            api.merge(metrics)
-        } else {
-            api
+        let mut routes = HttpRoutes {
+            probes: apis.probes,
+            api: rest::router(apis.rest),
+            demo: Router::new(),
         };
-        let faults = config.demo.then(|| FaultInjector::new(&demo::HUBS));
-        let demo = faults.as_ref().map(|faults| {
-            demo::router(Demo {
-                config: Arc::clone(&config),
-                access_keys: identity.local_keys().clone(),
-                boot: self.boot,
-                is_supervised: self.is_supervised,
-                faults: Arc::clone(faults),
-                queues: demo::Queues::new(engine.clone()),
-            })
-        });
-        let routes = HttpRoutes {
-            probes,
-            api,
-            demo: demo.unwrap_or_default(),
-        };
-        let faults = faults.or(self.faults);
+        if self.config.metrics && admin_task.is_none() {
+            routes.api = routes.api.merge(apis.metrics);
+        }
+        if self.config.demo {
+            let faults = FaultInjector::new(&demo::HUBS);
+            routes.demo = self.demo_router(Arc::clone(&faults));
+            self.faults = Some(faults);
+        }
         let edge = Edge {
-            config,
-            identity,
+            config: self.config,
+            identity: self.identity,
             reconnection_tokens,
-            engine: engine.clone(),
-            faults,
+            engine: self.engine.clone(),
+            faults: self.faults,
         };
-        let https = listeners.https.zip(self.tls);
         let listeners = edge::Listeners {
             http: listeners.http,
-            https,
+            https: listeners.https.zip(self.tls),
             admission,
         };
 
         let mark_ready = async {
-            engine.wait_until_joined().await;
+            self.engine.wait_until_joined().await;
             stored_hubs.wait().await;
-            readiness.mark_ready();
+            self.readiness.mark_ready();
             std::future::pending::<()>().await
         };
         let stop = async {
             shutdown.await;
-            readiness.mark_stopping();
+            self.readiness.mark_stopping();
         };
         tokio::select! {
             biased;
-            error = engine.wait_for_fatal_error() => return Err(error.into()),
+            error = self.engine.wait_for_fatal_error() => return Err(error.into()),
             () = edge::serve(edge, listeners, routes, stop) => {}
             () = mark_ready => {}
         }
         // A backup in progress would delay closing the store.
         drop(control_task);
-        Ok(engine.close().await?)
+        Ok(self.engine.close().await?)
     }
+
+    fn health(&self) -> Health {
+        Health {
+            readiness: self.readiness.clone(),
+            engine: self.engine.clone(),
+            start_with_damaged_hubs: self.config.start_with_damaged_hubs,
+        }
+    }
+
+    fn shared_apis(&self) -> SharedApis {
+        let directory = self.storage.directory.clone();
+        SharedApis {
+            probes: admin::router(self.health()),
+            metrics: admin::metrics::router(self.engine.clone(), &self.config, directory),
+            rest: Arc::new(RestApi {
+                config: Arc::clone(&self.config),
+                identity: self.identity.clone(),
+                continuation_tokens: ContinuationTokens::new(self.storage.reconnection_secret),
+                engine: self.engine.clone(),
+            }),
+        }
+    }
+
+    fn spawn_admin_listener(
+        &self,
+        listener: TcpListener,
+        admission: &Arc<Admission>,
+        apis: &SharedApis,
+    ) -> AbortOnDropHandle<((), ())> {
+        let (api, sampler) = admin::api::router(self.health(), Arc::clone(&apis.rest));
+        let router = apis.probes.clone().merge(apis.metrics.clone()).merge(api);
+        let config = Arc::clone(&self.config);
+        let counters = Arc::clone(self.engine.counters());
+        let serve = edge::serve_admin(config, Arc::clone(admission), listener, router, counters);
+        spawn(join(serve, sampler))
+    }
+
+    /// Spawns the engine's background tasks, which run until the returned set is dropped.
+    fn spawn_engine_tasks(&self, reconnection_tokens: &ReconnectionTokens) -> JoinSet<()> {
+        let engine = || self.engine.clone();
+        let fingerprint = reconnection_tokens.fingerprint();
+        let health = self.health();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(engine().run_cluster_task(fingerprint, move || health.status()));
+        tasks.spawn(engine().run_hub_sweeper());
+        tasks.spawn(engine().run_rules_task());
+        tasks.spawn(engine().run_delivery_audit());
+        tasks.spawn(engine().run_subscription_warnings());
+        tasks.spawn(engine().monitor_lag());
+        tasks.spawn(engine().monitor_storage());
+        tasks
+    }
+
+    /// Opens the control socket of a disk store, through which the command-line tool asks for backups and for
+    /// changes to a hub's rules. On failure, logs a warning and returns `None`: the gateway then runs without
+    /// the socket.
+    fn bind_control_socket(&self) -> Option<ControlSocket> {
+        let store = Arc::clone(self.storage.disk_store.as_ref()?);
+        ControlSocket::listen(&self.config.data_dir, store, self.engine.clone())
+            .inspect_err(
+                |error| tracing::warn!(%error, "can't open the control socket; online backups are disabled"),
+            )
+            .ok()
+    }
+
+    fn demo_router(&self, faults: Arc<FaultInjector>) -> Router {
+        demo::router(Demo {
+            config: Arc::clone(&self.config),
+            access_keys: self.identity.local_keys().clone(),
+            boot: self.boot,
+            is_supervised: self.is_supervised,
+            faults,
+            queues: demo::Queues::new(self.engine.clone()),
+        })
+    }
+}
+
+/// The APIs that both the admin listener and the public listeners may serve.
+struct SharedApis {
+    probes: Router,
+    metrics: Router,
+    rest: Arc<RestApi>,
 }
