@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::Stream;
-use oncewire_protocol::log::PRESENCE_SUFFIX;
 use oncewire_protocol::wire::{
-    EventName, InvokeResponse, Metadata, Payload, StreamId, StreamOptions, Upstream,
+    EventName, InvokeResponse, Metadata, PRESENCE_SUFFIX, Payload, StreamId, StreamOptions,
+    Upstream,
 };
 use tokio::sync::{Mutex, mpsc, oneshot};
 

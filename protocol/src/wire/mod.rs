@@ -37,11 +37,11 @@ pub use message::{
     AckId, Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,
     RewindOutcome, Sender, SequenceId, ServerMessage, TransactionMessage, Upstream,
 };
-#[cfg(test)]
+#[cfg(debug_assertions)]
 pub use names::name_read_count;
 pub use names::{
-    ConnectionId, EventName, GroupName, HubName, NameError, StreamId, SubscriptionName, UserId,
-    WorkerName,
+    ConnectionId, EventName, GroupName, HubName, MESSAGE_ID_KEY, NameError, PRESENCE_SUFFIX,
+    StreamId, SubscriptionName, UserId, WorkerName,
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use shared_body::{SharedBody, UnwrittenBytes};

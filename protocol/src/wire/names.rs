@@ -8,6 +8,12 @@ use super::limits::{
 };
 use crate::cbor::stored_as_text;
 
+/// The metadata key whose value is a message's id in every hub that checks ids. No application that was written
+/// for Azure Web PubSub sends it.
+pub const MESSAGE_ID_KEY: &str = "oncewire-message-id";
+/// The default suffix of a companion group. Names that end in it are reserved for presence in every hub.
+pub const PRESENCE_SUFFIX: &str = "!presence";
+
 /// The reason why a name is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -27,14 +33,14 @@ pub enum NameError {
     },
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 thread_local! {
     static READ_COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Returns the number of `as_str` calls on this thread. Tests use this count, instead of a clock, to check
-/// that the work for a request does not grow with the number of names (R15).
-#[cfg(test)]
+/// that the work for a request does not grow with the number of names (R15). Only debug builds count.
+#[cfg(debug_assertions)]
 pub fn name_read_count() -> usize {
     READ_COUNT.with(std::cell::Cell::get)
 }
@@ -49,7 +55,7 @@ macro_rules! shared_name {
         impl $name {
             /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
-                #[cfg(test)]
+                #[cfg(debug_assertions)]
                 READ_COUNT.with(|count| count.set(count.get() + 1));
                 &self.0
             }

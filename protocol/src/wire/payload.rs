@@ -67,7 +67,7 @@ impl Payload {
     }
 
     /// Returns the payload of a message that was published with metadata only.
-    pub(crate) const fn empty_text() -> Self {
+    pub const fn empty_text() -> Self {
         Self {
             kind: PayloadKind::Text,
             bytes: Bytes::new(),

@@ -425,6 +425,7 @@ fn all_memberships(world: &World) -> usize {
 }
 
 #[test]
+#[cfg(debug_assertions)]
 fn the_cost_of_a_join_does_not_grow_with_the_sessions_groups() {
     let mut world = World::with_config(
         HubConfig {

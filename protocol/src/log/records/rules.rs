@@ -6,6 +6,7 @@ use super::size::Size;
 use super::{BodyInfo, ReserveClass};
 use crate::cbor;
 use crate::log::Offset;
+pub use crate::wire::{MESSAGE_ID_KEY, PRESENCE_SUFFIX};
 
 /// The settings that all gateways must apply to a hub in the same way. By default, only message ids are on.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -46,10 +47,6 @@ impl Default for Rules {
         }
     }
 }
-
-/// The metadata key whose value is a message's id in every hub that checks ids. No application that was written
-/// for Azure Web PubSub sends it.
-pub const MESSAGE_ID_KEY: &str = "oncewire-message-id";
 
 /// The settings for deduplicating messages by id.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -102,9 +99,6 @@ pub struct LogRetention {
     #[n(1)]
     pub bytes_max: u64,
 }
-
-/// The default suffix of a companion group. Names that end in it are reserved for presence in every hub.
-pub const PRESENCE_SUFFIX: &str = "!presence";
 
 /// Reports the members of some groups, each to its companion group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
