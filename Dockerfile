@@ -17,7 +17,7 @@ WORKDIR /source
 # The dependencies get a layer of their own, which is built again only when they change.
 COPY --from=manifests /manifests .
 RUN cargo build --locked --release --package oncewire --lib \
-    && cargo clean --release --package oncewire --package oncewire-client --package oncewire-protocol \
+    && cargo clean --release --package oncewire --package oncewire-client --package oncewire-common --package oncewire-protocol \
     && find . -name '*.rs' -not -path './target/*' -delete
 COPY . .
 RUN cargo rustc --locked --release --package oncewire --bin oncewire -- -C target-feature=+crt-static \

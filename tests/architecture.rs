@@ -95,15 +95,19 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
 /// The same for the protocol crate.
 const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("cbor", &[]),
-    ("client", &["wire"]),
+    ("client", &[]),
     ("cluster", &["log"]),
     ("driver", &["hub", "log", "session", "wire"]),
     ("filter", &[]),
     ("hub", &["cbor", "filter", "log", "session", "wire"]),
     ("log", &["cbor", "filter", "wire"]),
     ("session", &["filter", "log", "wire"]),
-    ("wire", &["cbor"]),
+    ("wire", &[]),
 ];
+
+/// The same for the crate that the protocol crate and the Rust client have in common.
+const COMMON_IMPORTS: &[(&str, &[&str])] =
+    &[("cbor", &[]), ("client", &["wire"]), ("wire", &["cbor"])];
 
 /// Directories whose modules import each other in one direction: the source root, the directory in it, and its
 /// modules from the lowest to the highest. See [`cycles::order_violations`].
@@ -140,20 +144,31 @@ const HUB_IMPL_FILES: &[&str] = &[
 
 /// The protocol crate's dependencies. None may do I/O, block, read a clock or generate random numbers.
 const PROTOCOL_DEPENDENCIES: &[&str] = &[
-    "base64",
     "bytes",
     "indexmap",
     "itoa",
     "memchr",
     "minicbor",
+    "oncewire-common",
     "parking_lot",
-    "prost",
-    "serde",
     "serde_json",
     "slotmap",
     "thiserror",
     "winnow",
     "xxhash-rust",
+];
+
+/// The same for the common crate.
+const COMMON_DEPENDENCIES: &[&str] = &[
+    "base64",
+    "bytes",
+    "itoa",
+    "memchr",
+    "minicbor",
+    "prost",
+    "serde",
+    "serde_json",
+    "thiserror",
 ];
 
 fn root() -> PathBuf {
@@ -265,6 +280,7 @@ fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
 fn imports_run_one_way() {
     check_imports("src/", GATEWAY_IMPORTS);
     check_imports("protocol/src/", PROTOCOL_IMPORTS);
+    check_imports("protocol/common/src/", COMMON_IMPORTS);
 }
 
 #[test]
@@ -277,7 +293,12 @@ fn modules_import_only_those_below_them() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    for source_root in ["src/", "protocol/src/", "clients/rust/src/"] {
+    for source_root in [
+        "src/",
+        "protocol/src/",
+        "protocol/common/src/",
+        "clients/rust/src/",
+    ] {
         let cycles = cycles::modules_with_cycles(source_root);
         assert!(
             cycles.is_empty(),
@@ -341,19 +362,18 @@ fn names_word(line: &str, word: &str) -> bool {
         .any(|identifier| identifier == word)
 }
 
+/// Returns the names of the dependencies of the package in `dir`, sorted.
+fn dependencies(dir: &str) -> Vec<String> {
+    let text = fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap();
+    let manifest: toml::Table = text.parse().unwrap();
+    let table = manifest["dependencies"].as_table().unwrap();
+    table.keys().cloned().collect()
+}
+
 #[test]
 fn the_protocol_crate_uses_no_io_clock_or_randomness() {
-    let manifest: toml::Table = fs::read_to_string(root().join("protocol/Cargo.toml"))
-        .unwrap()
-        .parse()
-        .unwrap();
-    let dependencies: Vec<&str> = manifest["dependencies"]
-        .as_table()
-        .unwrap()
-        .keys()
-        .map(String::as_str)
-        .collect();
-    assert_eq!(dependencies, PROTOCOL_DEPENDENCIES);
+    assert_eq!(dependencies("protocol"), PROTOCOL_DEPENDENCIES);
+    assert_eq!(dependencies("protocol/common"), COMMON_DEPENDENCIES);
     let banned = [
         "std::net",
         "std::fs",
@@ -363,7 +383,10 @@ fn the_protocol_crate_uses_no_io_clock_or_randomness() {
         "HashMap",
         "HashSet",
     ];
-    for (file, text) in rust_files("protocol/src") {
+    for (file, text) in ["protocol/src", "protocol/common/src"]
+        .into_iter()
+        .flat_map(rust_files)
+    {
         for (number, line) in production_lines(&file, &text) {
             for word in banned {
                 let reason = "the core is deterministic and does no I/O";
@@ -374,6 +397,13 @@ fn the_protocol_crate_uses_no_io_clock_or_randomness() {
             }
         }
     }
+}
+
+#[test]
+fn the_rust_client_does_not_depend_on_the_servers_core() {
+    let mut own = dependencies("clients/rust");
+    own.retain(|name| name.starts_with("oncewire"));
+    assert_eq!(own, ["oncewire-common"]);
 }
 
 #[test]
@@ -409,9 +439,14 @@ fn files_stay_short() {
 
 #[test]
 fn the_source_has_no_todo_markers() {
-    for (file, text) in ["src", "protocol/src", "clients/rust/src"]
-        .into_iter()
-        .flat_map(rust_files)
+    for (file, text) in [
+        "src",
+        "protocol/src",
+        "protocol/common/src",
+        "clients/rust/src",
+    ]
+    .into_iter()
+    .flat_map(rust_files)
     {
         for (line, number) in text.lines().zip(1..) {
             for marker in ["TODO", "FIXME", "XXX"] {

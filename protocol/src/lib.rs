@@ -22,7 +22,7 @@
 //! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
 //!
 //! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`,
-//! `client -> wire`.
+//! `client -> wire`. Those two are in the crate `oncewire-common`, so that a client needs nothing else.
 //!
 //! # Terms
 //!
@@ -227,11 +227,11 @@
 //! items runs in short batches, and other requests are served between the batches.
 
 mod cbor;
-pub mod client;
 pub mod cluster;
 pub mod driver;
 pub mod filter;
 pub mod hub;
 pub mod log;
 pub mod session;
-pub mod wire;
+
+pub use oncewire_common::{client, wire};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::Stream;
-use oncewire_protocol::wire::{
+use oncewire_common::wire::{
     EventName, InvokeResponse, Metadata, PRESENCE_SUFFIX, Payload, StreamId, StreamOptions,
     Upstream,
 };

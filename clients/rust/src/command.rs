@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{
+use oncewire_common::wire::{
     self, AckId, Delivery, GroupName, InvokeResponse, Payload, RewindOutcome, StreamError,
     StreamId, StreamOptions, Upstream,
 };

@@ -1,7 +1,7 @@
 //! The content that a client sends: data, metadata and options.
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind, TransactionMessage};
+use oncewire_common::wire::{GroupName, Metadata, Payload, PayloadKind, TransactionMessage};
 
 use crate::error::Error;
 

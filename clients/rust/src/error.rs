@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
-use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
+use oncewire_common::wire::{AckError, DecodeError, ErrorName};
 
 /// The reason why a call failed.
 ///

@@ -69,8 +69,8 @@ pub use event::{Direction, Event};
 pub use handle::PendingAck;
 pub use message::Message;
 /// The protocol's message types, some of which appear in this crate's interface.
-pub use oncewire_protocol::wire;
-pub use oncewire_protocol::wire::{ErrorName, InvokeResponse, StreamOptions, Upstream as Request};
+pub use oncewire_common::wire;
+pub use oncewire_common::wire::{ErrorName, InvokeResponse, StreamOptions, Upstream as Request};
 pub use presence::Presence;
 pub use roster::Member;
 pub use settings::{Acknowledge, OUTSTANDING_BYTES_MAX, OUTSTANDING_MAX, Protocol};

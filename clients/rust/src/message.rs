@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{Metadata, Payload, PayloadKind, Sender, StreamPart};
+use oncewire_common::wire::{Metadata, Payload, PayloadKind, Sender, StreamPart};
 
 use crate::command::{Command, Received};
 use crate::handle::Handle;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::client::{ClientSettings, ProbeSettings};
-use oncewire_protocol::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
-use oncewire_protocol::wire::{FrameKind, MESSAGE_ID_KEY, Subprotocol};
+use oncewire_common::client::{ClientSettings, ProbeSettings};
+use oncewire_common::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
+use oncewire_common::wire::{FrameKind, MESSAGE_ID_KEY, Subprotocol};
 
 /// The highest allowed value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
 pub const OUTSTANDING_MAX: u32 = 512;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use oncewire_protocol::wire::{ConnectionId, SequenceId};
+use oncewire_common::wire::{ConnectionId, SequenceId};
 
 use crate::error::Error;
 

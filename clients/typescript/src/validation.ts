@@ -1,6 +1,6 @@
 /**
  * Checks requests before they are stored. The gateway answers a malformed frame by ending the session, which would also cost
- * the other requests and the unprocessed messages. The limits are those of `protocol/src/wire/limits.rs`.
+ * the other requests and the unprocessed messages. The limits are those of `protocol/common/src/wire/limits.rs`.
  */
 import { RefusedError } from "./errors.js";
 import type { Content, Metadata, Publish, Settlement, Upstream } from "./frames.js";

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use oncewire_protocol::wire::{ErrorName, GroupName, Message, Metadata, SequenceId, Upstream};
+use oncewire_common::wire::{ErrorName, GroupName, Message, Metadata, SequenceId, Upstream};
 
 use super::repeats::{Replay, Tail, checksum};
 use super::session::{Origin, Session};
@@ -561,8 +561,8 @@ impl Groups {
 mod tests {
     use std::sync::mpsc;
 
-    use oncewire_protocol::client::SavedState;
-    use oncewire_protocol::wire::{
+    use oncewire_common::client::SavedState;
+    use oncewire_common::wire::{
         MessageDetail, Payload, PayloadKind, RewindOutcome, Sender, StreamId, StreamPart,
     };
 

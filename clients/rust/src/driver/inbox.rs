@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{ConnectionId, SequenceId};
+use oncewire_common::wire::{ConnectionId, SequenceId};
 use tokio::sync::mpsc;
 
 use super::session::Session;

@@ -38,8 +38,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use oncewire_protocol::client::{Input, Outcome, Output};
-use oncewire_protocol::wire::{Upstream, encode_upstream};
+use oncewire_common::client::{Input, Outcome, Output};
+use oncewire_common::wire::{Upstream, encode_upstream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oncewire_protocol::client::{Frame, Input, Outcome, Output, SocketId};
-use oncewire_protocol::wire::{
+use oncewire_common::client::{Frame, Input, Outcome, Output, SocketId};
+use oncewire_common::wire::{
     AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage,
     Upstream, decode_downstream,
 };

@@ -2,7 +2,7 @@
 //! has joined with new ones, and messages that a session gets both live and in the rewind of its rejoin.
 //! Both types are saved in the client's store.
 
-use oncewire_protocol::wire::{Message, MessageDetail, PayloadKind, SequenceId};
+use oncewire_common::wire::{Message, MessageDetail, PayloadKind, SequenceId};
 
 /// The checksum of no data.
 const EMPTY_CHECKSUM: u32 = 0x811c_9dc5;

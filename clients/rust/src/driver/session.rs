@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use oncewire_protocol::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
-use oncewire_protocol::wire::{AckId, PositionFields, SequenceId, Upstream};
+use oncewire_common::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
+use oncewire_common::wire::{AckId, PositionFields, SequenceId, Upstream};
 use tokio::time::Instant;
 
 use crate::command::{Ack, Capacity, Reply};

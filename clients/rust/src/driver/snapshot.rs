@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use oncewire_protocol::client::{Recovery, SavedState};
-use oncewire_protocol::wire::{
+use oncewire_common::client::{Recovery, SavedState};
+use oncewire_common::wire::{
     ConnectionId, GroupName, ReconnectionToken, decode_upstream, encode_upstream,
 };
 use prost::Message as _;
@@ -163,7 +163,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::wire::Upstream;
+    use oncewire_common::wire::Upstream;
 
     use super::*;
 

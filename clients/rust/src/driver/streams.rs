@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use oncewire_protocol::wire::{
+use oncewire_common::wire::{
     AckError, ErrorName, Payload, StreamAction, StreamError, StreamId, StreamOptions, Upstream,
 };
 

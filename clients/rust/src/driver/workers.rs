@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::client::ClientTime;
-use oncewire_protocol::wire::{AckId, Delivery, ErrorName, Outcome, Settle, Upstream};
+use oncewire_common::client::ClientTime;
+use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, Settle, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use super::session::{Origin, Session};

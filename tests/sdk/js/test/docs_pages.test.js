@@ -84,7 +84,7 @@ test("the configuration and command line references match the generated output",
 
 test("the table of errors has each error name and close code", () => {
   const { file, prose } = page("docs/reference/errors.md");
-  const source = (name) => readFileSync(repositoryFile(`protocol/src/wire/${name}`), "utf8");
+  const source = (name) => readFileSync(repositoryFile(`protocol/common/src/wire/${name}`), "utf8");
   assertNamed(prose, all(/Self::\w+ => "(\w+)"/g, source("error.rs")), file);
   assertNamed(prose, all(/^ +\w+ = (\d{4}),$/gm, source("close.rs")), file);
 });
