@@ -4,7 +4,7 @@
  * npm installs a path as a link, without the dependencies of its target. So `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
-import { copyFileSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { copyFileSync, rmSync } from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
@@ -20,7 +20,6 @@ execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(ou
 /** The oldest supported browsers. The guide names them, and `lib` in tsconfig.json keeps newer parts of the language out. */
 const BROWSERS = ["chrome100", "edge100", "firefox97", "safari15.4"];
 
-// Shorter syntax keeps the build for Node.js within its size limit. Names and line breaks stay.
 const common = { absWorkingDir: root, bundle: true, format: "esm", target: ["es2022", ...BROWSERS], minifySyntax: true };
 await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
 // These two share one chunk, and so one React context. They import the core by the package's name, and so get the application's copy.
@@ -39,11 +38,11 @@ await build({
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
+  // This keeps the build within its size limit, together with `ws`. Names stay, and lines are short.
+  minifyWhitespace: true,
+  lineLimit: 80,
   plugins: [{ name: "ws", setup: (plugin) => plugin.onResolve({ filter: /^ws$/ }, () => ({ path: "./ws.js", external: true })) }],
 });
-// esbuild keeps the doc comments of class members, which the types have too.
-const nodeBuild = path.join(out, "node.js");
-writeFileSync(nodeBuild, readFileSync(nodeBuild, "utf8").replace(/^ *\/\*\*.*?\*\/\n/gms, ""));
 // Only this file is fully minified, so that stack traces of the client can be read.
 await build({
   ...common,
