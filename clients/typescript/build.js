@@ -15,13 +15,28 @@ const out = path.join(root, "dist");
 
 rmSync(path.join(out, "types"), { recursive: true, force: true });
 const tsc = path.join(root, "node_modules/typescript/bin/tsc");
-execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(out, "types")], { stdio: "inherit" });
+execFileSync(
+  process.execPath,
+  [tsc, "--project", root, "--outDir", path.join(out, "types")],
+  { stdio: "inherit" },
+);
 
 /** The oldest supported browsers. The guide names them, and `lib` in tsconfig.json keeps newer parts of the language out. */
 const BROWSERS = ["chrome100", "edge100", "firefox97", "safari15.4"];
 
-const common = { absWorkingDir: root, bundle: true, format: "esm", target: ["es2022", ...BROWSERS], minifySyntax: true };
-await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
+const common = {
+  absWorkingDir: root,
+  bundle: true,
+  format: "esm",
+  target: ["es2022", ...BROWSERS],
+  minifySyntax: true,
+};
+await build({
+  ...common,
+  entryPoints: ["src/index.ts"],
+  outfile: path.join(out, "browser.js"),
+  platform: "browser",
+});
 // These two share one chunk, and so one React context. They import the core by the package's name, and so get the application's copy.
 rmSync(path.join(out, "react"), { recursive: true, force: true });
 await build({
@@ -31,7 +46,16 @@ await build({
   splitting: true,
   packages: "external",
   banner: { js: '"use client";' },
-  plugins: [{ name: "core", setup: (plugin) => plugin.onResolve({ filter: /^\.\.\/index\.js$/ }, () => ({ path: "oncewire-client", external: true })) }],
+  plugins: [
+    {
+      name: "core",
+      setup: (plugin) =>
+        plugin.onResolve({ filter: /^\.\.\/index\.js$/ }, () => ({
+          path: "oncewire-client",
+          external: true,
+        })),
+    },
+  ],
 });
 await build({
   ...common,
@@ -41,19 +65,39 @@ await build({
   // This keeps the build within its size limit, together with `ws`. Names stay, and lines are short.
   minifyWhitespace: true,
   lineLimit: 80,
-  plugins: [{ name: "ws", setup: (plugin) => plugin.onResolve({ filter: /^ws$/ }, () => ({ path: "./ws.js", external: true })) }],
+  plugins: [
+    {
+      name: "ws",
+      setup: (plugin) =>
+        plugin.onResolve({ filter: /^ws$/ }, () => ({
+          path: "./ws.js",
+          external: true,
+        })),
+    },
+  ],
 });
 // Only this file is fully minified, so that stack traces of the client can be read.
 await build({
   ...common,
-  stdin: { contents: 'export { default } from "./node_modules/ws/lib/websocket.js";', resolveDir: root },
+  stdin: {
+    contents: 'export { default } from "./node_modules/ws/lib/websocket.js";',
+    resolveDir: root,
+  },
   outfile: path.join(out, "ws.js"),
   platform: "node",
   minify: true,
   lineLimit: 500,
   // `ws` is a CommonJS module, and works without its optional native helpers.
-  banner: { js: 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);' },
-  define: { "process.env.WS_NO_BUFFER_UTIL": "true", "process.env.WS_NO_UTF_8_VALIDATE": "true" },
+  banner: {
+    js: 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);',
+  },
+  define: {
+    "process.env.WS_NO_BUFFER_UTIL": "true",
+    "process.env.WS_NO_UTF_8_VALIDATE": "true",
+  },
   external: ["bufferutil", "utf-8-validate"],
 });
-copyFileSync(path.join(root, "node_modules/ws/LICENSE"), path.join(out, "LICENSE.ws"));
+copyFileSync(
+  path.join(root, "node_modules/ws/LICENSE"),
+  path.join(out, "LICENSE.ws"),
+);

@@ -16,8 +16,12 @@ name = sys.argv[1]
 
 # Stands for any store that outlives the agent and has unique keys. Each statement commits by itself.
 # Each task runs in a thread of its own, one after the other.
-database = sqlite3.connect("results.db", timeout=60, isolation_level=None, check_same_thread=False)
-database.execute("CREATE TABLE IF NOT EXISTS results (task TEXT PRIMARY KEY, text TEXT NOT NULL)")
+database = sqlite3.connect(
+    "results.db", timeout=60, isolation_level=None, check_same_thread=False
+)
+database.execute(
+    "CREATE TABLE IF NOT EXISTS results (task TEXT PRIMARY KEY, text TEXT NOT NULL)"
+)
 
 
 def work(task):
@@ -29,7 +33,9 @@ def work(task):
 
 
 def stored_result(task):
-    row = database.execute("SELECT text FROM results WHERE task = ?", [task["id"]]).fetchone()
+    row = database.execute(
+        "SELECT text FROM results WHERE task = ?", [task["id"]]
+    ).fetchone()
     return row and row[0]
 
 
@@ -53,11 +59,15 @@ def handle(job):
             report(f"wrote {text}")
             failpoint("before-store", task["id"])
             # If another instance has overtaken this one, the first result stays.
-            database.execute("INSERT OR IGNORE INTO results VALUES (?, ?)", [task["id"], text])
+            database.execute(
+                "INSERT OR IGNORE INTO results VALUES (?, ?)", [task["id"], text]
+            )
 
         # Store first, acknowledge last. In the other order, a crash in between would lose the result.
         failpoint("before-ack", task["id"])
-        job.complete(Message("agents.results", {"task": task["id"], "text": stored_result(task)}))
+        job.complete(
+            Message("agents.results", {"task": task["id"], "text": stored_result(task)})
+        )
     except LeaseLost:
         report("the lease has ended, so nothing was published")
 

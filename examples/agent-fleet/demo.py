@@ -9,7 +9,15 @@ import subprocess
 from oncewire_client import Hub
 from sandbox import Sandbox, expect, wait_for_failpoint, wait_until_idle
 
-AGENTS = ["backend", "design", "devops", "frontend", "marketing", "research", "security"]
+AGENTS = [
+    "backend",
+    "design",
+    "devops",
+    "frontend",
+    "marketing",
+    "research",
+    "security",
+]
 # These agents start with a fault that strikes at one task.
 FAILPOINTS = {
     "marketing": "SIGKILL:before-ack:blog-post",
@@ -36,7 +44,9 @@ def create_subscriptions():
 
 def dispatch(*tasks, failpoint=""):
     assigned.update(task["id"] for task in tasks)
-    dispatcher = sandbox.start("dispatcher.py", failpoint=failpoint, stdin=subprocess.PIPE, text=True)
+    dispatcher = sandbox.start(
+        "dispatcher.py", failpoint=failpoint, stdin=subprocess.PIPE, text=True
+    )
     with dispatcher.stdin as lines:
         lines.writelines(json.dumps(task) + "\n" for task in tasks)
     if failpoint:
@@ -55,7 +65,9 @@ def replace(agent):
 
 def run_failures():
     print("1. The dispatcher is killed halfway through its list, and starts over.")
-    tasks = [{"id": f"plan-{agent}", "agent": agent, "kind": "plan"} for agent in AGENTS]
+    tasks = [
+        {"id": f"plan-{agent}", "agent": agent, "kind": "plan"} for agent in AGENTS
+    ]
     dispatch(*tasks, failpoint="SIGKILL:before-publish:plan-marketing")
     dispatch(*tasks)
     for agent in AGENTS:
@@ -65,7 +77,9 @@ def run_failures():
     dispatch({"id": "blog-post", "agent": "marketing", "kind": "write"})
     replace("marketing")
 
-    print("\n3. An agent is killed before it has stored its work. Only the second draft will count.")
+    print(
+        "\n3. An agent is killed before it has stored its work. Only the second draft will count."
+    )
     dispatch({"id": "migration", "agent": "backend", "kind": "write"})
     replace("backend")
 
@@ -77,10 +91,19 @@ def run_failures():
     wait_until_idle(hub, "devops")
 
     print("\n5. A task takes longer than its lease. The agent renews the lease.")
-    dispatch({"id": "survey", "agent": "research", "kind": "write", "seconds": ACK_WAIT_SECONDS + 1})
+    dispatch(
+        {
+            "id": "survey",
+            "agent": "research",
+            "kind": "write",
+            "seconds": ACK_WAIT_SECONDS + 1,
+        }
+    )
     wait_until_idle(hub, "research")
 
-    print("\n6. A task fails each time. It becomes a dead letter, and the next task has its turn.")
+    print(
+        "\n6. A task fails each time. It becomes a dead letter, and the next task has its turn."
+    )
     dispatch(
         {"id": "prove-it-safe", "agent": "security", "kind": "impossible"},
         {"id": "review", "agent": "security", "kind": "write"},
@@ -90,23 +113,45 @@ def run_failures():
 
 def reconcile():
     """Compares three independent accounts: the dispatcher's list, the agents' database and the hub."""
-    results = [(message["data"]["task"], message["data"]["text"]) for message in hub.subscription_messages("results", "waiting")]
+    results = [
+        (message["data"]["task"], message["data"]["text"])
+        for message in hub.subscription_messages("results", "waiting")
+    ]
     dead = {}
     for agent in AGENTS:
         for message in hub.subscription_messages(agent, "dead"):
             dead[message["data"]["id"]] = message.get("reason")
-    with contextlib.closing(sqlite3.connect(sandbox.directory / "results.db")) as database:
+    with contextlib.closing(
+        sqlite3.connect(sandbox.directory / "results.db")
+    ) as database:
         stored = database.execute("SELECT task, text FROM results").fetchall()
     statuses = [hub.get_subscription(agent) for agent in AGENTS]
-    completed, redelivered = (sum(status[count] for status in statuses) for count in ("completed", "redelivered"))
+    completed, redelivered = (
+        sum(status[count] for status in statuses)
+        for count in ("completed", "redelivered")
+    )
 
-    print(f"\nassigned {len(assigned)}, completed {completed}, dead letters {len(dead)}, redeliveries {redelivered}")
+    print(
+        f"\nassigned {len(assigned)}, completed {completed}, dead letters {len(dead)}, redeliveries {redelivered}"
+    )
     print(f"results in the database {len(stored)}, results in the hub {len(results)}")
-    expect("the tasks that ended", sorted([task for task, _ in results] + list(dead)), sorted(assigned))
+    expect(
+        "the tasks that ended",
+        sorted([task for task, _ in results] + list(dead)),
+        sorted(assigned),
+    )
     expect("the results in the hub", sorted(results), sorted(stored))
     expect("the completed tasks", completed, len(results))
-    expect("the dead letters and their reasons", dead, {"prove-it-safe": "the model refused"})
-    expect("the hub's delivery audit balances", hub.request("GET", "audit")["balanced"], True)
+    expect(
+        "the dead letters and their reasons",
+        dead,
+        {"prove-it-safe": "the model refused"},
+    )
+    expect(
+        "the hub's delivery audit balances",
+        hub.request("GET", "audit")["balanced"],
+        True,
+    )
     print("Each task ended once, and no result was published twice.")
 
 
@@ -114,6 +159,9 @@ with Sandbox() as sandbox:
     hub = Hub("fleet", sandbox.connection_string)
     assigned = set()
     create_subscriptions()
-    agents = {agent: sandbox.start("agent.py", agent, failpoint=FAILPOINTS.get(agent, "")) for agent in AGENTS}
+    agents = {
+        agent: sandbox.start("agent.py", agent, failpoint=FAILPOINTS.get(agent, ""))
+        for agent in AGENTS
+    }
     run_failures()
     reconcile()

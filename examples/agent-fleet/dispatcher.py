@@ -14,8 +14,13 @@ assigned = repeated = 0
 for line in sys.stdin:
     task = json.loads(line)
     failpoint("before-publish", task["id"])
-    if hub.publish(f"agents.{task['agent']}.tasks.{task['kind']}", task, message_id=task["id"]):
+    if hub.publish(
+        f"agents.{task['agent']}.tasks.{task['kind']}", task, message_id=task["id"]
+    ):
         assigned += 1
     else:
         repeated += 1
-print(f"  dispatcher: {assigned} assigned" + (f", {repeated} dropped as duplicates" if repeated else ""))
+print(
+    f"  dispatcher: {assigned} assigned"
+    + (f", {repeated} dropped as duplicates" if repeated else "")
+)

@@ -23,7 +23,9 @@ def is_listening(port):
 
 
 def free_ports(count):
-    candidates = (port for port in random.sample(PORTS, len(PORTS)) if not is_listening(port))
+    candidates = (
+        port for port in random.sample(PORTS, len(PORTS)) if not is_listening(port)
+    )
     return [next(candidates) for _ in range(count)]
 
 
@@ -58,7 +60,14 @@ class Chat:
         return self._sandbox.gateway
 
     def start(self, name, command, environment):
-        self._services.append(Service(name, lambda: self._sandbox.spawn(command, environment, stdin=subprocess.DEVNULL)))
+        self._services.append(
+            Service(
+                name,
+                lambda: self._sandbox.spawn(
+                    command, environment, stdin=subprocess.DEVNULL
+                ),
+            )
+        )
 
     def keep_running(self):
         for service in self._services:
@@ -73,7 +82,18 @@ class Chat:
 
 
 def uvicorn(module, port):
-    return [sys.executable, "-m", "uvicorn", f"{module}:app", "--host", "127.0.0.1", "--port", str(port), "--log-level", "warning"]
+    return [
+        sys.executable,
+        "-m",
+        "uvicorn",
+        f"{module}:app",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--log-level",
+        "warning",
+    ]
 
 
 def start_model(chat, port):
@@ -82,7 +102,11 @@ def start_model(chat, port):
         return {}
     chat.start("scripted model", uvicorn("scripted_model", port), {})
     chat.wait_for(port)
-    return {"OPENAI_BASE_URL": f"http://127.0.0.1:{port}/v1", "OPENAI_API_KEY": "none", "OPENAI_MODEL": "scripted"}
+    return {
+        "OPENAI_BASE_URL": f"http://127.0.0.1:{port}/v1",
+        "OPENAI_API_KEY": "none",
+        "OPENAI_MODEL": "scripted",
+    }
 
 
 def main():
@@ -92,17 +116,31 @@ def main():
     with Sandbox("--config", HERE / "oncewire.toml", port=gateway_port) as sandbox:
         chat = Chat(sandbox)
         hub = {"ONCEWIRE_CONNECT": sandbox.connection_string}
-        vite = ["node", HERE / "web/node_modules/vite/bin/vite.js", HERE / "web", "--logLevel", "warn", "--clearScreen", "false"]
+        vite = [
+            "node",
+            HERE / "web/node_modules/vite/bin/vite.js",
+            HERE / "web",
+            "--logLevel",
+            "warn",
+            "--clearScreen",
+            "false",
+        ]
         vite += ["--host", "127.0.0.1", "--port", str(PAGE_PORT), "--strictPort"]
         chat.start("page", vite, {"API_URL": f"http://127.0.0.1:{server_port}"})
-        chat.start("server", uvicorn("server", server_port), hub | {"SESSION_SECRET": secrets.token_hex(32)})
+        chat.start(
+            "server",
+            uvicorn("server", server_port),
+            hub | {"SESSION_SECRET": secrets.token_hex(32)},
+        )
         model = start_model(chat, model_port)
         # The server creates the workers' subscription.
         chat.wait_for(server_port)
         for _ in range(2):
             chat.start("worker", [sys.executable, HERE / "worker.py"], hub | model)
         chat.wait_for(PAGE_PORT)
-        print(f"\nOpen http://127.0.0.1:{PAGE_PORT}, and again in a private window as a second user. Ctrl-C ends the chat.\n")
+        print(
+            f"\nOpen http://127.0.0.1:{PAGE_PORT}, and again in a private window as a second user. Ctrl-C ends the chat.\n"
+        )
         while True:
             time.sleep(1)
             chat.keep_running()

@@ -51,15 +51,24 @@ def answer_to(turn: Turn) -> str:
     if count := re.search(r"count to (\d{1,9})", question, re.IGNORECASE):
         last = min(int(count[1]), COUNT_MAX)
         return " ".join(str(number) for number in range(1, last + 1))
-    pattern = next(pattern for pattern in ANSWERS if re.search(pattern, question, re.IGNORECASE))
+    pattern = next(
+        pattern for pattern in ANSWERS if re.search(pattern, question, re.IGNORECASE)
+    )
     return ANSWERS[pattern].format(name=name)
 
 
 async def events(model: str, text: str):
-    head = {"id": f"chatcmpl-{uuid.uuid4().hex}", "object": "chat.completion.chunk", "created": int(time.time()), "model": model}
+    head = {
+        "id": f"chatcmpl-{uuid.uuid4().hex}",
+        "object": "chat.completion.chunk",
+        "created": int(time.time()),
+        "model": model,
+    }
 
     def event(delta, finish_reason=None):
-        chunk = head | {"choices": [{"index": 0, "delta": delta, "finish_reason": finish_reason}]}
+        chunk = head | {
+            "choices": [{"index": 0, "delta": delta, "finish_reason": finish_reason}]
+        }
         return f"data: {json.dumps(chunk)}\n\n"
 
     yield event({"role": "assistant"})
@@ -73,4 +82,6 @@ async def events(model: str, text: str):
 @app.post("/v1/chat/completions")
 def complete(completion: Completion):
     text = answer_to(completion.messages[-1])
-    return StreamingResponse(events(completion.model, text), media_type="text/event-stream")
+    return StreamingResponse(
+        events(completion.model, text), media_type="text/event-stream"
+    )

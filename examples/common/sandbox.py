@@ -22,13 +22,27 @@ def find_gateway():
     if directory := os.environ.get("ONCEWIRE_BIN_DIR"):
         return Path(directory, "oncewire").resolve()
     if not shutil.which("cargo"):
-        return shutil.which("oncewire") or sys.exit("Install Rust, or set ONCEWIRE_BIN_DIR to the directory of `oncewire`.")
+        return shutil.which("oncewire") or sys.exit(
+            "Install Rust, or set ONCEWIRE_BIN_DIR to the directory of `oncewire`."
+        )
     print("Building the gateway. The first build takes a few minutes.", flush=True)
-    command = ["cargo", "build", "--bin", "oncewire", "--message-format", "json-render-diagnostics"]
+    command = [
+        "cargo",
+        "build",
+        "--bin",
+        "oncewire",
+        "--message-format",
+        "json-render-diagnostics",
+    ]
     build = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
     if build.returncode != 0:
         sys.exit("The gateway could not be built.")
-    return next(filter(None, (json.loads(line).get("executable") for line in build.stdout.splitlines())))
+    return next(
+        filter(
+            None,
+            (json.loads(line).get("executable") for line in build.stdout.splitlines()),
+        )
+    )
 
 
 def expect(what, actual, expected):
@@ -52,7 +66,9 @@ def backlog(hub, subscription):
 
 
 def wait_until_idle(hub, subscription):
-    wait_until(f"the subscription {subscription}", lambda: backlog(hub, subscription) == 0)
+    wait_until(
+        f"the subscription {subscription}", lambda: backlog(hub, subscription) == 0
+    )
 
 
 def wait_for_failpoint(process):
@@ -76,11 +92,21 @@ class Sandbox:
     """Use it in a `with` statement. The gateway then runs, and `connection_string` says where."""
 
     def __init__(self, *gateway_arguments, port=0):
-        self._gateway_command = [find_gateway(), "serve", "--listen", f"127.0.0.1:{port}", *gateway_arguments]
+        self._gateway_command = [
+            find_gateway(),
+            "serve",
+            "--listen",
+            f"127.0.0.1:{port}",
+            *gateway_arguments,
+        ]
         self._key = secrets.token_hex(32)
         self._processes = []
         # Settings for a real gateway, such as ONCEWIRE_STORE, must not reach the demo's.
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ONCEWIRE_")}
+        self._environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("ONCEWIRE_")
+        }
 
     def __enter__(self):
         for name in INTERRUPTIONS:
@@ -103,7 +129,9 @@ class Sandbox:
     def start_gateway(self):
         """Starts the gateway, by default on a free port. It stores its messages in `data`, and prints only its errors."""
         environment = {"ONCEWIRE_ACCESS_KEY": self._key, "ONCEWIRE_LOG": "error"}
-        self.gateway = self.spawn(self._gateway_command, environment, stdout=subprocess.PIPE, text=True)
+        self.gateway = self.spawn(
+            self._gateway_command, environment, stdout=subprocess.PIPE, text=True
+        )
         line = self.gateway.stdout.readline()
         if not line.startswith("ready: "):
             sys.exit("The gateway did not start.")
@@ -112,7 +140,10 @@ class Sandbox:
     def start(self, program, *arguments, failpoint="", **options):
         """Starts a Python program that is in the demo's directory."""
         path = Path(sys.argv[0]).resolve().with_name(program)
-        environment = {"ONCEWIRE_CONNECT": self.connection_string, "FAILPOINT": failpoint}
+        environment = {
+            "ONCEWIRE_CONNECT": self.connection_string,
+            "FAILPOINT": failpoint,
+        }
         return self.spawn([sys.executable, path, *arguments], environment, **options)
 
     def spawn(self, command, environment, **options):
@@ -125,7 +156,13 @@ class Sandbox:
         # An interruption must wait until the process is in the list, or nobody would end it.
         signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTIONS)
         try:
-            process = subprocess.Popen(command, cwd=self.directory, env=environment, preexec_fn=shield_from_ctrl_c, **options)
+            process = subprocess.Popen(
+                command,
+                cwd=self.directory,
+                env=environment,
+                preexec_fn=shield_from_ctrl_c,
+                **options,
+            )
             self._processes.append(process)
             return process
         finally:

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import psycopg
 from oncewire_client import Hub
-from psycopg.types.json import Jsonb
-
 from postgres import empty_schema
+from psycopg.types.json import Jsonb
 from sandbox import STEP_SECONDS_MAX, Sandbox, expect, wait_for_failpoint, wait_until
 
 KILLS = {
@@ -25,7 +24,10 @@ KILLS = {
 def place_order(connection, name, note=""):
     """This is all that the application does. Both rows are in the caller's transaction."""
     connection.execute("INSERT INTO orders (name) VALUES (%s)", [name])
-    connection.execute("INSERT INTO outbox (group_name, data) VALUES ('orders', %s)", [Jsonb({"order": name, "note": note})])
+    connection.execute(
+        "INSERT INTO outbox (group_name, data) VALUES ('orders', %s)",
+        [Jsonb({"order": name, "note": note})],
+    )
 
 
 def commit_orders(*names, note=""):
@@ -64,9 +66,19 @@ def kill_gateway():
 
 def take_published():
     """Returns the orders that were published since the last call, once the outbox is empty."""
-    wait_until("an empty outbox", lambda: not database.execute("SELECT 1 FROM outbox LIMIT 1").fetchone())
-    names = [message["data"]["order"] for message in hub.subscription_messages("observer", "waiting")]
-    expect("the messages that came after the listing", hub.purge("observer", "waiting") - len(names), 0)
+    wait_until(
+        "an empty outbox",
+        lambda: not database.execute("SELECT 1 FROM outbox LIMIT 1").fetchone(),
+    )
+    names = [
+        message["data"]["order"]
+        for message in hub.subscription_messages("observer", "waiting")
+    ]
+    expect(
+        "the messages that came after the listing",
+        hub.purge("observer", "waiting") - len(names),
+        0,
+    )
     return names
 
 
@@ -97,7 +109,11 @@ def late_commit():
     polled = {}
 
     def poll_above_last_id():
-        polled.update(database.execute("SELECT id, name FROM orders WHERE id > %s", [max(polled, default=0)]))
+        polled.update(
+            database.execute(
+                "SELECT id, name FROM orders WHERE id > %s", [max(polled, default=0)]
+            )
+        )
 
     with psycopg.connect(url) as slow:
         place_order(slow, "slow")
@@ -125,7 +141,9 @@ def killed_relays():
 
 
 def killed_gateway():
-    print("The relay and the gateway are killed after a publish. The next relay starts while the gateway is down.")
+    print(
+        "The relay and the gateway are killed after a publish. The next relay starts while the gateway is down."
+    )
     commit_orders("eggs")
     fail_at("SIGKILL", "before-delete")
     kill_gateway()
@@ -139,7 +157,9 @@ def killed_gateway():
 
 
 def frozen_relay():
-    print("A relay freezes with a batch in hand. Another takes over, and the first wakes up.")
+    print(
+        "A relay freezes with a batch in hand. Another takes over, and the first wakes up."
+    )
     commit_orders("salt")
     frozen = fail_at("SIGSTOP", "before-send")
     other = start_relay()
@@ -152,7 +172,9 @@ def frozen_relay():
 
 
 def lost_claim():
-    print("The database forgets that a batch was sent, as after a failover. The message ids prevent a repeat.")
+    print(
+        "The database forgets that a batch was sent, as after a failover. The message ids prevent a repeat."
+    )
     commit_orders("rice")
     fail_at("SIGKILL", "before-delete")
     database.execute("UPDATE outbox SET batch = NULL, first_sent = NULL")
@@ -163,7 +185,10 @@ def lost_claim():
 
 
 def long_outages():
-    for point, name, remedy in [("before-delete", "oil", "DELETE"), ("before-send", "vinegar", "UPDATE")]:
+    for point, name, remedy in [
+        ("before-delete", "oil", "DELETE"),
+        ("before-send", "vinegar", "UPDATE"),
+    ]:
         print(f"The relay is killed {KILLS[point]}, and is down for an hour.")
         commit_orders(name)
         fail_at("SIGKILL", point)
@@ -173,7 +198,11 @@ def long_outages():
         _, advice = relay.communicate(timeout=STEP_SECONDS_MAX)
         print(f"  {advice}", end="")
         expect("the relay's exit status", relay.returncode, 1)
-        expect("the published messages", hub.get_subscription("observer")["waiting"], 1 if remedy == "DELETE" else 0)
+        expect(
+            "the published messages",
+            hub.get_subscription("observer")["waiting"],
+            1 if remedy == "DELETE" else 0,
+        )
 
         print(f"  The operator runs the {remedy}.")
         database.execute(advice[advice.index(remedy) :].splitlines()[0])
@@ -198,8 +227,15 @@ def unpublishable_rows():
     print("A row that the relay could never publish fails its own transaction.")
     for note in ["[" * 200 + "]" * 200, "[-1e5000]", f"{10**400}.5"]:
         with contextlib.suppress(psycopg.errors.CheckViolation):
-            database.execute("INSERT INTO outbox (group_name, data) VALUES ('orders', %s)", [f'{{"note": {note}}}'])
-    expect("the rows in the outbox", database.execute("SELECT count(*) FROM outbox").fetchone(), (0,))
+            database.execute(
+                "INSERT INTO outbox (group_name, data) VALUES ('orders', %s)",
+                [f'{{"note": {note}}}'],
+            )
+    expect(
+        "the rows in the outbox",
+        database.execute("SELECT count(*) FROM outbox").fetchone(),
+        (0,),
+    )
 
 
 def two_relays():
@@ -211,7 +247,9 @@ def two_relays():
         with psycopg.connect(url) as connection:
             for _ in range(orders_per_writer):
                 # The row's lock puts the transactions in an order, which the messages must have too.
-                [number] = connection.execute("UPDATE counter SET value = value + 1 RETURNING value").fetchone()
+                [number] = connection.execute(
+                    "UPDATE counter SET value = value + 1 RETURNING value"
+                ).fetchone()
                 place_order(connection, str(number))
                 connection.execute("SELECT pg_sleep(0.01)")
                 connection.commit()
@@ -223,7 +261,10 @@ def two_relays():
         relay.send_signal(signal.SIGCONT)
     with ThreadPoolExecutor(4) as pool:
         writers = [pool.submit(write) for _ in range(4)]
-        wait_until("some messages", lambda: hub.get_subscription("observer")["waiting"] > orders_per_writer)
+        wait_until(
+            "some messages",
+            lambda: hub.get_subscription("observer")["waiting"] > orders_per_writer,
+        )
         kill_gateway()
         sandbox.start_gateway()
     for writer in writers:
@@ -251,9 +292,14 @@ SCENES = [
 
 with empty_schema() as url:
     os.environ["DATABASE_URL"] = url
-    with psycopg.connect(url, autocommit=True) as database, Sandbox(port=free_port()) as sandbox:
+    with (
+        psycopg.connect(url, autocommit=True) as database,
+        Sandbox(port=free_port()) as sandbox,
+    ):
         database.execute(Path(__file__).with_name("schema.sql").read_text())
-        database.execute("CREATE TABLE orders (id bigserial PRIMARY KEY, name text NOT NULL)")
+        database.execute(
+            "CREATE TABLE orders (id bigserial PRIMARY KEY, name text NOT NULL)"
+        )
         hub = Hub("shop", sandbox.connection_string)
         hub.put_subscription("observer", ["orders"])
         for scene in SCENES:

@@ -15,7 +15,9 @@ from oncewire_client import Hub, LeaseLost
 SUBSCRIPTION = "balances"
 
 # Each entry is handled in a thread of its own, one after the other.
-database = sqlite3.connect("ledger.db", timeout=60, isolation_level=None, check_same_thread=False)
+database = sqlite3.connect(
+    "ledger.db", timeout=60, isolation_level=None, check_same_thread=False
+)
 # A commit must be on the disk before its message is completed, or a power failure would lose the entry.
 database.executescript("""
     PRAGMA synchronous = EXTRA;
@@ -36,7 +38,9 @@ def apply(job):
         query = "SELECT epoch, serial, part FROM watermarks WHERE subscription = ?"
         if watermark := database.execute(query, [SUBSCRIPTION]).fetchone():
             if watermark[0] != epoch:
-                sys.exit(f"  {entry['id']}: from another log than the watermark. Stopping, because the two can't be compared")
+                sys.exit(
+                    f"  {entry['id']}: from another log than the watermark. Stopping, because the two can't be compared"
+                )
             if place <= watermark[1:]:
                 return False
         database.execute(
@@ -44,7 +48,9 @@ def apply(job):
             entry,
         )
         failpoint("between-writes", entry["id"])
-        database.execute("REPLACE INTO watermarks VALUES (?, ?, ?, ?)", [SUBSCRIPTION, epoch, *place])
+        database.execute(
+            "REPLACE INTO watermarks VALUES (?, ?, ?, ?)", [SUBSCRIPTION, epoch, *place]
+        )
         failpoint("before-commit", entry["id"])
     return True
 
@@ -52,13 +58,17 @@ def apply(job):
 def handle(job):
     name = job.data["id"]
     failpoint("before-write", name)
-    print(f"  {name}, attempt {job.attempt}: {'applied' if apply(job) else 'skipped, not above the watermark'}")
+    print(
+        f"  {name}, attempt {job.attempt}: {'applied' if apply(job) else 'skipped, not above the watermark'}"
+    )
     failpoint("before-ack", name)
     try:
         # Complete a skipped message too, or it would come again.
         job.complete()
     except LeaseLost:
-        print(f"  {name}, attempt {job.attempt}: the lease has ended, which does no harm")
+        print(
+            f"  {name}, attempt {job.attempt}: the lease has ended, which does no harm"
+        )
     failpoint("after-ack", name)
 
 

@@ -7,7 +7,13 @@ import signal
 import sqlite3
 
 from oncewire_client import Hub, Message
-from sandbox import STEP_SECONDS_MAX, Sandbox, expect, wait_for_failpoint, wait_until_idle
+from sandbox import (
+    STEP_SECONDS_MAX,
+    Sandbox,
+    expect,
+    wait_for_failpoint,
+    wait_until_idle,
+)
 
 SETTINGS = {
     "outstanding_max": 1,
@@ -46,7 +52,9 @@ def transfer(number):
 def fail_at(number, signal_name, point):
     """Publishes a transfer, and returns the consumer that has failed at its debit."""
     expected.update(transfer(number))
-    consumer = sandbox.start("consumer.py", failpoint=f"{signal_name}:{point}:debit-{number}")
+    consumer = sandbox.start(
+        "consumer.py", failpoint=f"{signal_name}:{point}:debit-{number}"
+    )
     wait_for_failpoint(consumer)
     return consumer
 
@@ -60,9 +68,17 @@ def finish(consumer):
 
 
 def check_balances():
-    with contextlib.closing(sqlite3.connect(sandbox.directory / "ledger.db", timeout=60)) as database:
-        balances = dict(database.execute("SELECT account, amount FROM balances ORDER BY account"))
-    print("  balances:", ", ".join(f"{account} {amount}" for account, amount in balances.items()), end="\n\n")
+    with contextlib.closing(
+        sqlite3.connect(sandbox.directory / "ledger.db", timeout=60)
+    ) as database:
+        balances = dict(
+            database.execute("SELECT account, amount FROM balances ORDER BY account")
+        )
+    print(
+        "  balances:",
+        ", ".join(f"{account} {amount}" for account, amount in balances.items()),
+        end="\n\n",
+    )
     expect("the balances", balances, dict(expected))
 
 
@@ -81,7 +97,9 @@ with Sandbox() as sandbox:
         fail_at(number, "SIGKILL", point)
         finish(sandbox.start("consumer.py"))
 
-    print("6. The consumer and the gateway are both killed after the commit, before the ack.")
+    print(
+        "6. The consumer and the gateway are both killed after the commit, before the ack."
+    )
     fail_at(6, "SIGKILL", "before-ack")
     kill_gateway()
     sandbox.start_gateway()
@@ -102,8 +120,16 @@ with Sandbox() as sandbox:
     sandbox.start_gateway()
     hub = connect()
     transfer(9)
-    expect("the consumer's exit status", sandbox.start("consumer.py").wait(STEP_SECONDS_MAX), 1)
-    expect("the entries that were completed", hub.get_subscription("balances")["completed"], 0)
+    expect(
+        "the consumer's exit status",
+        sandbox.start("consumer.py").wait(STEP_SECONDS_MAX),
+        1,
+    )
+    expect(
+        "the entries that were completed",
+        hub.get_subscription("balances")["completed"],
+        0,
+    )
     check_balances()
 
     print("Each entry was applied exactly once.")

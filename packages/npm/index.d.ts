@@ -11,7 +11,10 @@ export const binaryPath: string;
  * `data_dir` and `demo`.
  * @throws {GatewayError} If the settings are invalid or the gateway can't start.
  */
-export function startGateway(settings?: Record<string, unknown>, options?: StartOptions): Promise<Gateway>;
+export function startGateway(
+  settings?: Record<string, unknown>,
+  options?: StartOptions,
+): Promise<Gateway>;
 
 /** How to run the gateway. */
 export interface StartOptions {

@@ -26,8 +26,12 @@ class Gateway {
   /** The callbacks that wait for an answer, oldest first. */
   #waiting = [];
 
-  static async start(settings, { binary = process.env.ONCEWIRE_BINARY || binaryPath, ...unknown }) {
-    for (const name of Object.keys(unknown)) throw new TypeError(`startGateway has no option ${name}`);
+  static async start(
+    settings,
+    { binary = process.env.ONCEWIRE_BINARY || binaryPath, ...unknown },
+  ) {
+    for (const name of Object.keys(unknown))
+      throw new TypeError(`startGateway has no option ${name}`);
     // The test may change its directory later.
     binary = path.resolve(binary);
     const request = JSON.stringify(settings);
@@ -37,10 +41,12 @@ class Gateway {
       throw new GatewayError(`can't run ${binary}: ${cause.code}`, { cause });
     });
     const gateway = new Gateway(child);
-    const { endpoint, connectionString, accessKey } = await gateway.#request("start the gateway", request).catch(async (error) => {
-      await gateway.stop();
-      throw error;
-    });
+    const { endpoint, connectionString, accessKey } = await gateway
+      .#request("start the gateway", request)
+      .catch(async (error) => {
+        await gateway.stop();
+        throw error;
+      });
     gateway.#binary = binary;
     gateway.#accessKey = accessKey;
     return Object.assign(gateway, { endpoint, connectionString });
@@ -50,11 +56,21 @@ class Gateway {
     this.#process = child;
     // A failed write is reported when the process has ended.
     child.stdin.on("error", () => {});
-    child.stderr.setEncoding("utf8").on("data", (text) => (this.#log = (this.#log + text).slice(-LOG_CHARACTERS_MAX)));
-    readline.createInterface({ input: child.stdout }).on("line", (line) => this.#waiting.shift()?.(parseAnswer(line)));
+    child.stderr
+      .setEncoding("utf8")
+      .on(
+        "data",
+        (text) => (this.#log = (this.#log + text).slice(-LOG_CHARACTERS_MAX)),
+      );
+    readline
+      .createInterface({ input: child.stdout })
+      .on("line", (line) => this.#waiting.shift()?.(parseAnswer(line)));
     this.#ended = once(child, "close").then(([code, signal]) => {
       this.#isStopped = true;
-      for (const answer of this.#waiting.splice(0)) answer({ error: `oncewire ended with ${signal ?? `exit code ${code}`}` });
+      for (const answer of this.#waiting.splice(0))
+        answer({
+          error: `oncewire ended with ${signal ?? `exit code ${code}`}`,
+        });
     });
   }
 
@@ -62,10 +78,23 @@ class Gateway {
     return this.#log;
   }
 
-  clientUrl({ hub = "chat", user, roles = DEFAULT_ROLES, groups = [], ...unknown } = {}) {
-    for (const name of Object.keys(unknown)) throw new TypeError(`clientUrl has no option ${name}`);
-    if (!isStrings(user === undefined ? [hub] : [hub, user]) || !isStrings(roles) || !isStrings(groups)) {
-      throw new TypeError("clientUrl takes strings as hub and user, and arrays of strings as roles and groups");
+  clientUrl({
+    hub = "chat",
+    user,
+    roles = DEFAULT_ROLES,
+    groups = [],
+    ...unknown
+  } = {}) {
+    for (const name of Object.keys(unknown))
+      throw new TypeError(`clientUrl has no option ${name}`);
+    if (
+      !isStrings(user === undefined ? [hub] : [hub, user]) ||
+      !isStrings(roles) ||
+      !isStrings(groups)
+    ) {
+      throw new TypeError(
+        "clientUrl takes strings as hub and user, and arrays of strings as roles and groups",
+      );
     }
     const flags = [
       `--endpoint=${this.endpoint}`,
@@ -75,8 +104,15 @@ class Gateway {
       ...groups.map((group) => `--group=${group}`),
     ];
     const env = { ONCEWIRE_ACCESS_KEY: this.#accessKey };
-    const { status, stdout, stderr, error } = spawnSync(this.#binary, ["token", ...flags], { env, encoding: "utf8" });
-    if (status !== 0) throw new GatewayError(`can't create a client URL: ${error?.message ?? stderr.trim()}`);
+    const { status, stdout, stderr, error } = spawnSync(
+      this.#binary,
+      ["token", ...flags],
+      { env, encoding: "utf8" },
+    );
+    if (status !== 0)
+      throw new GatewayError(
+        `can't create a client URL: ${error?.message ?? stderr.trim()}`,
+      );
     return stdout.trim();
   }
 
@@ -85,7 +121,10 @@ class Gateway {
   }
 
   async loseNextAck(filter = {}) {
-    await this.#request("lose the next ack", socketRequest("loseNextAck", filter));
+    await this.#request(
+      "lose the next ack",
+      socketRequest("loseNextAck", filter),
+    );
   }
 
   async crash() {
@@ -108,20 +147,26 @@ class Gateway {
   }
 
   async #request(action, line) {
-    if (this.#isStopped) throw new GatewayError(`can't ${action}: the gateway is stopped`);
+    if (this.#isStopped)
+      throw new GatewayError(`can't ${action}: the gateway is stopped`);
     const answered = new Promise((resolve) => this.#waiting.push(resolve));
     this.#keepNodeAlive();
     this.#process.stdin.write(`${line}\n`);
     const answer = await answered;
     this.#keepNodeAlive();
-    if (answer.error !== undefined) throw new GatewayError(`can't ${action}: ${answer.error}\n${this.#log}`.trim());
+    if (answer.error !== undefined)
+      throw new GatewayError(
+        `can't ${action}: ${answer.error}\n${this.#log}`.trim(),
+      );
     return answer;
   }
 
   /** Keeps Node running only while a call waits, so that a forgotten gateway can't hang the tests. */
   #keepNodeAlive() {
-    const method = this.#isStopped || this.#waiting.length > 0 ? "ref" : "unref";
-    for (const handle of [this.#process, ...this.#process.stdio]) if (!handle.destroyed) handle[method]();
+    const method =
+      this.#isStopped || this.#waiting.length > 0 ? "ref" : "unref";
+    for (const handle of [this.#process, ...this.#process.stdio])
+      if (!handle.destroyed) handle[method]();
   }
 }
 
@@ -134,13 +179,21 @@ function parseAnswer(line) {
 }
 
 function isStrings(values) {
-  return Array.isArray(values) && values.every((value) => typeof value === "string");
+  return (
+    Array.isArray(values) && values.every((value) => typeof value === "string")
+  );
 }
 
 /** Returns the JSON line for a socket fault. Refuses an undefined field: JSON would omit it, and the fault would hit every socket. */
 function socketRequest(command, filter) {
-  if (typeof filter !== "object" || filter === null || !isStrings(Object.values(filter))) {
-    throw new TypeError(`${command} takes nothing, or an object whose user or connectionId is a string`);
+  if (
+    typeof filter !== "object" ||
+    filter === null ||
+    !isStrings(Object.values(filter))
+  ) {
+    throw new TypeError(
+      `${command} takes nothing, or an object whose user or connectionId is a string`,
+    );
   }
   return JSON.stringify({ [command]: filter });
 }

@@ -10,14 +10,20 @@ const SERVER = process.env.CHAT_SERVER ?? "http://127.0.0.1:3000";
 
 const client = new WebPubSubClient({
   async getClientAccessUrl() {
-    const response = await fetch(`${SERVER}/negotiate?${new URLSearchParams({ name, room })}`);
+    const response = await fetch(
+      `${SERVER}/negotiate?${new URLSearchParams({ name, room })}`,
+    );
     return (await response.json()).url;
   },
 });
 
 client.on("connected", () => console.log(`you are in ${room}`));
-client.on("group-message", ({ message }) => console.log(`${message.data.from}: ${message.data.text}`));
-client.on("server-message", ({ message }) => console.log(`(that was number ${message.data.said})`));
+client.on("group-message", ({ message }) =>
+  console.log(`${message.data.from}: ${message.data.text}`),
+);
+client.on("server-message", ({ message }) =>
+  console.log(`(that was number ${message.data.said})`),
+);
 
 try {
   await client.start();

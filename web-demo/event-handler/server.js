@@ -19,7 +19,9 @@ const NAME = /^[a-z]{2,20}$/;
 const RESERVED_NAMES = ["admin", "system"];
 const TEXT_CHARACTERS_MAX = 500;
 
-const gateway = new WebPubSubServiceClient(CONNECTION_STRING, HUB, { allowInsecureConnection: true });
+const gateway = new WebPubSubServiceClient(CONNECTION_STRING, HUB, {
+  allowInsecureConnection: true,
+});
 
 /**
  * The id of the event being handled. It stays the same when the gateway retries the event. It is used as the request id of the
@@ -49,11 +51,16 @@ const handler = new WebPubSubEventHandler(HUB, {
 
   async handleUserEvent({ context, dataType, data }, response) {
     if (dataType !== "text" || data.length > TEXT_CHARACTERS_MAX) {
-      return response.fail(400, `a text of up to ${TEXT_CHARACTERS_MAX} characters, please`);
+      return response.fail(
+        400,
+        `a text of up to ${TEXT_CHARACTERS_MAX} characters, please`,
+      );
     }
     const { userId, states } = context;
     try {
-      await gateway.group(states.room).sendToAll({ from: userId, text: data }, once());
+      await gateway
+        .group(states.room)
+        .sendToAll({ from: userId, text: data }, once());
     } catch (error) {
       console.error(`what ${userId} said was not published: ${error.message}`);
       return response.fail(503, "not now");
@@ -64,12 +71,18 @@ const handler = new WebPubSubEventHandler(HUB, {
   },
 
   onDisconnected({ context }) {
-    console.log(`${context.userId} has left after saying ${context.states.said} things`);
+    console.log(
+      `${context.userId} has left after saying ${context.states.said} things`,
+    );
   },
 });
 
 function once() {
-  return { requestOptions: { customHeaders: { "x-ms-client-request-id": eventId.getStore() } } };
+  return {
+    requestOptions: {
+      customHeaders: { "x-ms-client-request-id": eventId.getStore() },
+    },
+  };
 }
 
 const app = express();
@@ -89,5 +102,7 @@ app.get("/negotiate", async (request, response) => {
 });
 
 const server = app.listen(PORT, "127.0.0.1", () => {
-  console.log(`the chat server is ready on http://127.0.0.1:${server.address().port}`);
+  console.log(
+    `the chat server is ready on http://127.0.0.1:${server.address().port}`,
+  );
 });

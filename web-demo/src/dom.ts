@@ -10,9 +10,14 @@ export function h<K extends keyof HTMLElementTagNameMap>(
 ): HTMLElementTagNameMap[K] {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
-    if (value !== false && value !== undefined) element.setAttribute(name, value === true ? "" : String(value));
+    if (value !== false && value !== undefined)
+      element.setAttribute(name, value === true ? "" : String(value));
   }
-  element.append(...children.filter((child): child is Node | string => child !== false && child !== undefined));
+  element.append(
+    ...children.filter(
+      (child): child is Node | string => child !== false && child !== undefined,
+    ),
+  );
   return element;
 }
 
@@ -28,7 +33,9 @@ export function onClick(element: HTMLElement, listener: () => void): void {
 
 /** Returns the resolved value of a CSS custom property, such as a colour for a canvas. */
 export function cssValue(name: string): string {
-  return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+  return getComputedStyle(document.documentElement)
+    .getPropertyValue(name)
+    .trim();
 }
 
 export function isMotionReduced(): boolean {

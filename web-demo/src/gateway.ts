@@ -46,7 +46,10 @@ export interface NegotiateOptions {
 class OfflineError extends Error {}
 
 /** Gets a client URL. */
-export async function negotiate(user: string, options: NegotiateOptions = {}): Promise<NegotiateResponse> {
+export async function negotiate(
+  user: string,
+  options: NegotiateOptions = {},
+): Promise<NegotiateResponse> {
   try {
     return await (await post("demo/negotiate", { user, ...options })).json();
   } catch (cause) {
@@ -64,17 +67,30 @@ export function reportUnlessOffline(error: Error): void {
   if (!(error instanceof OfflineError)) reportError(error);
 }
 
-export async function gatewayStatus(sessions: string[]): Promise<GatewayStatus> {
-  const response = await fetch(routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`), { cache: "no-store" });
-  if (!response.ok) throw new Error(`the gateway responded with ${response.status}`);
+export async function gatewayStatus(
+  sessions: string[],
+): Promise<GatewayStatus> {
+  const response = await fetch(
+    routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`),
+    { cache: "no-store" },
+  );
+  if (!response.ok)
+    throw new Error(`the gateway responded with ${response.status}`);
   const status: GatewayStatus = await response.json();
   isCluster = status.node !== null;
   return status;
 }
 
 /** Injects a fault into a session's socket. `milliseconds` is the duration of a stall. */
-export async function injectFault(fault: SocketFault, connectionId: string, milliseconds?: number): Promise<void> {
-  await post(`demo/faults/${fault}`, { connectionId, ...(milliseconds !== undefined && { milliseconds }) });
+export async function injectFault(
+  fault: SocketFault,
+  connectionId: string,
+  milliseconds?: number,
+): Promise<void> {
+  await post(`demo/faults/${fault}`, {
+    connectionId,
+    ...(milliseconds !== undefined && { milliseconds }),
+  });
 }
 
 /** Kills the gateway's process, which its supervisor then restarts. In a cluster, kills the one with this session's socket. */
@@ -90,12 +106,19 @@ function routeUrl(path: string): URL {
 async function post(path: string, body: object): Promise<Response> {
   const headers = { "content-type": "application/json" };
   for (let attempts = 1; ; attempts++) {
-    const response = await fetch(routeUrl(path), { method: "POST", headers, body: JSON.stringify(body) });
+    const response = await fetch(routeUrl(path), {
+      method: "POST",
+      headers,
+      body: JSON.stringify(body),
+    });
     if (response.ok) return response;
-    const shouldRetry = isCluster && response.status === 404 && attempts < CLUSTER_ATTEMPTS_MAX;
+    const shouldRetry =
+      isCluster && response.status === 404 && attempts < CLUSTER_ATTEMPTS_MAX;
     if (shouldRetry) continue;
     // A proxy's response need not be JSON.
     const refusal: { error?: string } = await response.json().catch(() => ({}));
-    throw new Error(refusal.error ?? `the gateway responded with ${response.status}`);
+    throw new Error(
+      refusal.error ?? `the gateway responded with ${response.status}`,
+    );
   }
 }

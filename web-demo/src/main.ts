@@ -21,18 +21,24 @@ interface View {
   show(): void;
 }
 
-const viewFactories: Record<string, () => View> = { lab: () => new LabView(), chat: () => new ChatView(), workers: () => new WorkersView() };
+const viewFactories: Record<string, () => View> = {
+  lab: () => new LabView(),
+  chat: () => new ChatView(),
+  workers: () => new WorkersView(),
+};
 const views = new Map<string, View>();
 const main = document.querySelector("main") as HTMLElement;
 
 function route(): void {
-  const name = location.hash.slice(1) in viewFactories ? location.hash.slice(1) : "lab";
+  const name =
+    location.hash.slice(1) in viewFactories ? location.hash.slice(1) : "lab";
   const view = views.get(name) ?? viewFactories[name]?.();
   if (view === undefined) return;
   views.set(name, view);
   if (!main.contains(view.element)) main.replaceChildren(view.element);
   for (const link of document.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === `#${name}`) link.setAttribute("aria-current", "page");
+    if (link.getAttribute("href") === `#${name}`)
+      link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   document.title = `${view.title} · Oncewire`;
@@ -55,7 +61,13 @@ onClick(toggle, () => {
 
 onClick(document.querySelector(".skip") as HTMLElement, () => main.focus());
 if (!("locks" in navigator)) {
-  main.before(h("p", { class: "notice" }, "Sessions will not survive a reload. That needs https or localhost, and a browser with Web Locks."));
+  main.before(
+    h(
+      "p",
+      { class: "notice" },
+      "Sessions will not survive a reload. That needs https or localhost, and a browser with Web Locks.",
+    ),
+  );
 }
 showTheme();
 addEventListener("hashchange", route);

@@ -21,7 +21,8 @@ export function setTheme(chosen: Theme): void {
 
 export function applyTheme(): void {
   const chosen = theme();
-  document.documentElement.dataset.theme = chosen === "auto" ? (dark.matches ? "dark" : "light") : chosen;
+  document.documentElement.dataset.theme =
+    chosen === "auto" ? (dark.matches ? "dark" : "light") : chosen;
   for (const listener of listeners) listener();
 }
 

@@ -17,7 +17,9 @@ T = TypeVar("T")
 WRONG_HANDLER = "Hub.work needs a plain `def` handler without `yield`. For an `async def`, use AsyncHub.work"
 
 
-def _direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _direct(
+    method: Callable[Concatenate[Any, P], T],
+) -> Callable[Concatenate[Any, P], T]:
     """Forwards a method that does no I/O."""
 
     @functools.wraps(method)
@@ -27,7 +29,9 @@ def _direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
     return call
 
 
-def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+def _blocking(
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Turns an `async` method into one that waits for the result."""
 
     @functools.wraps(method)
@@ -37,7 +41,9 @@ def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[C
     return call
 
 
-def _iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
+def _iterating(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Any, P], Iterator[T]]:
     """Turns an `async` generator method into a plain one."""
 
     @functools.wraps(method)
@@ -70,7 +76,13 @@ class Job(JobFields):
 class Hub:
     """The blocking form of `AsyncHub`. Threads can share it, and it works after a fork."""
 
-    def __init__(self, name: str, connection_string: str | None = None, *, retry_seconds: float = 60) -> None:
+    def __init__(
+        self,
+        name: str,
+        connection_string: str | None = None,
+        *,
+        retry_seconds: float = 60,
+    ) -> None:
         self._async = AsyncHub(name, connection_string, retry_seconds=retry_seconds)
 
     client_url = _direct(AsyncHub.client_url)
@@ -91,7 +103,14 @@ class Hub:
     request = _blocking(AsyncHub.request)
     close = _blocking(AsyncHub.close)
 
-    def work(self, subscription: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None) -> None:
+    def work(
+        self,
+        subscription: str,
+        handler: Callable[[Job], object],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
+    ) -> None:
         """Works as `AsyncHub.work` does, with a new thread for each job. Ctrl-C, SIGTERM or `close` stops it.
 
         A thread can't be cancelled. Instead, `job.cancelled` is set, and the job's methods raise LeaseLost. The handler counts
@@ -99,7 +118,13 @@ class Hub:
         """
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError(WRONG_HANDLER)
-        worker = Worker(self._async._rest, subscription, functools.partial(_handle_in_thread, handler), concurrency, name)
+        worker = Worker(
+            self._async._rest,
+            subscription,
+            functools.partial(_handle_in_thread, handler),
+            concurrency,
+            name,
+        )
         with exit_on_sigterm():
             failure = block_on(lambda: self._async._run(worker))
         if failure is not None:
@@ -121,7 +146,11 @@ async def _handle_in_thread(handler: Callable[[Job], object], job: AsyncJob) -> 
         except BaseException as error:
             raise Fatal(error) from None
         # The body of such a handler has not run, so its job must not be completed.
-        if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if (
+            inspect.isawaitable(result)
+            or inspect.isgenerator(result)
+            or inspect.isasyncgen(result)
+        ):
             raise Fatal(TypeError(WRONG_HANDLER))
 
     thread = in_new_thread(handle)

@@ -84,5 +84,10 @@ def _error_class(status: int, code: str) -> type[Refused]:
         return PayloadMismatch
     if status == 409 and code.startswith("Error.Stream."):
         return StreamEnded
-    by_status: dict[int, type[Refused]] = {401: Unauthorized, 403: Unauthorized, 404: NotFound, 410: Compacted}
+    by_status: dict[int, type[Refused]] = {
+        401: Unauthorized,
+        403: Unauthorized,
+        404: NotFound,
+        410: Compacted,
+    }
     return by_status.get(status, Refused)

@@ -4,7 +4,14 @@ import asyncio
 import os
 import sys
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from datetime import datetime
 from typing import Any, Literal, Self, TypedDict, Unpack
 
@@ -37,7 +44,13 @@ class AsyncHub:
     `retry_seconds`, which may be `math.inf`, and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
     """
 
-    def __init__(self, name: str, connection_string: str | None = None, *, retry_seconds: float = 60) -> None:
+    def __init__(
+        self,
+        name: str,
+        connection_string: str | None = None,
+        *,
+        retry_seconds: float = 60,
+    ) -> None:
         if not retry_seconds >= 0:
             raise ValueError("retry_seconds must be 0 or more")
         if connection_string is None:
@@ -62,10 +75,21 @@ class AsyncHub:
             raise ValueError("user must be a string that is not empty")
         if not minutes > 0:
             raise ValueError("minutes must be more than 0")
-        base = self._rest.endpoint if endpoint is None else str(parse_endpoint(endpoint)).rstrip("/")
+        base = (
+            self._rest.endpoint
+            if endpoint is None
+            else str(parse_endpoint(endpoint)).rstrip("/")
+        )
         audience = f"{base}/client/hubs/{self._rest.hub}"
-        claims = {"aud": audience, "sub": user, "role": _strings("roles", roles), "webpubsub.group": _strings("groups", groups)}
-        token = self._rest.sign({name: value for name, value in claims.items() if value}, minutes * 60)
+        claims = {
+            "aud": audience,
+            "sub": user,
+            "role": _strings("roles", roles),
+            "webpubsub.group": _strings("groups", groups),
+        }
+        token = self._rest.sign(
+            {name: value for name, value in claims.items() if value}, minutes * 60
+        )
         return f"ws{audience.removeprefix('http')}?access_token={token}"
 
     async def publish(
@@ -82,13 +106,21 @@ class AsyncHub:
         Raises PayloadMismatch if the id had other content. Metadata travels in headers here, so an uppercase key or a comma
         in a value is a ValueError.
         """
-        body, headers = encode_send(Message(group, data, message_id=message_id, metadata=metadata))
+        body, headers = encode_send(
+            Message(group, data, message_id=message_id, metadata=metadata)
+        )
         query = {} if ttl_seconds is None else {"messageTtlSeconds": ttl_seconds}
-        response = await self._rest.send("POST", f"groups/{segment(group)}/:send", body, query=query, headers=headers)
+        response = await self._rest.send(
+            "POST", f"groups/{segment(group)}/:send", body, query=query, headers=headers
+        )
         return "x-oncewire-duplicate" not in response.headers
 
     async def transaction(
-        self, messages: Iterable[Message], *, request_id: str | None = None, first_sent: datetime | None = None
+        self,
+        messages: Iterable[Message],
+        *,
+        request_id: str | None = None,
+        first_sent: datetime | None = None,
     ) -> None:
         """Publishes 1 to 100 messages, all or none. Those whose ids the hub has already published are left out.
 
@@ -103,7 +135,9 @@ class AsyncHub:
         body = {"messages": [encode_message(message) for message in messages]}
         await self._rest.send("POST", ":transaction", body, identity=identity)
 
-    async def history(self, group: str, *, last: int = 50, before: str | None = None) -> dict[str, Any]:
+    async def history(
+        self, group: str, *, last: int = 50, before: str | None = None
+    ) -> dict[str, Any]:
         """Returns the `last` messages of a group as the gateway's JSON, which a route can pass on to a page.
 
         `value` has the messages, oldest first. Pass the result's `before` to get the older ones; it is absent if there are
@@ -117,7 +151,9 @@ class AsyncHub:
             listing = page
         return {**listing, "value": messages}
 
-    async def history_after(self, group: str, position: str | None = None) -> AsyncIterator[dict[str, Any]]:
+    async def history_after(
+        self, group: str, position: str | None = None
+    ) -> AsyncIterator[dict[str, Any]]:
         """Yields a group's messages after a position, such as the `end` of `history`, or else all that are kept.
 
         They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
@@ -128,7 +164,12 @@ class AsyncHub:
                 yield message
 
     async def stream(
-        self, group: str, chunks: Chunks, *, stream_id: str | None = None, metadata: Mapping[str, str] | None = None
+        self,
+        group: str,
+        chunks: Chunks,
+        *,
+        stream_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> bool:
         """Writes a sync or async iterable as a stream. Returns True if it is complete, and False if it was cancelled.
 
@@ -136,7 +177,9 @@ class AsyncHub:
         exception propagates. The iterator is closed in every case; a blocking one only once its `next` has returned.
         The default `stream_id` is random. Raises StreamEnded if the id was used before.
         """
-        writer = StreamWriter(self._rest, group, str(uuid.uuid4()) if stream_id is None else stream_id)
+        writer = StreamWriter(
+            self._rest, group, str(uuid.uuid4()) if stream_id is None else stream_id
+        )
         return await writer.write(chunks, metadata)
 
     async def cancel_stream(self, group: str, stream_id: str) -> bool:
@@ -148,7 +191,12 @@ class AsyncHub:
         return True
 
     async def put_subscription(
-        self, name: str, groups: Iterable[str], *, start: str | None = None, **settings: Unpack[SubscriptionSettings]
+        self,
+        name: str,
+        groups: Iterable[str],
+        *,
+        start: str | None = None,
+        **settings: Unpack[SubscriptionSettings],
     ) -> dict[str, Any]:
         """Creates a subscription to these groups or patterns, or replaces all its settings. Returns it as `get_subscription` does.
 
@@ -159,9 +207,13 @@ class AsyncHub:
             body["from"] = start
         return await self._object("PUT", _subscription_path(name), body)
 
-    async def update_subscription(self, name: str, **settings: Unpack[SubscriptionSettings]) -> dict[str, Any]:
+    async def update_subscription(
+        self, name: str, **settings: Unpack[SubscriptionSettings]
+    ) -> dict[str, Any]:
         """Changes only the given settings. `backlog_max=None` removes that limit."""
-        return await self._object("PATCH", _subscription_path(name), _encode_settings(settings))
+        return await self._object(
+            "PATCH", _subscription_path(name), _encode_settings(settings)
+        )
 
     async def get_subscription(self, name: str) -> dict[str, Any]:
         """Returns the gateway's JSON: the settings, and counts such as `waiting`, `leased` and `dead`. Raises NotFound."""
@@ -175,20 +227,30 @@ class AsyncHub:
         """Deletes a subscription with its messages, if it exists."""
         await self._rest.send("DELETE", _subscription_path(name))
 
-    async def subscription_messages(self, name: str, state: MessageState) -> AsyncIterator[dict[str, Any]]:
+    async def subscription_messages(
+        self, name: str, state: MessageState
+    ) -> AsyncIterator[dict[str, Any]]:
         """Yields the messages in one state as the gateway's JSON, with `key`, `attempts` and `reason`. It leases nothing."""
-        async for page in self._rest.pages(f"{_subscription_path(name)}/messages", {"state": state}):
+        async for page in self._rest.pages(
+            f"{_subscription_path(name)}/messages", {"state": state}
+        ):
             for message in page["value"]:
                 yield message
 
     async def replay(self, name: str, keys: Iterable[str] | None = None) -> int:
         """Queues the dead letters with these keys again, or all. Returns their number, or 0 if the first response was lost."""
         body = {} if keys is None else {"keys": _strings("keys", keys)}
-        return int((await self._object("POST", f"{_subscription_path(name)}/:replay", body))["replayed"])
+        return int(
+            (await self._object("POST", f"{_subscription_path(name)}/:replay", body))[
+                "replayed"
+            ]
+        )
 
     async def purge(self, name: str, state: MessageState) -> int:
         """Drops all messages in one state. Returns their number, or 0 if the first response was lost."""
-        response = await self._rest.send("POST", f"{_subscription_path(name)}/:purge", query={"state": state})
+        response = await self._rest.send(
+            "POST", f"{_subscription_path(name)}/:purge", query={"state": state}
+        )
         return int(response.json()["purged"])
 
     async def request(self, method: str, path: str, body: Any = None) -> Any:
@@ -197,7 +259,12 @@ class AsyncHub:
         return from_json(response.content) if response.content else None
 
     async def work(
-        self, subscription: str, handler: Callable[[AsyncJob], Awaitable[object]], *, concurrency: int = 1, name: str | None = None
+        self,
+        subscription: str,
+        handler: Callable[[AsyncJob], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
     ) -> None:
         """Calls `handler` for each job of a subscription, up to `concurrency` at a time. Operators see `name` with its leases.
 
@@ -209,7 +276,9 @@ class AsyncHub:
         """
         loop = asyncio.get_running_loop()
         with exit_on_sigterm(lambda: loop.call_soon_threadsafe(sys.exit)):
-            failure = await self._run(Worker(self._rest, subscription, handler, concurrency, name))
+            failure = await self._run(
+                Worker(self._rest, subscription, handler, concurrency, name)
+            )
         if failure is not None:
             raise failure
 
@@ -254,7 +323,9 @@ def _encode_settings(settings: Mapping[str, object]) -> dict[str, object]:
     fields = {}
     for name, value in settings.items():
         if name not in SubscriptionSettings.__annotations__:
-            raise TypeError(f"there is no setting {name}, only {', '.join(SubscriptionSettings.__annotations__)}")
+            raise TypeError(
+                f"there is no setting {name}, only {', '.join(SubscriptionSettings.__annotations__)}"
+            )
         first, *others = name.split("_")
         fields[first + "".join(word.title() for word in others)] = value
     return fields

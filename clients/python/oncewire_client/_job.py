@@ -39,7 +39,10 @@ class Lease:
 
     def __init__(self, rest: Rest, delivery: Mapping[str, Any]) -> None:
         self.rest = rest
-        self.fields = {"subscription": delivery["subscription"], "delivery": delivery["id"]}
+        self.fields = {
+            "subscription": delivery["subscription"],
+            "delivery": delivery["id"],
+        }
         self.state = State.HELD
         self.cancelled = threading.Event()
         # True if the failure of the job's stream has abandoned it.
@@ -57,7 +60,14 @@ class Lease:
             if self.state is State.SETTLED:
                 continue
             try:
-                await self.rest.send("POST", self._path, body, may_repeat=True, retry_seconds=math.inf, response_seconds=timeout)
+                await self.rest.send(
+                    "POST",
+                    self._path,
+                    body,
+                    may_repeat=True,
+                    retry_seconds=math.inf,
+                    response_seconds=timeout,
+                )
             except Refused as error:
                 # During a settlement, the lease may have ended by that very settlement. Only its response can tell.
                 if error.code is not None and self.state is State.HELD:
@@ -68,7 +78,9 @@ class Lease:
         """Wraps the requests that settle the job. The job is settled if the block ends without an exception."""
         self.raise_if_lost()
         if self.state is not State.HELD:
-            raise RuntimeError("a job is settled once, and its stream settles it too: publish a result before the iterator ends")
+            raise RuntimeError(
+                "a job is settled once, and its stream settles it too: publish a result before the iterator ends"
+            )
         self.state = State.SETTLING
         try:
             yield
@@ -81,17 +93,23 @@ class Lease:
             if self.state is State.SETTLING:
                 self.state = State.HELD
 
-    async def settle(self, outcome: str, reason: str | None = None, delay_seconds: int | None = None) -> None:
+    async def settle(
+        self, outcome: str, reason: str | None = None, delay_seconds: int | None = None
+    ) -> None:
         body = {**self.fields, "outcome": outcome}
         if reason:
-            body["reason"] = reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
+            body["reason"] = reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(
+                errors="ignore"
+            )
         if delay_seconds is not None:
             body["delaySeconds"] = delay_seconds
         await self.rest.send("POST", self._path, body, retry_seconds=math.inf)
 
     def raise_if_lost(self) -> None:
         if self.state is State.LOST:
-            raise LeaseLost(409, {"code": STALE_CODE, "message": "The lease has ended."})
+            raise LeaseLost(
+                409, {"code": STALE_CODE, "message": "The lease has ended."}
+            )
 
     def lose(self) -> None:
         self.state = State.LOST
@@ -133,9 +151,13 @@ class AsyncJob(JobFields):
             "settle": [{**self._lease.fields, "outcome": "complete"}],
         }
         with self._lease.settling():
-            await self._lease.rest.send("POST", ":transaction", body, retry_seconds=math.inf)
+            await self._lease.rest.send(
+                "POST", ":transaction", body, retry_seconds=math.inf
+            )
 
-    async def abandon(self, reason: str | None = None, *, delay_seconds: int | None = None) -> None:
+    async def abandon(
+        self, reason: str | None = None, *, delay_seconds: int | None = None
+    ) -> None:
         """Gives the job back, for another attempt after the delay or the subscription's backoff."""
         with self._lease.settling():
             await self._lease.settle("abandon", reason, delay_seconds)
@@ -146,14 +168,24 @@ class AsyncJob(JobFields):
             await self._lease.settle("deadLetter", reason)
 
     async def stream(
-        self, group: str, chunks: Chunks, *, stream_id: str | None = None, metadata: Mapping[str, str] | None = None
+        self,
+        group: str,
+        chunks: Chunks,
+        *,
+        stream_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> bool:
         """Writes the job's answer, as the hub's `stream` does. At most one stream of a job ends complete.
 
         The job is completed if this returns: with True for a complete stream, or with False for a cancelled one. If the
         iterator raises, the job is abandoned. The default `stream_id` is the job's `key`.
         """
-        writer = StreamWriter(self._lease.rest, group, self.key if stream_id is None else stream_id, self._lease)
+        writer = StreamWriter(
+            self._lease.rest,
+            group,
+            self.key if stream_id is None else stream_id,
+            self._lease,
+        )
         try:
             with self._lease.settling():
                 return await writer.write(chunks, metadata)

@@ -67,15 +67,27 @@ def encode_send(message: Message) -> tuple[bytes, dict[str, str]]:
     """Returns the body and the headers for `:send`, which tells whether the message is a duplicate. A transaction does not."""
     headers = {}
     for key, value in _metadata(message).items():
-        is_safe = re.fullmatch(r"[a-z0-9_.-]+", key) and re.fullmatch(r"[ -~]*", value) and value == value.strip()
+        is_safe = (
+            re.fullmatch(r"[a-z0-9_.-]+", key)
+            and re.fullmatch(r"[ -~]*", value)
+            and value == value.strip()
+        )
         # The gateway keeps only the text after a header's last comma, except in an id.
         if not is_safe or ("," in value and key != MESSAGE_ID_KEY):
-            raise ValueError(f"metadata {key!r} needs a lowercase key, and an ASCII value without commas or outer spaces")
+            raise ValueError(
+                f"metadata {key!r} needs a lowercase key, and an ASCII value without commas or outer spaces"
+            )
         headers[f"x-webpubsub-metadata-{key}"] = value
     if isinstance(message.data, str):
-        return message.data.encode(), {**headers, "content-type": "text/plain; charset=utf-8"}
+        return message.data.encode(), {
+            **headers,
+            "content-type": "text/plain; charset=utf-8",
+        }
     if isinstance(message.data, BINARY):
-        return bytes(message.data), {**headers, "content-type": "application/octet-stream"}
+        return bytes(message.data), {
+            **headers,
+            "content-type": "application/octet-stream",
+        }
     return to_json(message.data), headers
 
 
@@ -96,7 +108,9 @@ def decode_data(message: Mapping[str, Any]) -> Any:
 def to_json(value: Any) -> bytes:
     """Raises TypeError or ValueError for what JSON can't express."""
     # A page can send half of a surrogate pair, which has no UTF-8. This error handler writes it as JSON's escape.
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode(errors="backslashreplace")
+    return json.dumps(
+        value, ensure_ascii=False, allow_nan=False, separators=(",", ":")
+    ).encode(errors="backslashreplace")
 
 
 def from_json(content: bytes) -> Any:

@@ -42,7 +42,9 @@ class Rest:
 
     def sign(self, claims: Mapping[str, Any], seconds: float) -> str:
         now = int(time.time())
-        return jwt.encode({**claims, "iat": now, "exp": now + int(seconds)}, self._key, "HS256")
+        return jwt.encode(
+            {**claims, "iat": now, "exp": now + int(seconds)}, self._key, "HS256"
+        )
 
     async def send(
         self,
@@ -67,7 +69,9 @@ class Rest:
             url = url.copy_merge_params(query)
         content = body if body is None or isinstance(body, bytes) else to_json(body)
         may_repeat = may_repeat or method in ("GET", "HEAD")
-        deadline = time.monotonic() + (self._retry_seconds if retry_seconds is None else retry_seconds)
+        deadline = time.monotonic() + (
+            self._retry_seconds if retry_seconds is None else retry_seconds
+        )
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
@@ -76,7 +80,13 @@ class Rest:
                 identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
             pause = backoff * random.uniform(0.5, 1)
             try:
-                response = await self._attempt(method, url, content, {**(headers or {}), **(identity or {})}, response_seconds)
+                response = await self._attempt(
+                    method,
+                    url,
+                    content,
+                    {**(headers or {}), **(identity or {})},
+                    response_seconds,
+                )
             except httpx.RequestError as error:
                 problem = f"{type(error).__name__}: {error}"
                 may_have_run = not isinstance(error, NOT_SENT)
@@ -85,7 +95,9 @@ class Rest:
                     return response
                 refused = refusal(response)
                 if not _is_temporary(refused):
-                    if is_in_doubt and (refused.code is None or refused.status in INCONCLUSIVE_STATUSES):
+                    if is_in_doubt and (
+                        refused.code is None or refused.status in INCONCLUSIVE_STATUSES
+                    ):
                         raise OutcomeUnknown(f"{method} {url}: {refused}")
                     raise refused
                 problem = str(refused) if refused.code else f"status {refused.status}"
@@ -101,7 +113,9 @@ class Rest:
             await asyncio.sleep(min(pause, remaining))
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
 
-    async def pages(self, path: str, query: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def pages(
+        self, path: str, query: Mapping[str, Any]
+    ) -> AsyncIterator[dict[str, Any]]:
         """Yields the pages of a listing, without their `nextLink`."""
         while True:
             page = from_json((await self.send("GET", path, query=query)).content)
@@ -117,12 +131,25 @@ class Rest:
             await client.aclose()
 
     async def _attempt(
-        self, method: str, url: httpx.URL, content: bytes | None, headers: dict[str, str], response_seconds: float
+        self,
+        method: str,
+        url: httpx.URL,
+        content: bytes | None,
+        headers: dict[str, str],
+        response_seconds: float,
     ) -> httpx.Response:
         token = self.sign({"aud": str(url)}, TOKEN_SECONDS)
-        headers = {"authorization": f"Bearer {token}", "content-type": "application/json", **headers}
-        timeout = httpx.Timeout(response_seconds, connect=min(response_seconds, CONNECT_SECONDS_MAX))
-        return await self._client().request(method, url, content=content, headers=headers, timeout=timeout)
+        headers = {
+            "authorization": f"Bearer {token}",
+            "content-type": "application/json",
+            **headers,
+        }
+        timeout = httpx.Timeout(
+            response_seconds, connect=min(response_seconds, CONNECT_SECONDS_MAX)
+        )
+        return await self._client().request(
+            method, url, content=content, headers=headers, timeout=timeout
+        )
 
     def _client(self) -> httpx.AsyncClient:
         loop = asyncio.get_running_loop()
@@ -131,7 +158,9 @@ class Rest:
                 if other.is_closed():
                     self._clients.pop(other, None)
             # Each call uses one connection. With a limit, a renewal could have to wait behind pulls.
-            limits = httpx.Limits(max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX)
+            limits = httpx.Limits(
+                max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
+            )
             self._clients[loop] = httpx.AsyncClient(limits=limits)
         return self._clients[loop]
 
@@ -165,7 +194,13 @@ def parse_endpoint(endpoint: str) -> httpx.URL:
         url = httpx.URL(endpoint)
     except httpx.InvalidURL:
         raise ValueError(problem) from None
-    if url.scheme not in ("http", "https") or not url.host or url.userinfo or url.query or url.fragment:
+    if (
+        url.scheme not in ("http", "https")
+        or not url.host
+        or url.userinfo
+        or url.query
+        or url.fragment
+    ):
         raise ValueError(problem)
     return url
 
@@ -177,7 +212,9 @@ def _parse_connection_string(text: str) -> tuple[str, str]:
         name, _, value = field.partition("=")
         fields[name.strip().lower()] = value.strip()
     if not fields.get("endpoint") or not fields.get("accesskey"):
-        raise ValueError("give a connection string of the form Endpoint=…;AccessKey=…; or set ONCEWIRE_CONNECT to one")
+        raise ValueError(
+            "give a connection string of the form Endpoint=…;AccessKey=…; or set ONCEWIRE_CONNECT to one"
+        )
     url = parse_endpoint(fields["endpoint"])
     if "port" in fields:
         if not fields["port"].isdecimal():
@@ -187,7 +224,9 @@ def _parse_connection_string(text: str) -> tuple[str, str]:
 
 
 def _is_temporary(refused: Refused) -> bool:
-    return refused.status in (408, 429) or (refused.status >= 500 and refused.status != 501)
+    return refused.status in (408, 429) or (
+        refused.status >= 500 and refused.status != 501
+    )
 
 
 def _retry_after(response: httpx.Response) -> int:

@@ -43,15 +43,21 @@ def stream_path(group: str, stream_id: str) -> str:
 class StreamWriter:
     """Writes one stream. With a `lease`, it is the answer to that job."""
 
-    def __init__(self, rest: Rest, group: str, stream_id: str, lease: "Lease | None" = None) -> None:
+    def __init__(
+        self, rest: Rest, group: str, stream_id: str, lease: "Lease | None" = None
+    ) -> None:
         self._rest = rest
         self._path = f"{stream_path(group, stream_id)}/:append"
         self._lease = lease
 
     async def write(self, chunks: Chunks, metadata: Mapping[str, str] | None) -> bool:
         """Returns True if the stream is complete, and False if it was cancelled."""
-        if isinstance(chunks, str | bytes | Mapping) or not isinstance(chunks, Iterable | AsyncIterable):
-            raise TypeError(f"chunks must be an iterator or a list of parts, not {type(chunks).__name__}")
+        if isinstance(chunks, str | bytes | Mapping) or not isinstance(
+            chunks, Iterable | AsyncIterable
+        ):
+            raise TypeError(
+                f"chunks must be an iterator or a list of parts, not {type(chunks).__name__}"
+            )
         opening = {"metadata": dict(metadata)} if metadata else {}
         buffer = _Buffer()
         feeder = asyncio.create_task(_feed(buffer, chunks))
@@ -106,7 +112,13 @@ class StreamWriter:
         # An iterator may have ended early because its worker stops. The gateway would still accept that as a complete answer.
         self._lease.raise_if_lost()
         # A job outlasts any outage, and its lease keeps even a very late retry from opening a second stream.
-        await self._rest.send("POST", self._path, {**fields, **self._lease.fields}, may_repeat=True, retry_seconds=math.inf)
+        await self._rest.send(
+            "POST",
+            self._path,
+            {**fields, **self._lease.fields},
+            may_repeat=True,
+            retry_seconds=math.inf,
+        )
 
     async def _abort(self) -> None:
         """Tells the members that the writer has failed. If that fails too, the stream ends with its lease or its idle timeout."""
@@ -150,7 +162,11 @@ class _Buffer:
         if chunk is None or (isinstance(chunk, str | bytes) and not chunk):
             return not self.is_closed
         part = to_json(encode_data(chunk))
-        while self._parts and self._bytes + len(part) > BUFFER_BYTES_MAX and not self.is_closed:
+        while (
+            self._parts
+            and self._bytes + len(part) > BUFFER_BYTES_MAX
+            and not self.is_closed
+        ):
             self._has_room.clear()
             await self._has_room.wait()
         # This is a copy, because the iterator may change an object that it has yielded.
@@ -226,14 +242,23 @@ async def _feed_async(buffer: _Buffer, chunks: AsyncIterable[Any]) -> None:
             log.exception("A stream's iterator could not be closed")
 
 
-def _feed_blocking(buffer: _Buffer, chunks: Iterable[Any], loop: asyncio.AbstractEventLoop) -> None:
+def _feed_blocking(
+    buffer: _Buffer, chunks: Iterable[Any], loop: asyncio.AbstractEventLoop
+) -> None:
     iterator = None
     try:
-        if not asyncio.run_coroutine_threadsafe(buffer.wait_until_open(), loop).result():
+        if not asyncio.run_coroutine_threadsafe(
+            buffer.wait_until_open(), loop
+        ).result():
             return
         iterator = iter(chunks)
         for chunk in iterator:
-            if buffer.is_closed or not asyncio.run_coroutine_threadsafe(buffer.put(chunk), loop).result():
+            if (
+                buffer.is_closed
+                or not asyncio.run_coroutine_threadsafe(
+                    buffer.put(chunk), loop
+                ).result()
+            ):
                 break
     finally:
         for source in _sources(iterator, chunks):

@@ -27,7 +27,9 @@ _loop_thread: threading.Thread | None = None
 def block_on(start: Callable[[], Awaitable[T]]) -> T:
     """Runs `start()` on the background loop, and waits for it. An interruption, such as Ctrl-C, cancels it and waits for that."""
     if threading.current_thread() is _loop_thread:
-        raise RuntimeError("a blocking call inside an async iterator would never return: use AsyncHub there")
+        raise RuntimeError(
+            "a blocking call inside an async iterator would never return: use AsyncHub there"
+        )
     loop = _background_loop()
     callbacks: Callbacks = queue.SimpleQueue()
     ended = threading.Event()
@@ -67,7 +69,12 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
 def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     """Runs `function` in a daemon thread, because an executor's thread would keep the process from exiting."""
     callback, future = _with_future(function)
-    threading.Thread(target=contextvars.copy_context().run, args=[callback], name="oncewire", daemon=True).start()
+    threading.Thread(
+        target=contextvars.copy_context().run,
+        args=[callback],
+        name="oncewire",
+        daemon=True,
+    ).start()
     return future
 
 
@@ -81,7 +88,9 @@ def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-def _with_future(function: Callable[[], T]) -> tuple[Callable[[], None], asyncio.Future[T]]:
+def _with_future(
+    function: Callable[[], T],
+) -> tuple[Callable[[], None], asyncio.Future[T]]:
     """Returns a callback that runs `function` in any thread, and the future of its result."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
@@ -112,7 +121,9 @@ def _background_loop() -> asyncio.AbstractEventLoop:
     with _lock:
         if _loop is None:
             _loop = asyncio.new_event_loop()
-            _loop_thread = threading.Thread(target=_keep_running, args=[_loop], name="oncewire-loop", daemon=True)
+            _loop_thread = threading.Thread(
+                target=_keep_running, args=[_loop], name="oncewire-loop", daemon=True
+            )
             _loop_thread.start()
         return _loop
 

@@ -49,17 +49,28 @@ class Worker:
     """Takes the jobs of one subscription. Each attempt has two tasks: its handler, and a supervisor that keeps the lease."""
 
     def __init__(
-        self, rest: Rest, subscription: str, handler: Callable[[AsyncJob], Awaitable[object]], concurrency: int, name: str | None
+        self,
+        rest: Rest,
+        subscription: str,
+        handler: Callable[[AsyncJob], Awaitable[object]],
+        concurrency: int,
+        name: str | None,
     ) -> None:
         if not callable(handler):
             raise TypeError("the handler must be a function that takes a job")
         if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
-            raise ValueError(f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}")
+            raise ValueError(
+                f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}"
+            )
         self._rest = rest
         self._subscription = segment(subscription)
         self._handler = handler
         self._concurrency = concurrency
-        self._name = f"{socket.gethostname()}-{os.getpid()}"[-NAME_BYTES_MAX:] if name is None else name
+        self._name = (
+            f"{socket.gethostname()}-{os.getpid()}"[-NAME_BYTES_MAX:]
+            if name is None
+            else name
+        )
         self._attempts: dict[Lease, _Attempt] = {}
         self._has_room = asyncio.Event()
         self._stopped = asyncio.Event()
@@ -96,15 +107,25 @@ class Worker:
         path = f"subscriptions/{self._subscription}/:pull"
         query = {"max": min(room, PULL_MESSAGES_MAX), "worker": self._name}
         try:
-            response = await self._rest.send("POST", path, query=query, may_repeat=True, retry_seconds=OUTAGE_WARNING_SECONDS)
+            response = await self._rest.send(
+                "POST",
+                path,
+                query=query,
+                may_repeat=True,
+                retry_seconds=OUTAGE_WARNING_SECONDS,
+            )
         except Unavailable as error:
-            log.warning("The worker of %s waits for the gateway: %s", self._subscription, error)
+            log.warning(
+                "The worker of %s waits for the gateway: %s", self._subscription, error
+            )
             return []
         except Refused as error:
             if error.code is not None:
                 raise
             # Some proxies respond with 404 while the gateway behind them restarts.
-            log.warning("The worker of %s waits for the gateway: %s", self._subscription, error)
+            log.warning(
+                "The worker of %s waits for the gateway: %s", self._subscription, error
+            )
             await asyncio.sleep(OUTAGE_WARNING_SECONDS)
             return []
         messages: list[dict[str, Any]] = from_json(response.content)["value"]
@@ -114,20 +135,28 @@ class Worker:
         lease = Lease(self._rest, message["delivery"])
         job = AsyncJob(message, lease)
         handler = asyncio.create_task(self._call_handler(job))
-        self._attempts[lease] = _Attempt(handler, asyncio.create_task(self._supervise(job, lease, handler)))
+        self._attempts[lease] = _Attempt(
+            handler, asyncio.create_task(self._supervise(job, lease, handler))
+        )
 
     async def _call_handler(self, job: AsyncJob) -> BaseException | None:
         """Returns the handler's exception, if any."""
         try:
             result = self._handler(job)
             if not inspect.isawaitable(result):
-                raise Fatal(TypeError("AsyncHub.work needs an `async def` handler without `yield`. For a plain one, use Hub.work"))
+                raise Fatal(
+                    TypeError(
+                        "AsyncHub.work needs an `async def` handler without `yield`. For a plain one, use Hub.work"
+                    )
+                )
             await result
         except Exception as error:
             return error
         return None
 
-    async def _supervise(self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]) -> None:
+    async def _supervise(
+        self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]
+    ) -> None:
         """Renews the lease, and then settles. If this is cancelled, the attempt is left to `_shut_down`."""
         renewer = asyncio.create_task(lease.renew_until_lost())
         try:
@@ -145,12 +174,20 @@ class Worker:
         del self._attempts[lease]
         self._has_room.set()
 
-    async def _settle(self, job: AsyncJob, lease: Lease, error: BaseException | None) -> None:
+    async def _settle(
+        self, job: AsyncJob, lease: Lease, error: BaseException | None
+    ) -> None:
         """Settles a job that its handler has left unsettled, and logs what went wrong."""
         attempt = f"Attempt {job.attempt} of job {job.key} in {self._subscription}"
-        is_due_to_loss = lease.state is State.LOST and isinstance(error, LeaseLost | asyncio.CancelledError)
+        is_due_to_loss = lease.state is State.LOST and isinstance(
+            error, LeaseLost | asyncio.CancelledError
+        )
         if error is not None and lease.state is State.SETTLED and not lease.is_aborted:
-            log.error("%s was already settled when its handler failed", attempt, exc_info=error)
+            log.error(
+                "%s was already settled when its handler failed",
+                attempt,
+                exc_info=error,
+            )
         elif error is not None and not is_due_to_loss:
             log.error("%s failed", attempt, exc_info=error)
         try:
@@ -182,7 +219,11 @@ class Worker:
                 continue
             if lease.state is not State.LOST:
                 # A handler that was cancelled may have returned with its work undone.
-                is_done = handler.done() and not handler.cancelling() and _error_of(handler) is None
+                is_done = (
+                    handler.done()
+                    and not handler.cancelling()
+                    and _error_of(handler) is None
+                )
                 tasks.append(asyncio.create_task(_release(lease, is_done)))
                 lease.lose()
             # When asyncio.run ends, it cancels every task. A second cancellation would interrupt the handler's cleanup.
@@ -208,13 +249,20 @@ async def _release(lease: Lease, is_done: bool) -> None:
         if is_done:
             await lease.settle("complete")
         else:
-            await lease.settle("abandon", "The worker has stopped.", delay_seconds=RELEASE_DELAY_SECONDS)
+            await lease.settle(
+                "abandon",
+                "The worker has stopped.",
+                delay_seconds=RELEASE_DELAY_SECONDS,
+            )
 
 
 @contextlib.contextmanager
 def exit_on_sigterm(leave: Callable[[], object] = sys.exit) -> Iterator[None]:
     """Lets SIGTERM unwind the program, which it would otherwise end on the spot. A program's own handler stays."""
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+    if (
+        threading.current_thread() is not threading.main_thread()
+        or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+    ):
         yield
         return
 

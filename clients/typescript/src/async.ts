@@ -16,7 +16,11 @@ export function optional<T>(promise: Promise<T>): Promise<T> {
 
 export function deferred<T = void>(): Deferred<T> {
   const result = {} as Deferred<T>;
-  result.promise = optional(new Promise<T>((resolve, reject) => Object.assign(result, { resolve, reject })));
+  result.promise = optional(
+    new Promise<T>((resolve, reject) =>
+      Object.assign(result, { resolve, reject }),
+    ),
+  );
   return result;
 }
 
@@ -25,9 +29,18 @@ export function sleep(milliseconds: number): Promise<void> {
 }
 
 /** Settles like `promise`, or resolves to `undefined` after a time. */
-export function within<T>(milliseconds: number, promise: Promise<T>): Promise<T | undefined> {
+export function within<T>(
+  milliseconds: number,
+  promise: Promise<T>,
+): Promise<T | undefined> {
   let timer: ReturnType<typeof setTimeout>;
-  const timeout = new Promise<undefined>((resolve) => (timer = setTimeout(() => resolve(undefined), Math.min(milliseconds, 2 ** 31 - 1))));
+  const timeout = new Promise<undefined>(
+    (resolve) =>
+      (timer = setTimeout(
+        () => resolve(undefined),
+        Math.min(milliseconds, 2 ** 31 - 1),
+      )),
+  );
   return Promise.race([promise, timeout]).finally(() => clearTimeout(timer));
 }
 
@@ -35,7 +48,10 @@ export function within<T>(milliseconds: number, promise: Promise<T>): Promise<T 
  * Starts a generator with a signal that `return()` aborts. A plain generator delays `return()` until it has answered a waiting
  * `next()`, and so would take one more item that nobody reads.
  */
-export function cancellable<T>(generate: (signal: AbortSignal) => AsyncGenerator<T, void>, onReturn = ignore): AsyncGenerator<T, void> {
+export function cancellable<T>(
+  generate: (signal: AbortSignal) => AsyncGenerator<T, void>,
+  onReturn = ignore,
+): AsyncGenerator<T, void> {
   const abort = new AbortController();
   const generator = generate(abort.signal);
   const finish = generator.return.bind(generator);
@@ -53,7 +69,11 @@ const BACKOFF_MAX_MS = 2_000;
 
 /** The delay before the next attempt, in milliseconds. It is random, so that clients don't all return at once. */
 export function backoff(failures: number): number {
-  return (Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS) * (1 + Math.random())) / 2;
+  return (
+    (Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS) *
+      (1 + Math.random())) /
+    2
+  );
 }
 
 /** A queue whose readers wait for items. Its owner limits its length. */
@@ -99,5 +119,7 @@ export class Queue<T> {
 
 /** Returns 128 random bits as text. `crypto.randomUUID` is missing on pages without TLS. */
 export function randomId(): string {
-  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) =>
+    byte.toString(16).padStart(2, "0"),
+  ).join("");
 }

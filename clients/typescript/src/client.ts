@@ -1,20 +1,77 @@
 /** The client: it owns the session, and routes frames between the connection and the features. */
-import { backoff, cancellable, deferred, ignore, optional, randomId, within } from "./async.js";
-import { type ClientUrl, isPage, parseClientUrl, urlTextOf } from "./client_url.js";
-import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target, URL_IS_LATE } from "./connection.js";
-import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
-import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
+import {
+  backoff,
+  cancellable,
+  deferred,
+  ignore,
+  optional,
+  randomId,
+  within,
+} from "./async.js";
+import {
+  type ClientUrl,
+  isPage,
+  parseClientUrl,
+  urlTextOf,
+} from "./client_url.js";
+import {
+  CLOSE_NORMAL,
+  CLOSE_SESSION_ENDED,
+  CLOSE_TO_RESUME,
+  CODECS,
+  Connection,
+  type SocketEnd,
+  type Target,
+  URL_IS_LATE,
+} from "./connection.js";
+import {
+  ClosedError,
+  HandshakeError,
+  OutstandingLimitError,
+  SessionLostError,
+} from "./errors.js";
+import type {
+  ConnectedFrame,
+  Content,
+  Downstream,
+  MessageFrame,
+  Metadata,
+  Publish,
+  Response,
+  Upstream,
+} from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups, type JoinOptions } from "./groups.js";
-import { type Envelope, type GroupMessage, Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
+import {
+  type Envelope,
+  type GroupMessage,
+  Inbox,
+  isWatermark,
+  type Message,
+  ORPHANS_KEY,
+} from "./inbox.js";
 import { Journal, Stored } from "./journal.js";
 import type * as Api from "./options.js";
 import { type Payload, toContent, toPayload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
-import { OUTSTANDING_MAX, type Request, Requests, STATE_KEY, streamIdOf, type SubmitOptions } from "./requests.js";
+import {
+  OUTSTANDING_MAX,
+  type Request,
+  Requests,
+  STATE_KEY,
+  streamIdOf,
+  type SubmitOptions,
+} from "./requests.js";
 import { memoryStore } from "./store.js";
 import { Streams, type StreamWriter } from "./streams.js";
-import { type AbandonOptions, type Job, type Lease, type SubscribeOptions, type Subscription, Subscriptions } from "./subscriptions.js";
+import {
+  type AbandonOptions,
+  type Job,
+  type Lease,
+  type SubscribeOptions,
+  type Subscription,
+  Subscriptions,
+} from "./subscriptions.js";
 import { check } from "./validation.js";
 
 const SESSION_KEY = "session";
@@ -29,7 +86,16 @@ const URL_TIMEOUTS = 6;
 const RESUMES_PER_URL = 5;
 
 /** A listener for any other name would never be called. */
-const EVENT_NAMES: (keyof Api.ClientEvents)[] = ["status", "connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"];
+const EVENT_NAMES: (keyof Api.ClientEvents)[] = [
+  "status",
+  "connected",
+  "disconnected",
+  "sessionLost",
+  "rejoined",
+  "backlog",
+  "error",
+  "frame",
+];
 
 /** What it takes to resume a session. */
 interface Session {
@@ -41,7 +107,8 @@ interface Session {
   protocol: keyof typeof CODECS;
 }
 
-type Settings = Api.ClientOptions & Required<Omit<Api.ClientOptions, "watermark">>;
+type Settings = Api.ClientOptions &
+  Required<Omit<Api.ClientOptions, "watermark">>;
 
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and, with a store, restarts of the application.
@@ -51,7 +118,10 @@ type Settings = Api.ClientOptions & Required<Omit<Api.ClientOptions, "watermark"
  */
 export class OncewireClient {
   readonly #settings: Settings;
-  readonly #listeners = new Map<keyof Api.ClientEvents, Set<(event: any) => void>>();
+  readonly #listeners = new Map<
+    keyof Api.ClientEvents,
+    Set<(event: any) => void>
+  >();
   readonly #journal: Journal;
   readonly #connection: Connection;
   readonly #requests: Requests;
@@ -96,13 +166,16 @@ export class OncewireClient {
   /** Throws a `TypeError` if an option is invalid. */
   constructor(options: Api.ClientOptions) {
     const settings = (this.#settings = withDefaults(options));
-    const journal = (this.#journal = new Journal(settings.store, (error) => this.#emit("error", error)));
+    const journal = (this.#journal = new Journal(settings.store, (error) =>
+      this.#emit("error", error),
+    ));
     this.#connection = new Connection(
       {
         target: (failures) => this.#target(failures),
         onResumed: () => this.#attach(),
         onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
-        onSent: (frame, repeat) => this.#emit("frame", { direction: "sent", frame, repeat }),
+        onSent: (frame, repeat) =>
+          this.#emit("frame", { direction: "sent", frame, repeat }),
         onEnd: (end) => this.#onSocketEnd(end),
         onError: (error) => this.#emit("error", error),
         ageRequests: () => this.#requests.age(),
@@ -113,10 +186,16 @@ export class OncewireClient {
       journal,
       {
         send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
-        measure: (frame) => byteLength(CODECS[this.#session?.protocol ?? settings.protocol].encode(frame)),
+        measure: (frame) =>
+          byteLength(
+            CODECS[this.#session?.protocol ?? settings.protocol].encode(frame),
+          ),
         onOutcome: (request, response) => this.#onOutcome(request, response),
       },
-      { outstanding: settings.maxOutstanding, messageBytes: settings.messageBytesMax },
+      {
+        outstanding: settings.maxOutstanding,
+        messageBytes: settings.messageBytesMax,
+      },
     ));
     this.#inbox = new Inbox(journal, {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
@@ -129,7 +208,9 @@ export class OncewireClient {
       storedId: () => this.#inbox.storedId,
     });
     this.#watchers = new Watchers(this.#groups);
-    this.#streams = new Streams(journal, requests, (frame) => this.#sendOnce(frame));
+    this.#streams = new Streams(journal, requests, (frame) =>
+      this.#sendOnce(frame),
+    );
     this.#subscriptions = new Subscriptions(journal, requests);
   }
 
@@ -153,8 +234,14 @@ export class OncewireClient {
   }
 
   /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
-  on<Name extends keyof Api.ClientEvents>(name: Name, listener: (event: Api.ClientEvents[Name]) => void): () => void {
-    if (!EVENT_NAMES.includes(name)) throw new TypeError(`the events are ${EVENT_NAMES.join(", ")}; messages come from group() or messages()`);
+  on<Name extends keyof Api.ClientEvents>(
+    name: Name,
+    listener: (event: Api.ClientEvents[Name]) => void,
+  ): () => void {
+    if (!EVENT_NAMES.includes(name))
+      throw new TypeError(
+        `the events are ${EVENT_NAMES.join(", ")}; messages come from group() or messages()`,
+      );
     const listeners = this.#listeners.get(name) ?? new Set();
     this.#listeners.set(name, listeners.add(listener));
     return () => void listeners.delete(listener);
@@ -168,7 +255,8 @@ export class OncewireClient {
    * `ClosedError` if the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
-    if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
+    if (this.#restored || this.#stopped)
+      throw new ClosedError("a client can be started only once");
     try {
       const restoring = this.#restore();
       this.#restored = restoring.catch(ignore);
@@ -178,7 +266,12 @@ export class OncewireClient {
       const { state, pending, streams } = await restoring;
       if (!this.#stopped) this.#connection.start();
       const resumed = await this.#started.promise;
-      return { resumed, state, pending, streams: streams.filter(({ id }) => this.#streams.isOpen(id)) };
+      return {
+        resumed,
+        state,
+        pending,
+        streams: streams.filter(({ id }) => this.#streams.isOpen(id)),
+      };
     } catch (error) {
       await this.suspend().catch(ignore);
       throw error;
@@ -203,15 +296,24 @@ export class OncewireClient {
    * lives in memory: after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument is invalid.
    */
   group(name: string, options: JoinOptions = {}): Group {
-    if (this.#settings.acknowledge === "processed") throw new TypeError('with acknowledge: "processed", use join() and messages()');
+    if (this.#settings.acknowledge === "processed")
+      throw new TypeError(
+        'with acknowledge: "processed", use join() and messages()',
+      );
     this.#allowUnread();
-    return openGroup(this.#groups, name, options, (frame) => this.#groupMessage(frame));
+    return openGroup(this.#groups, name, options, (frame) =>
+      this.#groupMessage(frame),
+    );
   }
 
   /** Joins a group for `messages()`. A member that asks for a `rewind` gets those messages again. */
-  async join(group: string, options: JoinOptions = {}): Promise<Api.JoinResult> {
+  async join(
+    group: string,
+    options: JoinOptions = {},
+  ): Promise<Api.JoinResult> {
     this.#checkRunning();
-    const { position, rewound, rewoundAfter, complete } = await this.#groups.join(group, options);
+    const { position, rewound, rewoundAfter, complete } =
+      await this.#groups.join(group, options);
     return { position, rewound, rewoundAfter, complete };
   }
 
@@ -222,15 +324,28 @@ export class OncewireClient {
   }
 
   /** Publishes to a group, and resolves when the hub has stored the message. At `maxOutstanding`, it first waits for a place. */
-  async publish(group: string, data: Payload, options: Api.PublishOptions = {}): Promise<Api.PublishResult> {
-    return publishResult(await this.#request(this.#publishFrame(group, data, options), { state: options.state }));
+  async publish(
+    group: string,
+    data: Payload,
+    options: Api.PublishOptions = {},
+  ): Promise<Api.PublishResult> {
+    return publishResult(
+      await this.#request(this.#publishFrame(group, data, options), {
+        state: options.state,
+      }),
+    );
   }
 
   /** Like `publish`, but rejects with an `OutstandingLimitError` instead of waiting for a place. */
-  async tryPublish(group: string, data: Payload, options: Api.PublishOptions = {}): Promise<Api.PublishResult> {
+  async tryPublish(
+    group: string,
+    data: Payload,
+    options: Api.PublishOptions = {},
+  ): Promise<Api.PublishResult> {
     this.#checkRunning();
     const frame = this.#publishFrame(group, data, options);
-    if (!this.#requests.hasCapacity(this.#requests.check(frame))) throw new OutstandingLimitError();
+    if (!this.#requests.hasCapacity(this.#requests.check(frame)))
+      throw new OutstandingLimitError();
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
@@ -251,36 +366,74 @@ export class OncewireClient {
   }
 
   /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
-  async sendEvent(event: string, data: Payload, options: { metadata?: Metadata } & Api.StateOption = {}): Promise<Api.PublishResult> {
-    const frame: Upstream = { type: "event", event, ...content(data, options.metadata) };
+  async sendEvent(
+    event: string,
+    data: Payload,
+    options: { metadata?: Metadata } & Api.StateOption = {},
+  ): Promise<Api.PublishResult> {
+    const frame: Upstream = {
+      type: "event",
+      event,
+      ...content(data, options.metadata),
+    };
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
   /** Calls the hub's event handler, and returns its response. After the code `InternalServerError`, the same id may be tried again. */
-  async invoke(event: string, data: Payload, { id = randomId(), metadata, signal, state }: Api.InvokeOptions = {}): Promise<Api.InvokeResult> {
+  async invoke(
+    event: string,
+    data: Payload,
+    { id = randomId(), metadata, signal, state }: Api.InvokeOptions = {},
+  ): Promise<Api.InvokeResult> {
     this.#checkRunning();
     signal?.throwIfAborted();
-    const request = this.#requests.submit({ type: "invoke", target: "event", event, invocationId: id, ...content(data, metadata) }, { state });
+    const request = this.#requests.submit(
+      {
+        type: "invoke",
+        target: "event",
+        event,
+        invocationId: id,
+        ...content(data, metadata),
+      },
+      { state },
+    );
     const cancel = () => {
-      if (request.copies > 0) this.#sendOnce({ type: "cancelInvocation", invocationId: id });
+      if (request.copies > 0)
+        this.#sendOnce({ type: "cancelInvocation", invocationId: id });
       this.#requests.fail(request, signal?.reason);
     };
     signal?.addEventListener("abort", cancel);
-    return invokeResult(await request.result.promise.finally(() => signal?.removeEventListener("abort", cancel)));
+    return invokeResult(
+      await request.result.promise.finally(() =>
+        signal?.removeEventListener("abort", cancel),
+      ),
+    );
   }
 
   /** Publishes messages, settles jobs and acknowledges an input in one step: all of it or nothing. */
-  async transaction(build: (transaction: Api.Transaction) => unknown, { state }: Api.StateOption = {}): Promise<Api.PublishResult> {
-    const frame: Upstream & { type: "transaction" } = { type: "transaction", messages: [], settle: [] };
+  async transaction(
+    build: (transaction: Api.Transaction) => unknown,
+    { state }: Api.StateOption = {},
+  ): Promise<Api.PublishResult> {
+    const frame: Upstream & { type: "transaction" } = {
+      type: "transaction",
+      messages: [],
+      settle: [],
+    };
     const leases: Lease[] = [];
     let message: Message | undefined;
-    const settle = (job: Job, outcome: "complete" | "abandon" | "deadLetter", options?: AbandonOptions) => {
+    const settle = (
+      job: Job,
+      outcome: "complete" | "abandon" | "deadLetter",
+      options?: AbandonOptions,
+    ) => {
       const lease = this.#subscriptions.leaseOf(job);
       leases.push(lease);
       frame.settle.push(lease.settlement(outcome, options));
     };
     const building = build({
-      publish: (group, data, options = {}) => void frame.messages.push(this.#message(group, data, options)),
+      publish: (group, data, options = {}) =>
+        void frame.messages.push(this.#message(group, data, options)),
       processed(input) {
         if (message) throw new TypeError("a transaction has at most one input");
         message = input;
@@ -300,8 +453,12 @@ export class OncewireClient {
       const turn = input && this.#inbox.waitForTurn(input);
       if (turn) await turn;
       // The input of a lost session can't be acknowledged, and won't come again either.
-      if (input && this.#inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
-      const outcome = this.#request(frame, { state, isUrgent: leases.length > 0 });
+      if (input && this.#inbox.isCurrent(input))
+        frame.sequenceId = input.sequenceId;
+      const outcome = this.#request(frame, {
+        state,
+        isUrgent: leases.length > 0,
+      });
       for (const lease of leases) lease.settleBy(outcome).catch(ignore);
       return publishResult(await outcome);
     } finally {
@@ -311,14 +468,40 @@ export class OncewireClient {
   }
 
   /** Starts a stream in a group, and resolves when the hub has stored the start. */
-  async openStream(group: string, options: Api.StreamOptions = {}): Promise<StreamWriter> {
+  async openStream(
+    group: string,
+    options: Api.StreamOptions = {},
+  ): Promise<StreamWriter> {
     this.#checkRunning();
     await this.#restored;
-    const { id = randomId(), idleTimeoutMs, noEcho, ttlSeconds, metadata, job, state } = options;
+    const {
+      id = randomId(),
+      idleTimeoutMs,
+      noEcho,
+      ttlSeconds,
+      metadata,
+      job,
+      state,
+    } = options;
     const lease = job && this.#subscriptions.leaseOf(job);
     const stream = { streamId: id, idleTimeoutMs, ...lease?.names };
-    const writer = await this.#streams.open({ type: "sendToGroup", group, noEcho, ttlSeconds, metadata: { ...metadata }, stream }, id, state);
-    if (lease) writer.closed.then(() => lease.end(), (error) => lease.end(error));
+    const writer = await this.#streams.open(
+      {
+        type: "sendToGroup",
+        group,
+        noEcho,
+        ttlSeconds,
+        metadata: { ...metadata },
+        stream,
+      },
+      id,
+      state,
+    );
+    if (lease)
+      writer.closed.then(
+        () => lease.end(),
+        (error) => lease.end(error),
+      );
     return writer;
   }
 
@@ -326,10 +509,16 @@ export class OncewireClient {
    * Follows the members of a group with presence, without joining it. `onChange` is called with the first list and after each
    * change. `suffix` is that of the hub's presence rule. It may be called before `start`, and any number of times for a group.
    */
-  async watch(group: string, onChange?: (presence: Presence) => void, { suffix = "!presence" } = {}): Promise<Presence> {
+  async watch(
+    group: string,
+    onChange?: (presence: Presence) => void,
+    { suffix = "!presence" } = {},
+  ): Promise<Presence> {
     if (this.#stopped) throw new ClosedError("the client has stopped");
     this.#allowUnread();
-    return this.#watchers.watch(group + suffix, (presence) => this.#call(() => onChange?.(presence)));
+    return this.#watchers.watch(group + suffix, (presence) =>
+      this.#call(() => onChange?.(presence)),
+    );
   }
 
   /** Becomes a worker of a durable subscription. Each job's lease is renewed until the job is settled. */
@@ -352,7 +541,8 @@ export class OncewireClient {
   }
 
   #checkRunning(): void {
-    if (!this.#restored) throw new ClosedError("the client has not been started");
+    if (!this.#restored)
+      throw new ClosedError("the client has not been started");
     if (this.#stopped) throw new ClosedError("the client has stopped");
   }
 
@@ -370,16 +560,29 @@ export class OncewireClient {
     if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
   }
 
-  #publishFrame(group: string, data: Payload, options: Api.PublishOptions): Upstream {
+  #publishFrame(
+    group: string,
+    data: Payload,
+    options: Api.PublishOptions,
+  ): Upstream {
     return { type: "sendToGroup", ...this.#message(group, data, options) };
   }
 
-  #message(group: string, data: Payload, { id, ...options }: Api.PublishOptions): Publish {
+  #message(
+    group: string,
+    data: Payload,
+    { id, ...options }: Api.PublishOptions,
+  ): Publish {
     if (id !== undefined) {
       check(id !== "", "a message id must not be empty");
       // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
-      const others = Object.entries(options.metadata ?? {}).filter(([key]) => !this.#isIdKey(key));
-      options.metadata = Object.fromEntries([...others, [this.#settings.messageIdKey, id]]);
+      const others = Object.entries(options.metadata ?? {}).filter(
+        ([key]) => !this.#isIdKey(key),
+      );
+      options.metadata = Object.fromEntries([
+        ...others,
+        [this.#settings.messageIdKey, id],
+      ]);
     }
     return publish(group, data, options);
   }
@@ -393,12 +596,23 @@ export class OncewireClient {
     // It is read only now, because until the store was locked, another process could have advanced it.
     const watermark = await this.#settings.watermark?.();
     // If it were ignored, as that of another session is, messages would be processed twice.
-    if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
+    if (watermark && !isWatermark(watermark))
+      throw new TypeError(
+        "watermark must return a message's watermark, or nothing",
+      );
     this.#session = stored.get<Session>(SESSION_KEY);
     if (this.#session && this.#url) this.#moveSession(this.#session, this.#url);
-    const isAhead = this.#session !== undefined && this.#inbox.restore(this.#session.connectionId, stored, watermark);
-    const requests = this.#requests.restore(stored, this.#session !== undefined);
-    const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== undefined);
+    const isAhead =
+      this.#session !== undefined &&
+      this.#inbox.restore(this.#session.connectionId, stored, watermark);
+    const requests = this.#requests.restore(
+      stored,
+      this.#session !== undefined,
+    );
+    const withInput = requests.find(
+      ({ frame }) =>
+        frame.type === "transaction" && frame.sequenceId !== undefined,
+    );
     const streams = this.#streams.restore(stored, requests);
     this.#groups.restore(stored, requests, isAhead || withInput !== undefined);
     this.#subscriptions.restore(stored);
@@ -406,7 +620,12 @@ export class OncewireClient {
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
     const pending = requests.map(({ frame, result }) => ({
       ...this.#describe(frame),
-      result: optional(result.promise.then((response) => ({ ...publishResult(response), ...invokeResult(response) }))),
+      result: optional(
+        result.promise.then((response) => ({
+          ...publishResult(response),
+          ...invokeResult(response),
+        })),
+      ),
     }));
     return { state: stored.get(STATE_KEY), pending, streams };
   }
@@ -437,9 +656,15 @@ export class OncewireClient {
     const failed = this.#started.promise;
     for (let failures = 0; !this.#stopped; failures++) {
       const asked = this.#freshUrl().catch((error: Error) => error);
-      const outcome = await within(URL_TIMEOUTS * this.#settings.responseTimeoutMs, Promise.race([asked, failed]));
+      const outcome = await within(
+        URL_TIMEOUTS * this.#settings.responseTimeoutMs,
+        Promise.race([asked, failed]),
+      );
       if (this.#url) return;
-      this.#emit("error", (outcome as Error | undefined) ?? new Error(URL_IS_LATE));
+      this.#emit(
+        "error",
+        (outcome as Error | undefined) ?? new Error(URL_IS_LATE),
+      );
       await within(backoff(failures), failed);
     }
   }
@@ -456,8 +681,13 @@ export class OncewireClient {
     const stop = async () => {
       // While the store is being read, its content is not known. Without jobs, all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
-      const canAbandon = !keep && this.#isAttached && this.#subscriptions.isWorking;
-      if (canAbandon) await within(this.#settings.responseTimeoutMs, this.#subscriptions.abandonAll(error));
+      const canAbandon =
+        !keep && this.#isAttached && this.#subscriptions.isWorking;
+      if (canAbandon)
+        await within(
+          this.#settings.responseTimeoutMs,
+          this.#subscriptions.abandonAll(error),
+        );
       const disconnected = this.#disconnect(keep);
       this.#inbox.close();
       this.#subscriptions.close(error);
@@ -475,15 +705,24 @@ export class OncewireClient {
   }
 
   async #disconnect(keep: boolean): Promise<void> {
-    const ended = !keep && !this.#isAttached && this.#session && this.#endSession(this.#session);
+    const ended =
+      !keep &&
+      !this.#isAttached &&
+      this.#session &&
+      this.#endSession(this.#session);
     this.#acknowledge(this.#inbox.storedId);
     this.#isOver = true;
     this.#isAttached = false;
-    await Promise.all([this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL), ended]);
+    await Promise.all([
+      this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL),
+      ended,
+    ]);
   }
 
   #endSession(session: Session): Promise<void> {
-    return this.#connection.endSession(resumeUrlOf(session).href, CODECS[session.protocol]).catch(ignore);
+    return this.#connection
+      .endSession(resumeUrlOf(session).href, CODECS[session.protocol])
+      .catch(ignore);
   }
 
   /** Nobody can resume a session whose store ends with the page, and it would stay in its groups until it expires. */
@@ -493,20 +732,33 @@ export class OncewireClient {
 
   #target(failures: number): Target {
     const session = this.#session;
-    this.#isUrlFresh = !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
+    this.#isUrlFresh =
+      !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
     const url = session ? this.#resumeUrl(session) : this.#openingUrl(failures);
     this.#isUrlUnused = false;
-    return { url, codec: CODECS[session?.protocol ?? this.#settings.protocol], isResume: session !== undefined };
+    return {
+      url,
+      codec: CODECS[session?.protocol ?? this.#settings.protocol],
+      isResume: session !== undefined,
+    };
   }
 
   async #openingUrl(failures: number): Promise<string> {
     const attempt = this.#tokenRewind;
     attempt.rewind = undefined;
-    const { url, groups, owner, isExpired } = this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
+    const { url, groups, owner, isExpired } =
+      this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
     // A browser hides the gateway's refusal. The token is tried all the same, because the clock may be wrong.
-    if (isExpired && failures > 0 && isPage()) this.#emit("error", new Error("getUrl has returned a token that has expired"));
+    if (isExpired && failures > 0 && isPage())
+      this.#emit(
+        "error",
+        new Error("getUrl has returned a token that has expired"),
+      );
     if (!this.#session) this.#journal.set(OWNER_KEY, owner);
-    attempt.rewind = this.#groups.rewindOfToken(this.#hasStarted ? groups : [], attempt.attempts);
+    attempt.rewind = this.#groups.rewindOfToken(
+      this.#hasStarted ? groups : [],
+      attempt.attempts,
+    );
     if (this.#hasStarted) attempt.attempts++;
     if (attempt.rewind) url.searchParams.set("oncewire_rewind", attempt.rewind);
     return url.href;
@@ -515,7 +767,9 @@ export class OncewireClient {
   async #resumeUrl(session: Session): Promise<string> {
     if (this.#isUrlFresh) {
       // A resume needs no token, so the session must not expire while the application's server hangs.
-      const moved = this.#freshUrl().then((url) => this.#moveSession(session, url));
+      const moved = this.#freshUrl().then((url) =>
+        this.#moveSession(session, url),
+      );
       await within(this.#settings.responseTimeoutMs, moved);
     }
     const url = resumeUrlOf(session);
@@ -546,7 +800,14 @@ export class OncewireClient {
 
   #onFrame(frame: Downstream, bytes: number): void {
     const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
-    this.#emit("frame", { direction: "received", frame: "reconnectionToken" in frame ? { ...frame, reconnectionToken: "" } : frame, repeat });
+    this.#emit("frame", {
+      direction: "received",
+      frame:
+        "reconnectionToken" in frame
+          ? { ...frame, reconnectionToken: "" }
+          : frame,
+      repeat,
+    });
     if (this.#isOver) return;
     switch (frame.type) {
       case "message":
@@ -563,13 +824,19 @@ export class OncewireClient {
         return this.#streams.onFrame(frame);
       case "system":
         if (frame.event === "connected") this.#onConnected(frame);
-        if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
-        if (frame.event === "unsubscribed") this.#subscriptions.onUnsubscribed(frame.subscription, frame.error);
+        if (frame.event === "disconnected")
+          this.#farewell = frame.message ?? "";
+        if (frame.event === "unsubscribed")
+          this.#subscriptions.onUnsubscribed(frame.subscription, frame.error);
     }
   }
 
   #routeWaiting(): void {
-    while (this.#waiting[0] && !this.#isOver && !this.#groups.awaitsAck(this.#waiting[0].frame)) {
+    while (
+      this.#waiting[0] &&
+      !this.#isOver &&
+      !this.#groups.awaitsAck(this.#waiting[0].frame)
+    ) {
       const { frame, bytes } = this.#waiting.shift()!;
       if (!this.#inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
     }
@@ -581,7 +848,8 @@ export class OncewireClient {
       this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
     } else {
       const { frame: news, onPassed } = this.#groups.route(frame, bytes);
-      if (news) this.#inbox.push(news, bytes, this.#groupMessage(news), onPassed);
+      if (news)
+        this.#inbox.push(news, bytes, this.#groupMessage(news), onPassed);
       else this.#inbox.skip(frame, bytes, onPassed);
     }
     this.#inbox.passUnread();
@@ -589,9 +857,14 @@ export class OncewireClient {
 
   /** Each call with this id gets a response of its own. A mismatch is answered at once, so it belongs to a later call. */
   #onInvokeResponse(id: string, response: Response): void {
-    const calls = this.#requests.filter((frame) => frame.type === "invoke" && frame.invocationId === id).filter(({ phase }) => phase === "sent");
-    const differs = ({ frame }: Request) => JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
-    const call = (response.error?.name === "PayloadMismatch" && calls.find(differs)) || calls[0];
+    const calls = this.#requests
+      .filter((frame) => frame.type === "invoke" && frame.invocationId === id)
+      .filter(({ phase }) => phase === "sent");
+    const differs = ({ frame }: Request) =>
+      JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
+    const call =
+      (response.error?.name === "PayloadMismatch" && calls.find(differs)) ||
+      calls[0];
     if (call) this.#requests.finish(call, response);
   }
 
@@ -599,18 +872,30 @@ export class OncewireClient {
     const { frame } = request;
     if (!response.error) {
       this.#groups.onPosition(response.position);
-      if (frame.type === "transaction" && frame.sequenceId !== undefined) this.#inbox.onCommitted(frame.sequenceId);
+      if (frame.type === "transaction" && frame.sequenceId !== undefined)
+        this.#inbox.onCommitted(frame.sequenceId);
     }
-    this.#groups.onOutcome(request, response, this.#waiting.at(-1)?.frame.sequenceId ?? this.#inbox.receivedId);
+    this.#groups.onOutcome(
+      request,
+      response,
+      this.#waiting.at(-1)?.frame.sequenceId ?? this.#inbox.receivedId,
+    );
     this.#streams.onOutcome(request, response);
   }
 
   #onConnected(frame: ConnectedFrame): void {
     // A resumed session that publishes streams is greeted again.
     if (this.#session) return;
-    const { connectionId, reconnectionToken, position, rewound, complete } = frame;
+    const { connectionId, reconnectionToken, position, rewound, complete } =
+      frame;
     const [url, userId] = [this.#url!, frame.userId || undefined];
-    this.#session = { connectionId, reconnectionToken, userId, endpoint: url.endpoint, protocol: this.#settings.protocol };
+    this.#session = {
+      connectionId,
+      reconnectionToken,
+      userId,
+      endpoint: url.endpoint,
+      protocol: this.#settings.protocol,
+    };
     this.#journal.set(SESSION_KEY, this.#session);
     // If a `connect` handler has chosen the user, such as by a cookie, the next page can't tell whether that is still the same.
     if (isPage() && userId !== url.userId) this.#journal.set(OWNER_KEY, NOBODY);
@@ -637,7 +922,12 @@ export class OncewireClient {
     if (this.#isOver || !this.#session) return;
     const { connectionId, userId } = this.#session;
     this.#userId = userId;
-    const event = { ...this.#greeting, connectionId, userId, resumed: !this.#greeting };
+    const event = {
+      ...this.#greeting,
+      connectionId,
+      userId,
+      resumed: !this.#greeting,
+    };
     this.#greeting = undefined;
     this.#isAttached = this.#hasStarted = true;
     this.#started.resolve(event.resumed);
@@ -663,37 +953,75 @@ export class OncewireClient {
     if (this.#hasStarted) this.#setStatus("reconnecting");
     this.#emit("disconnected", { code, reason });
     if (this.#stopped) return;
-    if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
+    if (code === CLOSE_SESSION_ENDED && this.#session)
+      this.#onSessionLost(this.#session, reason);
     const isOwnUrl = this.#isUrlFresh && this.#tokenRewind.rewind === undefined;
-    const isFinal = isOwnUrl && status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
-    if (isFinal && this.#hasStarted) this.#emit("error", new HandshakeError(status, reason));
+    const isFinal =
+      isOwnUrl &&
+      status !== undefined &&
+      status >= 400 &&
+      status < 500 &&
+      status !== 408 &&
+      status !== 429;
+    if (isFinal && this.#hasStarted)
+      this.#emit("error", new HandshakeError(status, reason));
     else if (isFinal) this.#started.reject(new HandshakeError(status, reason));
-    else if (!this.#hasStarted && this.#socketCount === 1 && code !== CLOSE_SESSION_ENDED && !this.#listeners.get("disconnected")?.size) {
+    else if (
+      !this.#hasStarted &&
+      this.#socketCount === 1 &&
+      code !== CLOSE_SESSION_ENDED &&
+      !this.#listeners.get("disconnected")?.size
+    ) {
       // With a wrong address, `start` would otherwise wait in silence.
-      console.warn(`oncewire-client: can't connect, and keeps trying: ${reason || `close code ${code}`}`);
+      console.warn(
+        `oncewire-client: can't connect, and keeps trying: ${reason || `close code ${code}`}`,
+      );
     }
   }
 
   #onSessionLost({ connectionId }: Session, reason: string): void {
     this.#journal.set(SESSION_KEY, (this.#session = undefined));
-    const unknown = this.#requests.onSessionLost().map(({ frame }) => this.#describe(frame));
+    const unknown = this.#requests
+      .onSessionLost()
+      .map(({ frame }) => this.#describe(frame));
     const dropped = this.#inbox.onSessionLost();
     const groups = this.#groups.names;
     this.#groups.onSessionLost(dropped > 0);
     this.#streams.closeAll(new SessionLostError());
     this.#watchers.onSessionLost();
     // The store is written only after this function, so a crash can repeat the event but can't suppress it.
-    this.#emit("sessionLost", { connectionId, reason, unknown, groups, dropped });
+    this.#emit("sessionLost", {
+      connectionId,
+      reason,
+      unknown,
+      groups,
+      dropped,
+    });
   }
 
   #groupMessage(frame: MessageFrame): GroupMessage {
-    return { ...this.#envelope(frame), revision: frame.revision, stream: frame.stream, position: this.#groups.positionOf(frame) };
+    return {
+      ...this.#envelope(frame),
+      revision: frame.revision,
+      stream: frame.stream,
+      position: this.#groups.positionOf(frame),
+    };
   }
 
-  #envelope(frame: Content & { group?: string; fromUserId?: string | null }): Envelope {
+  #envelope(
+    frame: Content & { group?: string; fromUserId?: string | null },
+  ): Envelope {
     const { group, fromUserId, metadata = {} } = frame;
-    const id = Object.entries(metadata).find(([key]) => this.#isIdKey(key))?.[1];
-    return { group, data: toPayload(frame), metadata, id, fromUserId: fromUserId ?? undefined };
+    const id = Object.entries(metadata).find(([key]) =>
+      this.#isIdKey(key),
+    )?.[1];
+    return {
+      group,
+      data: toPayload(frame),
+      metadata,
+      id,
+      fromUserId: fromUserId ?? undefined,
+    };
   }
 
   #describe(frame: Upstream): Api.RequestInfo {
@@ -702,32 +1030,60 @@ export class OncewireClient {
       return { group, data, metadata, id };
     };
     const streamId = streamIdOf(frame);
-    if (streamId !== undefined) return { type: "stream", id: streamId, data: frame.type === "streamData" ? toPayload(frame) : undefined };
+    if (streamId !== undefined)
+      return {
+        type: "stream",
+        id: streamId,
+        data: frame.type === "streamData" ? toPayload(frame) : undefined,
+      };
     switch (frame.type) {
       case "sendToGroup":
         return { type: "publish", ...message(frame) };
       case "transaction":
-        return { type: "transaction", messages: frame.messages.map((item) => ({ type: "publish", ...message(item) })) };
+        return {
+          type: "transaction",
+          messages: frame.messages.map((item) => ({
+            type: "publish",
+            ...message(item),
+          })),
+        };
       case "event":
         return { type: "event", event: frame.event, ...message(frame) };
       case "invoke":
-        return { type: "invoke", event: frame.event, ...message(frame), id: frame.invocationId };
+        return {
+          type: "invoke",
+          event: frame.event,
+          ...message(frame),
+          id: frame.invocationId,
+        };
       case "joinGroup":
       case "leaveGroup":
-        return { type: frame.type === "joinGroup" ? "join" : "leave", group: frame.group };
+        return {
+          type: frame.type === "joinGroup" ? "join" : "leave",
+          group: frame.group,
+        };
       default:
-        return { type: "settle", id: "delivery" in frame ? frame.delivery : undefined };
+        return {
+          type: "settle",
+          id: "delivery" in frame ? frame.delivery : undefined,
+        };
     }
   }
 
   #setStatus(status: Api.Status): void {
-    if (this.#status !== status && this.#status !== "closed") this.#emit("status", (this.#status = status));
+    if (this.#status !== status && this.#status !== "closed")
+      this.#emit("status", (this.#status = status));
   }
 
-  #emit<Name extends keyof Api.ClientEvents>(name: Name, event: Api.ClientEvents[Name]): void {
+  #emit<Name extends keyof Api.ClientEvents>(
+    name: Name,
+    event: Api.ClientEvents[Name],
+  ): void {
     const listeners = this.#listeners.get(name);
-    if (name === "error" && !listeners?.size) console.error("oncewire-client:", event);
-    for (const listener of listeners ?? []) this.#call(() => listener(event), name === "error");
+    if (name === "error" && !listeners?.size)
+      console.error("oncewire-client:", event);
+    for (const listener of listeners ?? [])
+      this.#call(() => listener(event), name === "error");
   }
 
   /** Calls the application. Its exception must not leave a frame half handled. */
@@ -753,18 +1109,50 @@ function withDefaults(options: Api.ClientOptions): Settings {
   } = options;
   const rules: [boolean, string][] = [
     [typeof options.getUrl === "function", "getUrl must be a function"],
-    [["received", "processed"].includes(acknowledge), 'acknowledge must be "received" or "processed"'],
-    [!options.watermark || typeof options.watermark === "function", "watermark must be a function"],
-    [!options.watermark || acknowledge === "processed", 'watermark needs acknowledge: "processed"'],
-    [Number.isInteger(maxOutstanding) && maxOutstanding >= 1 && maxOutstanding <= OUTSTANDING_MAX, `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],
+    [
+      ["received", "processed"].includes(acknowledge),
+      'acknowledge must be "received" or "processed"',
+    ],
+    [
+      !options.watermark || typeof options.watermark === "function",
+      "watermark must be a function",
+    ],
+    [
+      !options.watermark || acknowledge === "processed",
+      'watermark needs acknowledge: "processed"',
+    ],
+    [
+      Number.isInteger(maxOutstanding) &&
+        maxOutstanding >= 1 &&
+        maxOutstanding <= OUTSTANDING_MAX,
+      `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`,
+    ],
     [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],
-    [messageBytesMax > 0 && responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31, "messageBytesMax and responseTimeoutMs must be positive"],
+    [
+      messageBytesMax > 0 &&
+        responseTimeoutMs > 0 &&
+        responseTimeoutMs < 2 ** 31,
+      "messageBytesMax and responseTimeoutMs must be positive",
+    ],
   ];
   for (const [holds, rule] of rules) if (!holds) throw new TypeError(rule);
-  return { ...options, store, acknowledge, maxOutstanding, protocol, messageIdKey, messageBytesMax, responseTimeoutMs };
+  return {
+    ...options,
+    store,
+    acknowledge,
+    maxOutstanding,
+    protocol,
+    messageIdKey,
+    messageBytesMax,
+    responseTimeoutMs,
+  };
 }
 
-function resumeUrlOf({ endpoint, connectionId, reconnectionToken }: Session): URL {
+function resumeUrlOf({
+  endpoint,
+  connectionId,
+  reconnectionToken,
+}: Session): URL {
   const url = new URL(endpoint);
   url.searchParams.set("awps_connection_id", connectionId);
   url.searchParams.set("awps_reconnection_token", reconnectionToken);
@@ -772,22 +1160,38 @@ function resumeUrlOf({ endpoint, connectionId, reconnectionToken }: Session): UR
 }
 
 function content(data: Payload, metadata: Metadata | undefined): Content {
-  return { ...toContent(data), metadata: metadata ? { ...metadata } : undefined };
+  return {
+    ...toContent(data),
+    metadata: metadata ? { ...metadata } : undefined,
+  };
 }
 
-function publish(group: string, data: Payload, { metadata, noEcho, ttlSeconds }: Api.MessageOptions): Publish {
+function publish(
+  group: string,
+  data: Payload,
+  { metadata, noEcho, ttlSeconds }: Api.MessageOptions,
+): Publish {
   return { group, ...content(data, metadata), noEcho, ttlSeconds };
 }
 
-function publishResult({ duplicate = false, position }: Response): Api.PublishResult {
+function publishResult({
+  duplicate = false,
+  position,
+}: Response): Api.PublishResult {
   return position === undefined ? { duplicate } : { duplicate, position };
 }
 
 function invokeResult(response: Response): Api.InvokeResult {
   const { data, metadata = {}, duplicate = false } = response;
-  return { data: data === undefined ? undefined : toPayload(response), metadata, duplicate };
+  return {
+    data: data === undefined ? undefined : toPayload(response),
+    metadata,
+    duplicate,
+  };
 }
 
 function byteLength(encoded: string | Uint8Array): number {
-  return (typeof encoded === "string" ? new TextEncoder().encode(encoded) : encoded).length;
+  return (
+    typeof encoded === "string" ? new TextEncoder().encode(encoded) : encoded
+  ).length;
 }

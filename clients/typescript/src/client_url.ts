@@ -23,7 +23,8 @@ export function isPage(): boolean {
 
 /** Returns the text of a result of `getUrl`. An error status throws, since the next call may succeed. */
 export async function urlTextOf(result: string | Response): Promise<string> {
-  if (typeof result !== "object" || !(result instanceof Response)) return result;
+  if (typeof result !== "object" || !(result instanceof Response))
+    return result;
   const body = (await result.text()).trim();
   if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
   // Some frameworks send a route's string as JSON.
@@ -34,26 +35,43 @@ export async function urlTextOf(result: string | Response): Promise<string> {
 export function parseClientUrl(text: string): ClientUrl {
   const url = toWebSocketUrl(text);
   // The errors of `URL` and `WebSocket` would quote the access token.
-  if (!url) throw new TypeError("getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN");
+  if (!url)
+    throw new TypeError(
+      "getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN",
+    );
   url.hash = "";
   // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
   url.searchParams.set("oncewire_order", "strict");
   const endpoint = new URL(url);
-  for (const name of ["access_token", "oncewire_rewind"]) endpoint.searchParams.delete(name);
+  for (const name of ["access_token", "oncewire_rewind"])
+    endpoint.searchParams.delete(name);
 
   const claims = claimsOf(url.searchParams.get("access_token") ?? "");
   const [userId] = textsOf(claims.sub);
   const groups = textsOf(claims["webpubsub.group"]);
-  const hub = /\/hubs\/([^/]+)\/?$/.exec(url.pathname)?.[1] ?? url.searchParams.get("hub") ?? url.pathname;
+  const hub =
+    /\/hubs\/([^/]+)\/?$/.exec(url.pathname)?.[1] ??
+    url.searchParams.get("hub") ??
+    url.pathname;
   // Only their rights tell the anonymous visitors of a page apart.
-  const rights = userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
+  const rights =
+    userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
   const isExpired = Number(claims.exp) * 1000 < Date.now();
-  return { url, endpoint: endpoint.href, userId, groups, isExpired, owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]) };
+  return {
+    url,
+    endpoint: endpoint.href,
+    userId,
+    groups,
+    isExpired,
+    owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]),
+  };
 }
 
 function toWebSocketUrl(text: string): URL | undefined {
   try {
-    return /^(ws|http)s?:/i.test(text) ? new URL(text.replace(/^http/i, "ws")) : undefined;
+    return /^(ws|http)s?:/i.test(text)
+      ? new URL(text.replace(/^http/i, "ws"))
+      : undefined;
   } catch {
     return undefined;
   }
@@ -62,7 +80,10 @@ function toWebSocketUrl(text: string): URL | undefined {
 /** A token that is not a JWT has no claims. */
 function claimsOf(token: string): Record<string, unknown> {
   try {
-    const base64 = token.split(".")[1]!.replaceAll("-", "+").replaceAll("_", "/");
+    const base64 = token
+      .split(".")[1]!
+      .replaceAll("-", "+")
+      .replaceAll("_", "/");
     return { ...JSON.parse(new TextDecoder().decode(toBytes(base64))) };
   } catch {
     return {};
@@ -71,5 +92,9 @@ function claimsOf(token: string): Record<string, unknown> {
 
 /** A claim is a string or a list of strings. */
 function textsOf(claim: unknown): string[] {
-  return [claim].flat().filter((value): value is string => typeof value === "string" && value !== "");
+  return [claim]
+    .flat()
+    .filter(
+      (value): value is string => typeof value === "string" && value !== "",
+    );
 }

@@ -2,7 +2,13 @@
 import { openSocket } from "#open_socket";
 
 import { backoff, deferred, ignore, within } from "./async.js";
-import { type Codec, type Downstream, type Encoded, jsonCodec, type Upstream } from "./frames.js";
+import {
+  type Codec,
+  type Downstream,
+  type Encoded,
+  jsonCodec,
+  type Upstream,
+} from "./frames.js";
 import { protobufCodec } from "./protobuf.js";
 import type { Socket } from "./socket.js";
 
@@ -90,7 +96,10 @@ export class Connection {
 
   start(): void {
     this.#isRunning = true;
-    this.#ticker = setInterval(() => this.#tick(), this.#timeoutMs / TICKS_PER_TIMEOUT);
+    this.#ticker = setInterval(
+      () => this.#tick(),
+      this.#timeoutMs / TICKS_PER_TIMEOUT,
+    );
     globalThis.addEventListener?.("online", this.#onOnline);
     void this.#dial();
   }
@@ -123,7 +132,11 @@ export class Connection {
   async endSession(url: string, codec: Codec): Promise<void> {
     const closed = deferred();
     const onOpen = () => socket.close(CLOSE_NORMAL);
-    const socket = openSocket(url, codec.subprotocol, { onOpen, onMessage: ignore, onClose: () => closed.resolve() });
+    const socket = openSocket(url, codec.subprotocol, {
+      onOpen,
+      onMessage: ignore,
+      onClose: () => closed.resolve(),
+    });
     await within(this.#timeoutMs, closed.promise);
     socket.terminate();
   }
@@ -144,7 +157,16 @@ export class Connection {
   async #dial(): Promise<void> {
     clearTimeout(this.#redialTimer);
     const { url, codec, isResume } = this.#owner.target(this.#failures);
-    const attempt: Attempt = { codec, isResume, isConfirmed: false, isReceiving: false, ticks: 0, silentTicks: 0, receivedBytes: 0, bufferedBytes: 0 };
+    const attempt: Attempt = {
+      codec,
+      isResume,
+      isConfirmed: false,
+      isReceiving: false,
+      ticks: 0,
+      silentTicks: 0,
+      receivedBytes: 0,
+      bufferedBytes: 0,
+    };
     this.#attempt = attempt;
     const isCurrent = () => this.#isRunning && this.#attempt === attempt;
     try {
@@ -153,11 +175,13 @@ export class Connection {
       attempt.socket = openSocket(address, codec.subprotocol, {
         onOpen: () => {
           attempt.isOpen = true;
-          if (!this.#isRunning && !isResume) attempt.socket?.close(CLOSE_NORMAL);
+          if (!this.#isRunning && !isResume)
+            attempt.socket?.close(CLOSE_NORMAL);
           // A resumed session gets no greeting, so a pong has to confirm it.
           if (isCurrent() && isResume) this.send({ type: "ping" });
         },
-        onMessage: (encoded) => isCurrent() && this.#onMessage(attempt, encoded),
+        onMessage: (encoded) =>
+          isCurrent() && this.#onMessage(attempt, encoded),
         onClose: (code, reason, status) => {
           if (isCurrent()) this.#end(attempt, { code, reason, status });
           else if (this.#attempt === attempt) this.#onClosed?.();
@@ -165,7 +189,11 @@ export class Connection {
       });
     } catch (error) {
       if (isCurrent()) this.#owner.onError(error as Error);
-      if (isCurrent()) this.#end(attempt, { code: CLOSE_ABNORMAL, reason: "there is no URL to connect to" });
+      if (isCurrent())
+        this.#end(attempt, {
+          code: CLOSE_ABNORMAL,
+          reason: "there is no URL to connect to",
+        });
     }
   }
 
@@ -177,7 +205,8 @@ export class Connection {
     } catch {
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
-    const isFarewell = frame.type === "system" && frame.event === "disconnected";
+    const isFarewell =
+      frame.type === "system" && frame.event === "disconnected";
     if (!attempt.isConfirmed && !isFarewell) {
       attempt.isConfirmed = true;
       this.#closeAbandoned();
@@ -190,28 +219,53 @@ export class Connection {
     const attempt = this.#attempt;
     if (!attempt) return;
     attempt.ticks++;
-    if (attempt.isConfirmed && attempt.socket) return this.#checkAlive(attempt, attempt.socket);
-    const limit = attempt.isResume ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT : CONNECT_TICKS;
+    if (attempt.isConfirmed && attempt.socket)
+      return this.#checkAlive(attempt, attempt.socket);
+    const limit = attempt.isResume
+      ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
+      : CONNECT_TICKS;
     if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
-    this.#drop(attempt, attempt.socket ? "the gateway did not accept the connection in time" : URL_IS_LATE);
+    this.#drop(
+      attempt,
+      attempt.socket
+        ? "the gateway did not accept the connection in time"
+        : URL_IS_LATE,
+    );
     if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
   }
 
-  #checkAlive(attempt: Attempt, { receivedBytes, bufferedBytes }: Socket): void {
+  #checkAlive(
+    attempt: Attempt,
+    { receivedBytes, bufferedBytes }: Socket,
+  ): void {
     // A write proves nothing, since the operating system accepts it even for a dead connection. A shrinking buffer does.
     const isUploading = bufferedBytes < attempt.bufferedBytes;
     const hasMoved = isUploading || receivedBytes > attempt.receivedBytes;
     // Acks queue behind messages, so they are not late while those keep arriving.
-    const age = isUploading || attempt.isReceiving ? { any: 0, prompt: 0 } : this.#owner.ageRequests();
-    Object.assign(attempt, { receivedBytes, bufferedBytes, isReceiving: false });
+    const age =
+      isUploading || attempt.isReceiving
+        ? { any: 0, prompt: 0 }
+        : this.#owner.ageRequests();
+    Object.assign(attempt, {
+      receivedBytes,
+      bufferedBytes,
+      isReceiving: false,
+    });
     attempt.silentTicks = hasMoved ? 0 : attempt.silentTicks + 1;
     if (hasMoved) attempt.pingedAt = undefined;
 
-    if (attempt.pingedAt !== undefined && attempt.silentTicks - attempt.pingedAt >= TICKS_PER_TIMEOUT) {
+    if (
+      attempt.pingedAt !== undefined &&
+      attempt.silentTicks - attempt.pingedAt >= TICKS_PER_TIMEOUT
+    ) {
       this.#drop(attempt, "the gateway did not answer a ping");
     } else if (age.prompt > ACK_TICKS) {
       this.#drop(attempt, "the gateway did not acknowledge a request");
-    } else if (attempt.silentTicks >= IDLE_TICKS || (age.any >= TICKS_PER_TIMEOUT && attempt.silentTicks >= TICKS_PER_TIMEOUT - 1)) {
+    } else if (
+      attempt.silentTicks >= IDLE_TICKS ||
+      (age.any >= TICKS_PER_TIMEOUT &&
+        attempt.silentTicks >= TICKS_PER_TIMEOUT - 1)
+    ) {
       this.#ping(attempt);
     }
   }
@@ -238,9 +292,13 @@ export class Connection {
   #end(attempt: Attempt, end: SocketEnd): void {
     this.#attempt = undefined;
     // A session that is ended as soon as it begins counts as a failure, so that the attempts slow down.
-    const hasWorked = attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
+    const hasWorked =
+      attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
     this.#failures = hasWorked ? 0 : this.#failures + 1;
-    this.#redialTimer = setTimeout(() => void this.#dial(), backoff(this.#failures));
+    this.#redialTimer = setTimeout(
+      () => void this.#dial(),
+      backoff(this.#failures),
+    );
     this.#owner.onEnd(end);
   }
 }

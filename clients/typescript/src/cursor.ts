@@ -45,12 +45,22 @@ export class Cursor {
   /** Takes everything up to `revision` as read. */
   advanceTo(revision: number): void {
     if (this.place && this.place.revision > revision) return;
-    this.place = { ...(this.place ?? placeAt(revision)), first: 0, base: revision, revision, isExact: true, checksums: [] };
+    this.place = {
+      ...(this.place ?? placeAt(revision)),
+      first: 0,
+      base: revision,
+      revision,
+      isExact: true,
+      checksums: [],
+    };
   }
 
   /** Whether the log of a position continues the one that was read. A restored copy uses old revisions for other messages. */
   isContinuedAt(position: string): boolean {
-    return epochOf(position) === (this.epoch ?? epochOf(position)) && revisionOf(position) > (this.place?.revision ?? 0);
+    return (
+      epochOf(position) === (this.epoch ?? epochOf(position)) &&
+      revisionOf(position) > (this.place?.revision ?? 0)
+    );
   }
 
   reset(): void {
@@ -58,12 +68,17 @@ export class Cursor {
   }
 
   onSessionLost(): void {
-    this.overlap = this.place && { place: this.place, repeats: this.place.checksums.map(() => null) };
+    this.overlap = this.place && {
+      place: this.place,
+      repeats: this.place.checksums.map(() => null),
+    };
   }
 
   /** Records a message. Returns it without the parts that the reader has had, or nothing if it has had all of it. */
   accept(frame: MessageFrame, revision: number): MessageFrame | undefined {
-    const news = this.overlap ? withoutOverlap(this.overlap, frame, revision) : frame;
+    const news = this.overlap
+      ? withoutOverlap(this.overlap, frame, revision)
+      : frame;
     if (news) this.place = placeAfter(this.place, news, revision);
     return news;
   }
@@ -83,15 +98,33 @@ export function rewindAfter(epoch: string, revision: number): string {
 }
 
 function placeAt(revision: number): Place {
-  return { first: revision, base: revision, revision, isExact: false, checksums: [], nextNumber: 0, texts: [] };
+  return {
+    first: revision,
+    base: revision,
+    revision,
+    isExact: false,
+    checksums: [],
+    nextNumber: 0,
+    texts: [],
+  };
 }
 
 /** Returns the place that follows `last` once the reader has received `frame`. */
-function placeAfter(last: Place | undefined, frame: MessageFrame, revision: number): Place {
+function placeAfter(
+  last: Place | undefined,
+  frame: MessageFrame,
+  revision: number,
+): Place {
   const { stream, dataType } = frame;
-  if (!last || revision < last.revision) last = { ...placeAt(revision), first: Math.min(revision, last?.first ?? revision) };
+  if (!last || revision < last.revision)
+    last = {
+      ...placeAt(revision),
+      first: Math.min(revision, last?.first ?? revision),
+    };
   const parts = stream?.parts ?? 1;
-  const continues = stream?.streamId === last.streamId && stream?.streamSequenceId === last.nextNumber;
+  const continues =
+    stream?.streamId === last.streamId &&
+    stream?.streamSequenceId === last.nextNumber;
   const isNewRevision = revision !== last.revision;
   let { base, texts, checksums } = last;
   if (isNewRevision && parts === 1) {
@@ -107,15 +140,40 @@ function placeAfter(last: Place | undefined, frame: MessageFrame, revision: numb
   if (!continues || !isText) texts = [];
   if (isText) {
     const data = frame.data as string;
-    if (isNewRevision || texts.length === 0) texts = [...texts, { number: stream.streamSequenceId, length: 0, checksum: EMPTY_CHECKSUM }];
-    texts = texts.map(({ number, length, checksum }) => ({ number, length: length + data.length, checksum: textChecksum(data, checksum) }));
+    if (isNewRevision || texts.length === 0)
+      texts = [
+        ...texts,
+        {
+          number: stream.streamSequenceId,
+          length: 0,
+          checksum: EMPTY_CHECKSUM,
+        },
+      ];
+    texts = texts.map(({ number, length, checksum }) => ({
+      number,
+      length: length + data.length,
+      checksum: textChecksum(data, checksum),
+    }));
   }
   const nextNumber = stream ? stream.streamSequenceId + parts : 0;
-  return { first: last.first, base, revision, isExact: last.isExact || isNewRevision, checksums, streamId: stream?.streamId, nextNumber, texts };
+  return {
+    first: last.first,
+    base,
+    revision,
+    isExact: last.isExact || isNewRevision,
+    checksums,
+    streamId: stream?.streamId,
+    nextNumber,
+    texts,
+  };
 }
 
 /** Returns what the lost session had not delivered of a message, if anything. */
-function withoutOverlap(overlap: Overlap, frame: MessageFrame, revision: number): MessageFrame | undefined {
+function withoutOverlap(
+  overlap: Overlap,
+  frame: MessageFrame,
+  revision: number,
+): MessageFrame | undefined {
   const { place, repeats } = overlap;
   const { sequenceId } = frame;
   if (revision > place.revision) {
@@ -126,25 +184,43 @@ function withoutOverlap(overlap: Overlap, frame: MessageFrame, revision: number)
   if (revision <= place.base || revision < place.revision) return undefined;
   if (isPart(frame)) {
     const { streamId, streamSequenceId, parts = 1 } = frame.stream!;
-    return streamId === place.streamId && streamSequenceId + parts <= place.nextNumber ? undefined : trim(place, frame);
+    return streamId === place.streamId &&
+      streamSequenceId + parts <= place.nextNumber
+      ? undefined
+      : trim(place, frame);
   }
   const checksum = checksumOf(frame);
-  const index = place.checksums.findIndex((one, index) => one === checksum && (repeats[index] ?? sequenceId) === sequenceId);
+  const index = place.checksums.findIndex(
+    (one, index) =>
+      one === checksum && (repeats[index] ?? sequenceId) === sequenceId,
+  );
   if (index < 0) return frame;
   repeats[index] = sequenceId;
   return undefined;
 }
 
 /** Cuts off the parts that history has joined with new ones, and that the reader has had. */
-function trim({ streamId, nextNumber, texts }: Place, frame: MessageFrame): MessageFrame {
+function trim(
+  { streamId, nextNumber, texts }: Place,
+  frame: MessageFrame,
+): MessageFrame {
   const { stream } = frame;
   if (!stream || stream.streamId !== streamId) return frame;
   const parts = stream.streamSequenceId + (stream.parts ?? 1) - nextNumber;
   const had = texts.find(({ number }) => number === stream.streamSequenceId);
   const data = frame.data as string;
   // The checksum tells this stream from a later one with the same id.
-  if (parts <= 0 || !had || textChecksum(data.slice(0, had.length)) !== had.checksum) return frame;
-  return { ...frame, data: data.slice(had.length), stream: { ...stream, streamSequenceId: nextNumber, parts } };
+  if (
+    parts <= 0 ||
+    !had ||
+    textChecksum(data.slice(0, had.length)) !== had.checksum
+  )
+    return frame;
+  return {
+    ...frame,
+    data: data.slice(had.length),
+    stream: { ...stream, streamSequenceId: nextNumber, parts },
+  };
 }
 
 function isPart({ stream }: MessageFrame): boolean {
@@ -155,7 +231,9 @@ function isPart({ stream }: MessageFrame): boolean {
 function checksumOf(frame: MessageFrame): number {
   const { text, json, binary, protobuf } = toPayload(frame);
   const bytes = binary ?? protobuf;
-  return bytes ? checksum(bytes) : textChecksum(frame.stream?.streamId ?? text ?? JSON.stringify(json));
+  return bytes
+    ? checksum(bytes)
+    : textChecksum(frame.stream?.streamId ?? text ?? JSON.stringify(json));
 }
 
 function textChecksum(text: string, hash?: number): number {

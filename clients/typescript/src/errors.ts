@@ -18,7 +18,9 @@ export class SessionLostError extends Error {
   override readonly name = "SessionLostError";
 
   constructor() {
-    super("the session ended, and the request may or may not have taken effect");
+    super(
+      "the session ended, and the request may or may not have taken effect",
+    );
   }
 }
 

@@ -20,7 +20,10 @@ export class Feed<T> {
 
   /** Returns false if the item was dropped. */
   push(item: T, bytes: number): boolean {
-    if (this.#items.length >= OUTBOX_MESSAGES_MAX || this.#bytes >= OUTBOX_BYTES_MAX) {
+    if (
+      this.#items.length >= OUTBOX_MESSAGES_MAX ||
+      this.#bytes >= OUTBOX_BYTES_MAX
+    ) {
       this.#items = [];
       this.end(new MessagesDroppedError());
     }

@@ -25,15 +25,51 @@ export interface Settlement {
 
 /** A frame from the client. */
 export type Upstream = { ackId?: number } & (
-  | ({ type: "sendToGroup"; stream?: { streamId: string; idleTimeoutMs?: number; subscription?: string; delivery?: string } } & Publish)
-  | { type: "joinGroup" | "leaveGroup"; group: string; rewind?: string; metadata?: Metadata }
+  | ({
+      type: "sendToGroup";
+      stream?: {
+        streamId: string;
+        idleTimeoutMs?: number;
+        subscription?: string;
+        delivery?: string;
+      };
+    } & Publish)
+  | {
+      type: "joinGroup" | "leaveGroup";
+      group: string;
+      rewind?: string;
+      metadata?: Metadata;
+    }
   | ({ type: "event"; event: string } & Content)
-  | ({ type: "invoke"; target: "event"; event: string; invocationId: string } & Content)
+  | ({
+      type: "invoke";
+      target: "event";
+      event: string;
+      invocationId: string;
+    } & Content)
   | { type: "cancelInvocation"; invocationId: string }
-  | { type: "transaction"; messages: Publish[]; settle: Settlement[]; sequenceId?: number }
-  | ({ type: "streamData"; streamId: string; streamSequenceId?: number } & Content)
-  | { type: "streamEnd"; streamId: string; error?: { message?: string; userErrorCode?: string } }
-  | { type: "subscribe" | "unsubscribe"; subscription: string; credit?: number; worker?: string }
+  | {
+      type: "transaction";
+      messages: Publish[];
+      settle: Settlement[];
+      sequenceId?: number;
+    }
+  | ({
+      type: "streamData";
+      streamId: string;
+      streamSequenceId?: number;
+    } & Content)
+  | {
+      type: "streamEnd";
+      streamId: string;
+      error?: { message?: string; userErrorCode?: string };
+    }
+  | {
+      type: "subscribe" | "unsubscribe";
+      subscription: string;
+      credit?: number;
+      worker?: string;
+    }
   | ({ type: "settle" } & Settlement)
   | { type: "sequenceAck"; sequenceId: number }
   | { type: "ping" }
@@ -75,7 +111,12 @@ export interface MessageFrame extends Content {
   fromUserId?: string | null;
   revision?: number;
   stream?: StreamPosition;
-  delivery?: { id: string; subscription: string; attempt: number; waitSeconds: number };
+  delivery?: {
+    id: string;
+    subscription: string;
+    attempt: number;
+    waitSeconds: number;
+  };
 }
 
 export interface ConnectedFrame extends Response {
@@ -89,7 +130,11 @@ export interface ConnectedFrame extends Response {
 }
 
 export type StreamFrame =
-  | { type: "streamAck" | "streamNack"; streamId: string; expectedSequenceId: number }
+  | {
+      type: "streamAck" | "streamNack";
+      streamId: string;
+      expectedSequenceId: number;
+    }
   | { type: "streamClosed"; streamId: string; error?: ErrorDetail };
 
 /** A frame from the gateway. */
@@ -98,7 +143,12 @@ export type Downstream =
   | ConnectedFrame
   | StreamFrame
   | { type: "system"; event: "disconnected"; message?: string }
-  | { type: "system"; event: "unsubscribed"; subscription: string; error: ErrorDetail }
+  | {
+      type: "system";
+      event: "unsubscribed";
+      subscription: string;
+      error: ErrorDetail;
+    }
   | ({ type: "ack"; ackId: number } & Response)
   | ({ type: "invokeResponse"; invocationId: string } & Response)
   | { type: "pong" };

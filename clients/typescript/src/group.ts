@@ -30,7 +30,12 @@ export interface Group extends AsyncIterable<GroupMessage> {
 }
 
 /** Joins a group, and returns a new handle for it. */
-export function openGroup(groups: Groups, name: string, options: JoinOptions, toMessage: (frame: MessageFrame) => GroupMessage): Group {
+export function openGroup(
+  groups: Groups,
+  name: string,
+  options: JoinOptions,
+  toMessage: (frame: MessageFrame) => GroupMessage,
+): Group {
   const ready = deferred<JoinResult>();
   const feed = new Feed<GroupMessage>();
   let isComplete = true;
@@ -55,12 +60,17 @@ export function openGroup(groups: Groups, name: string, options: JoinOptions, to
     end();
   };
 
-  function iterate<T>(convert: (message: GroupMessage) => T | undefined): AsyncGenerator<T, void> {
-    if (isIterated) throw new TypeError("a handle has one iteration; call group() again for another");
+  function iterate<T>(
+    convert: (message: GroupMessage) => T | undefined,
+  ): AsyncGenerator<T, void> {
+    if (isIterated)
+      throw new TypeError(
+        "a handle has one iteration; call group() again for another",
+      );
     isIterated = true;
     return cancellable(async function* () {
       try {
-        for (let message; (message = await feed.take()); ) {
+        for (let message; (message = await feed.take());) {
           const item = convert(message);
           if (item) yield item;
         }

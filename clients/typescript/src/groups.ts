@@ -7,7 +7,13 @@
 import { ignore } from "./async.js";
 import { epochOf, type Place, revisionOf, rewindAfter } from "./cursor.js";
 import { ClosedError, RefusedError } from "./errors.js";
-import type { ConnectedFrame, MessageFrame, Metadata, Response, Upstream } from "./frames.js";
+import type {
+  ConnectedFrame,
+  MessageFrame,
+  Metadata,
+  Response,
+  Upstream,
+} from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import {
   hasStarted,
@@ -91,20 +97,39 @@ export class Groups {
   /** The groups that a new session would continue. */
   get names(): string[] {
     const continues = ({ inbox, isInToken, handles }: Membership) =>
-      isInToken || inbox?.isJoined || [...handles].some(({ sink }) => !sink?.isInternal);
-    return [...this.#memberships.values()].filter(continues).map(({ name }) => name);
+      isInToken ||
+      inbox?.isJoined ||
+      [...handles].some(({ sink }) => !sink?.isInternal);
+    return [...this.#memberships.values()]
+      .filter(continues)
+      .map(({ name }) => name);
   }
 
   /** With `isBehind`, the application has processed messages that the store does not know of, so the stored places are useless. */
   restore(stored: Stored, requests: Request[], isBehind: boolean): void {
-    for (const [name, { inbox, rewinds, ...rest }] of stored.list<StoredMembership>(KEY_PREFIX)) {
+    for (const [
+      name,
+      { inbox, rewinds, ...rest },
+    ] of stored.list<StoredMembership>(KEY_PREFIX)) {
       const membership = Object.assign(this.#membership(name), rest);
       if (inbox) {
-        const reader = Object.assign(this.#inboxOf(membership), { isJoined: inbox.isJoined, start: inbox.start });
-        const place = isBehind ? undefined : stored.get<Place>(PLACE_KEY_PREFIX + name);
-        Object.assign(reader.cursor, { epoch: inbox.epoch, overlap: inbox.overlap, place });
+        const reader = Object.assign(this.#inboxOf(membership), {
+          isJoined: inbox.isJoined,
+          start: inbox.start,
+        });
+        const place = isBehind
+          ? undefined
+          : stored.get<Place>(PLACE_KEY_PREFIX + name);
+        Object.assign(reader.cursor, {
+          epoch: inbox.epoch,
+          overlap: inbox.overlap,
+          place,
+        });
       }
-      membership.rewinds = rewinds.map(({ isForInbox, ...range }) => ({ ...range, reader: isForInbox ? membership.inbox : undefined }));
+      membership.rewinds = rewinds.map(({ isForInbox, ...range }) => ({
+        ...range,
+        reader: isForInbox ? membership.inbox : undefined,
+      }));
       if (isBehind) this.#storePlace(membership);
     }
     this.#restoredJoins = new WeakSet(requests);
@@ -112,7 +137,8 @@ export class Groups {
       if (request.frame.type !== "joinGroup") continue;
       const membership = this.#membership(request.frame.group);
       membership.joins.set(request, this.#inboxOf(membership));
-      if (request.isRejoin) membership.rejoined = { group: membership.name, complete: false };
+      if (request.isRejoin)
+        membership.rejoined = { group: membership.name, complete: false };
     }
     this.#epoch = stored.get(EPOCH_KEY);
     this.#runEarlyJoins();
@@ -120,7 +146,12 @@ export class Groups {
 
   /** Joins for the inbox. */
   join(name: string, { rewind, metadata }: JoinOptions): Promise<Response> {
-    const request = this.#requests.submit({ type: "joinGroup", group: name, rewind, metadata: metadata && { ...metadata } });
+    const request = this.#requests.submit({
+      type: "joinGroup",
+      group: name,
+      rewind,
+      metadata: metadata && { ...metadata },
+    });
     const membership = this.#membership(name);
     membership.joins.set(request, this.#inboxOf(membership));
     return request.result.promise;
@@ -130,47 +161,76 @@ export class Groups {
   async leave(name: string): Promise<void> {
     const membership = this.#memberships.get(name);
     if (membership?.handles.size) return this.#removeInbox(membership);
-    await this.#requests.submit({ type: "leaveGroup", group: name }).result.promise;
+    await this.#requests.submit({ type: "leaveGroup", group: name }).result
+      .promise;
   }
 
   /** Joins for a handle. Throws if the request is invalid. */
   hold(name: string, { rewind, metadata }: JoinOptions, sink: Sink): Hold {
-    const frame: Upstream = { type: "joinGroup", group: name, rewind, metadata: metadata && { ...metadata } };
+    const frame: Upstream = {
+      type: "joinGroup",
+      group: name,
+      rewind,
+      metadata: metadata && { ...metadata },
+    };
     this.#requests.check(frame);
     if (this.#isClosed) {
       sink.onEnd();
-      return { setMetadata: () => Promise.reject(new ClosedError("the client has stopped")), release: ignore };
+      return {
+        setMetadata: () =>
+          Promise.reject(new ClosedError("the client has stopped")),
+        release: ignore,
+      };
     }
     const membership = this.#membership(name);
     const reader = newReader(sink, rewind);
     membership.handles.add(reader);
-    const join = () => membership.handles.has(reader) && this.#submitFirstJoin(membership, reader, frame);
+    const join = () =>
+      membership.handles.has(reader) &&
+      this.#submitFirstJoin(membership, reader, frame);
     if (this.#earlyJoins) this.#earlyJoins.push(join);
     else join();
     return {
       setMetadata: async (metadata) => {
-        if (this.#earlyJoins) await new Promise<void>((resolve) => this.#earlyJoins!.push(resolve));
-        if (!membership.handles.has(reader)) throw new ClosedError("the handle is closed");
-        await this.#requests.submit({ type: "joinGroup", group: name, metadata: { ...metadata } }, { scope: "process" }).result.promise;
+        if (this.#earlyJoins)
+          await new Promise<void>((resolve) => this.#earlyJoins!.push(resolve));
+        if (!membership.handles.has(reader))
+          throw new ClosedError("the handle is closed");
+        await this.#requests.submit(
+          { type: "joinGroup", group: name, metadata: { ...metadata } },
+          { scope: "process" },
+        ).result.promise;
       },
       release: () => this.#release(membership, reader),
     };
   }
 
   positionOf({ revision }: MessageFrame): string | undefined {
-    return revision === undefined || this.#epoch === undefined ? undefined : `${this.#epoch}.${revision}`;
+    return revision === undefined || this.#epoch === undefined
+      ? undefined
+      : `${this.#epoch}.${revision}`;
   }
 
   /** Whether a message must wait for the ack of a join, which tells whose it is. After a resume, a rewind can precede its ack. */
   awaitsAck({ group, revision, delivery }: MessageFrame): boolean {
-    const joins = revision === undefined || delivery ? undefined : this.#memberships.get(group!)?.joins;
-    return joins !== undefined && [...joins.keys()].some(({ isRejoin, copies }) => isRejoin || copies > 0);
+    const joins =
+      revision === undefined || delivery
+        ? undefined
+        : this.#memberships.get(group!)?.joins;
+    return (
+      joins !== undefined &&
+      [...joins.keys()].some(({ isRejoin, copies }) => isRejoin || copies > 0)
+    );
   }
 
   /** Gives a message to the handles, and returns what is left for the inbox. */
   route(frame: MessageFrame, bytes: number): InboxNews {
     const { group, revision, sequenceId } = frame;
-    if (group === undefined || (revision === undefined && !this.#memberships.has(group))) return { frame };
+    if (
+      group === undefined ||
+      (revision === undefined && !this.#memberships.has(group))
+    )
+      return { frame };
     const membership = this.#membership(group);
     if (!membership.isHeld && !membership.inbox) {
       this.#inboxOf(membership);
@@ -192,12 +252,17 @@ export class Groups {
     }
     const news = inbox && this.#accept(membership, inbox, frame, revision);
     const overlap = inbox?.cursor.overlap;
-    if (overlap && (overlap.lastId === sequenceId || overlap.repeats.includes(sequenceId))) this.#store(membership);
+    if (
+      overlap &&
+      (overlap.lastId === sequenceId || overlap.repeats.includes(sequenceId))
+    )
+      this.#store(membership);
     this.#latest = { sequenceId, revision };
     if (membership.isInToken) this.#onTokenMessage(revision);
     const place = inbox?.cursor.place;
     const storePlace = () => {
-      if (membership.inbox === inbox) this.#journal.set(PLACE_KEY_PREFIX + group, place);
+      if (membership.inbox === inbox)
+        this.#journal.set(PLACE_KEY_PREFIX + group, place);
     };
     return { frame: news, onPassed: place && storePlace };
   }
@@ -212,19 +277,36 @@ export class Groups {
   /** `receivedId` is the sequence id of the last message that has preceded the response. */
   onOutcome(request: Request, response: Response, receivedId: number): void {
     const { frame } = request;
-    const membership = frame.type === "joinGroup" || frame.type === "leaveGroup" ? this.#memberships.get(frame.group) : undefined;
+    const membership =
+      frame.type === "joinGroup" || frame.type === "leaveGroup"
+        ? this.#memberships.get(frame.group)
+        : undefined;
     if (!membership) return;
-    if (frame.type === "leaveGroup") return this.#onLeft(membership, request, response);
+    if (frame.type === "leaveGroup")
+      return this.#onLeft(membership, request, response);
     if (frame.type !== "joinGroup") return;
     const reader = membership.joins.get(request);
     membership.joins.delete(request);
     if (response.error) {
-      const error = new RefusedError(response.error.name, response.error.message ?? "", response.position);
-      if (reader && request.isRejoin) this.#onRejoinRefused(membership, reader, frame, error);
+      const error = new RefusedError(
+        response.error.name,
+        response.error.message ?? "",
+        response.position,
+      );
+      if (reader && request.isRejoin)
+        this.#onRejoinRefused(membership, reader, frame, error);
       else if (reader) this.#onJoinRefused(membership, reader, frame, error);
     } else {
       membership.metadata = frame.metadata ?? membership.metadata;
-      if (reader) this.#onJoined(membership, reader, request, frame.rewind, response, receivedId);
+      if (reader)
+        this.#onJoined(
+          membership,
+          reader,
+          request,
+          frame.rewind,
+          response,
+          receivedId,
+        );
     }
     this.#store(membership);
     this.#reportRejoin(membership);
@@ -234,21 +316,27 @@ export class Groups {
   /** With `hasGap`, the inbox has dropped messages, so its cursors no longer say what the application has. */
   onSessionLost(hasGap: boolean): void {
     for (const membership of this.#memberships.values()) {
-      const isRejoining = membership.rejoined !== undefined || this.#opening !== undefined;
+      const isRejoining =
+        membership.rejoined !== undefined || this.#opening !== undefined;
       // Messages arrive in the order of the log, so a later one shows that nothing before it is missing.
-      const haveRewindsBegun = membership.rewinds.every(({ after }) => after < this.#latest.sequenceId);
-      const isCaughtUp = !isRejoining && membership.joins.size === 0 && haveRewindsBegun;
+      const haveRewindsBegun = membership.rewinds.every(
+        ({ after }) => after < this.#latest.sequenceId,
+      );
+      const isCaughtUp =
+        !isRejoining && membership.joins.size === 0 && haveRewindsBegun;
       for (const reader of readersOf(membership)) {
         const { cursor } = reader;
         if (hasGap && !reader.sink) cursor.reset();
         const wasMember = reader.isJoined || membership.isInToken;
-        if (isCaughtUp && wasMember && cursor.place) cursor.advanceTo(this.#latest.revision - 1);
+        if (isCaughtUp && wasMember && cursor.place)
+          cursor.advanceTo(this.#latest.revision - 1);
         cursor.epoch ??= this.#epoch;
         cursor.onSessionLost();
         if (hasStarted(reader)) reader.start = { sequenceId: 0, revision: 0 };
         reader.awaited = 0;
       }
-      for (const request of membership.joins.keys()) if (request.isRejoin) membership.joins.delete(request);
+      for (const request of membership.joins.keys())
+        if (request.isRejoin) membership.joins.delete(request);
       membership.rewinds = [];
       this.#store(membership);
       this.#storePlace(membership);
@@ -279,36 +367,61 @@ export class Groups {
   }
 
   /** Continues the groups of a lost session. `groups` are the token's, and `rewind` is the result of `rewindOfToken`. */
-  onNewSession({ position, rewound = 0, complete, historyGroups }: ConnectedFrame, groups: string[], rewind: string | undefined): void {
+  onNewSession(
+    { position, rewound = 0, complete, historyGroups }: ConnectedFrame,
+    groups: string[],
+    rewind: string | undefined,
+  ): void {
     this.onPosition(position);
     // All that is kept need not reach back to the lost session.
-    const filled = new Set(rewind !== REWIND_ALL && complete ? historyGroups : []);
+    const filled = new Set(
+      rewind !== REWIND_ALL && complete ? historyGroups : [],
+    );
     const inToken = new Set(groups);
     for (const name of inToken) this.#membership(name);
     for (const membership of this.#memberships.values()) {
       const outcome = { position, complete: filled.has(membership.name) };
       const wasInToken = membership.isInToken;
-      membership.isInToken = inToken.has(membership.name) && !isInternal(membership);
+      membership.isInToken =
+        inToken.has(membership.name) && !isInternal(membership);
       if (membership.isInToken) this.#inboxOf(membership);
       for (const reader of readersOf(membership)) {
         // A handle that asks for no rewind gets that of the token's group.
-        if (membership.isInToken && reader.rewind === undefined && !hasStarted(reader)) reader.start.sequenceId = 0;
-        const hasLostToken = wasInToken && !membership.isInToken && reader.sink !== undefined;
-        if (reader.isJoined || (hasLostToken && hasStarted(reader))) this.#rejoin(membership, reader);
-        else if (hasStarted(reader)) this.#continueUnjoined(membership, reader, outcome, rewind, wasInToken);
+        if (
+          membership.isInToken &&
+          reader.rewind === undefined &&
+          !hasStarted(reader)
+        )
+          reader.start.sequenceId = 0;
+        const hasLostToken =
+          wasInToken && !membership.isInToken && reader.sink !== undefined;
+        if (reader.isJoined || (hasLostToken && hasStarted(reader)))
+          this.#rejoin(membership, reader);
+        else if (hasStarted(reader))
+          this.#continueUnjoined(
+            membership,
+            reader,
+            outcome,
+            rewind,
+            wasInToken,
+          );
       }
       membership.isHeld = membership.handles.size > 0;
       this.#store(membership);
       this.#storePlace(membership);
     }
-    this.#opening = position === undefined ? undefined : { awaited: rewound, revision: revisionOf(position) };
+    this.#opening =
+      position === undefined
+        ? undefined
+        : { awaited: rewound, revision: revisionOf(position) };
     if (rewound === 0) this.#onOpened();
   }
 
   /** Reports what a new session has decided without a request. With `hasGap`, the previous client has ended with unprocessed messages. */
   onAttached(hasGap: boolean): void {
     for (const membership of [...this.#memberships.values()]) {
-      if (hasGap && (membership.isInToken || membership.inbox?.isJoined)) membership.rejoined = { group: membership.name, complete: false };
+      if (hasGap && (membership.isInToken || membership.inbox?.isJoined))
+        membership.rejoined = { group: membership.name, complete: false };
       this.#reportRejoin(membership);
     }
     this.#sweepSoon();
@@ -318,7 +431,12 @@ export class Groups {
   clear(): void {
     for (const membership of this.#memberships.values()) {
       this.#removeIdleInbox(membership);
-      Object.assign(membership, { isInToken: false, isHeld: membership.handles.size > 0, metadata: undefined, rejoined: undefined });
+      Object.assign(membership, {
+        isInToken: false,
+        isHeld: membership.handles.size > 0,
+        metadata: undefined,
+        rejoined: undefined,
+      });
       this.#store(membership);
     }
   }
@@ -344,12 +462,22 @@ export class Groups {
   }
 
   /** Returns what is new to a reader in a message. That is nothing if the message precedes its start, or is in another's rewind. */
-  #accept(membership: Membership, reader: Reader, frame: MessageFrame, revision: number): MessageFrame | undefined {
-    if (frame.sequenceId <= reader.start.sequenceId || revision <= reader.start.revision) return undefined;
+  #accept(
+    membership: Membership,
+    reader: Reader,
+    frame: MessageFrame,
+    revision: number,
+  ): MessageFrame | undefined {
+    if (
+      frame.sequenceId <= reader.start.sequenceId ||
+      revision <= reader.start.revision
+    )
+      return undefined;
     const rewind = rewindOf(membership, frame.sequenceId, revision);
     if (rewind && rewind.reader !== reader) return undefined;
     // A count or a time that is asked for again in a new session may no longer reach back to the first join.
-    if (!reader.cursor.place && revision > (reader.joinedAt ?? Infinity)) reader.sink?.onGap();
+    if (!reader.cursor.place && revision > (reader.joinedAt ?? Infinity))
+      reader.sink?.onGap();
     const news = reader.cursor.accept(frame, revision);
     if (rewind) {
       reader.awaited--;
@@ -358,7 +486,14 @@ export class Groups {
     return news;
   }
 
-  #onJoined(membership: Membership, reader: Reader, request: Request, rewind: string | undefined, response: Response, receivedId: number): void {
+  #onJoined(
+    membership: Membership,
+    reader: Reader,
+    request: Request,
+    rewind: string | undefined,
+    response: Response,
+    receivedId: number,
+  ): void {
     const { position, rewound = 0, rewoundAfter, complete } = response;
     const { cursor, sink } = reader;
     const { isRejoin } = request;
@@ -381,9 +516,14 @@ export class Groups {
       const after = rewoundAfter ?? (response.duplicate ? 0 : receivedId);
       // The messages that precede the rewind are in it too, or were not asked for.
       const skipsEarlier = isRejoin ? rewind !== "0" : !wasStarted;
-      if (skipsEarlier) reader.start = { sequenceId: after, revision: sink && rewound === 0 ? revision : 0 };
+      if (skipsEarlier)
+        reader.start = {
+          sequenceId: after,
+          revision: sink && rewound === 0 ? revision : 0,
+        };
 
-      const beginsHere = isFirst && !cursor.place && !this.#restoredJoins.has(request);
+      const beginsHere =
+        isFirst && !cursor.place && !this.#restoredJoins.has(request);
       if (rewound > 0) {
         if (!isRejoin) cursor.overlap = undefined;
         reader.awaited += rewound;
@@ -397,37 +537,73 @@ export class Groups {
   }
 
   #addRewind(membership: Membership, rewind: Rewind): void {
-    const rewinds = [...membership.rewinds, rewind].sort((one, other) => one.revision - other.revision);
-    while (rewinds[1] && rewinds[1].after <= this.#owner.storedId()) rewinds.shift();
+    const rewinds = [...membership.rewinds, rewind].sort(
+      (one, other) => one.revision - other.revision,
+    );
+    while (rewinds[1] && rewinds[1].after <= this.#owner.storedId())
+      rewinds.shift();
     membership.rewinds = rewinds;
   }
 
-  #onJoinRefused(membership: Membership, reader: Reader, frame: JoinFrame, error: RefusedError): void {
+  #onJoinRefused(
+    membership: Membership,
+    reader: Reader,
+    frame: JoinFrame,
+    error: RefusedError,
+  ): void {
     const { cursor, sink } = reader;
     if (!sink) {
-      const wasMember = membership.isInToken || reader.isJoined || cursor.place !== undefined;
+      const wasMember =
+        membership.isInToken || reader.isJoined || cursor.place !== undefined;
       if (!wasMember) this.#removeIdleInbox(membership);
       return;
     }
-    const asksNothing = frame.rewind === undefined && "metadata" in frame && frame.metadata === undefined;
-    if (error.code === "Forbidden" && membership.isInToken && asksNothing) return this.#followInbox(membership, reader);
+    const asksNothing =
+      frame.rewind === undefined &&
+      "metadata" in frame &&
+      frame.metadata === undefined;
+    if (error.code === "Forbidden" && membership.isInToken && asksNothing)
+      return this.#followInbox(membership, reader);
     this.#release(membership, reader);
     sink.onEnd(error);
   }
 
   /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
-  #onRejoinRefused(membership: Membership, reader: Reader, { rewind }: JoinFrame, error: RefusedError): void {
+  #onRejoinRefused(
+    membership: Membership,
+    reader: Reader,
+    { rewind }: JoinFrame,
+    error: RefusedError,
+  ): void {
     const { position } = error;
     const { cursor, sink } = reader;
-    const hasLeft = sink ? !membership.handles.has(reader) : membership.inbox !== reader || this.#isLeaving(membership);
+    const hasLeft = sink
+      ? !membership.handles.has(reader)
+      : membership.inbox !== reader || this.#isLeaving(membership);
     if (hasLeft) return;
     this.#noteGap(membership, reader);
-    if (rewind !== undefined && ["Compacted", "BadRequest"].includes(error.code)) {
+    if (
+      rewind !== undefined &&
+      ["Compacted", "BadRequest"].includes(error.code)
+    ) {
       // A log with another epoch, or with fewer records, may be a restored copy, whose messages the application has had.
-      const canContinue = position && cursor.place && epochOf(position) === cursor.epoch && revisionOf(position) > cursor.place.base;
-      if (canContinue) return this.#submitRejoin(membership, reader, rewindAfter(epochOf(position), revisionOf(position)));
+      const canContinue =
+        position &&
+        cursor.place &&
+        epochOf(position) === cursor.epoch &&
+        revisionOf(position) > cursor.place.base;
+      if (canContinue)
+        return this.#submitRejoin(
+          membership,
+          reader,
+          rewindAfter(epochOf(position), revisionOf(position)),
+        );
       if (error.code === "Compacted") cursor.reset();
-      return this.#submitRejoin(membership, reader, rewind === "0" ? undefined : "0");
+      return this.#submitRejoin(
+        membership,
+        reader,
+        rewind === "0" ? undefined : "0",
+      );
     }
     membership.rejoined!.error = error;
     if (!sink) return this.#removeInbox(membership);
@@ -440,7 +616,10 @@ export class Groups {
   #followInbox(membership: Membership, reader: Reader): void {
     if (!hasStarted(reader)) {
       reader.start.sequenceId = 0;
-      Object.assign(reader.cursor, { epoch: membership.inbox?.cursor.epoch, place: membership.inbox?.cursor.place });
+      Object.assign(reader.cursor, {
+        epoch: membership.inbox?.cursor.epoch,
+        place: membership.inbox?.cursor.place,
+      });
     }
     reader.sink?.onJoined({});
   }
@@ -449,7 +628,11 @@ export class Groups {
     // A leave with a scope is that of a handle, and no concern of the inbox.
     if (!error && !request.scope) this.#removeIdleInbox(membership);
     if (!error) membership.metadata = undefined;
-    if (membership.handles.size + membership.joins.size === 0 && (!error || request.scope)) membership.isHeld = false;
+    if (
+      membership.handles.size + membership.joins.size === 0 &&
+      (!error || request.scope)
+    )
+      membership.isHeld = false;
     this.#store(membership);
   }
 
@@ -459,37 +642,81 @@ export class Groups {
     membership.rejoined ??= { group: membership.name, complete: true };
     if (epoch !== undefined && place) {
       if (!place.isExact) this.#noteGap(membership, reader);
-      return this.#submitRejoin(membership, reader, rewindAfter(epoch, place.base));
+      return this.#submitRejoin(
+        membership,
+        reader,
+        rewindAfter(epoch, place.base),
+      );
     }
     // None of the reader's own rewind has arrived.
-    if (epoch !== undefined && reader.rewind !== undefined && reader.sink) return this.#submitRejoin(membership, reader, reader.rewind);
+    if (epoch !== undefined && reader.rewind !== undefined && reader.sink)
+      return this.#submitRejoin(membership, reader, reader.rewind);
     this.#noteGap(membership, reader);
     // Without a rewind, the group's `rewind_on_join` could repeat messages.
-    this.#submitRejoin(membership, reader, membership.hasHistory ? "0" : undefined);
+    this.#submitRejoin(
+      membership,
+      reader,
+      membership.hasHistory ? "0" : undefined,
+    );
   }
 
-  #submitRejoin(membership: Membership, reader: Reader, rewind: string | undefined): void {
-    const frame: Upstream = { type: "joinGroup", group: membership.name, rewind, metadata: membership.metadata };
-    membership.joins.set(this.#requests.submit(frame, { isRejoin: true, isUrgent: true, scope: reader.sink && "process" }), reader);
+  #submitRejoin(
+    membership: Membership,
+    reader: Reader,
+    rewind: string | undefined,
+  ): void {
+    const frame: Upstream = {
+      type: "joinGroup",
+      group: membership.name,
+      rewind,
+      metadata: membership.metadata,
+    };
+    membership.joins.set(
+      this.#requests.submit(frame, {
+        isRejoin: true,
+        isUrgent: true,
+        scope: reader.sink && "process",
+      }),
+      reader,
+    );
   }
 
   /** Continues a reader that is in its group by the token or the server. */
-  #continueUnjoined(membership: Membership, reader: Reader, { position, complete }: Response, rewind: string | undefined, wasInToken: boolean): void {
+  #continueUnjoined(
+    membership: Membership,
+    reader: Reader,
+    { position, complete }: Response,
+    rewind: string | undefined,
+    wasInToken: boolean,
+  ): void {
     const { cursor } = reader;
-    const isContinued = position !== undefined && cursor.epoch !== undefined && cursor.isContinuedAt(position);
+    const isContinued =
+      position !== undefined &&
+      cursor.epoch !== undefined &&
+      cursor.isContinuedAt(position);
     // A handle that was opened since the last session has nothing to continue.
-    const isNew = isJoining(membership, reader) && reader.sink !== undefined && !cursor.place;
+    const isNew =
+      isJoining(membership, reader) &&
+      reader.sink !== undefined &&
+      !cursor.place;
     if (wasInToken && membership.isInToken && !isNew) {
       membership.rejoined ??= { group: membership.name, complete: true };
-      const isGapFilled = isContinued && rewind !== undefined && complete && cursor.place?.isExact;
+      const isGapFilled =
+        isContinued &&
+        rewind !== undefined &&
+        complete &&
+        cursor.place?.isExact;
       if (!isGapFilled) this.#noteGap(membership, reader);
     }
     if (!isContinued) cursor.reset();
     cursor.epoch = this.#epoch;
     // The rewind that this client has asked for may be that of a restored copy.
-    if (!isContinued && wasInToken && rewind === REWIND_ALL && position) reader.start = { sequenceId: 0, revision: revisionOf(position) };
-    if (membership.isInToken && position !== undefined && !cursor.place) cursor.advanceTo(0);
-    if (!membership.isInToken && !cursor.place && !reader.sink) this.#removeIdleInbox(membership);
+    if (!isContinued && wasInToken && rewind === REWIND_ALL && position)
+      reader.start = { sequenceId: 0, revision: revisionOf(position) };
+    if (membership.isInToken && position !== undefined && !cursor.place)
+      cursor.advanceTo(0);
+    if (!membership.isInToken && !cursor.place && !reader.sink)
+      this.#removeIdleInbox(membership);
   }
 
   #onTokenMessage(revision: number): void {
@@ -507,8 +734,11 @@ export class Groups {
     for (const membership of this.#memberships.values()) {
       if (!membership.isInToken) continue;
       // Any other place is stored only when the application has processed the messages before it.
-      const hasNoMessages = this.#latest.sequenceId === 0 || membership.inbox?.cursor.place?.revision === 0;
-      for (const { isJoined, cursor } of readersOf(membership)) if (!isJoined && cursor.place) cursor.advanceTo(opening.revision);
+      const hasNoMessages =
+        this.#latest.sequenceId === 0 ||
+        membership.inbox?.cursor.place?.revision === 0;
+      for (const { isJoined, cursor } of readersOf(membership))
+        if (!isJoined && cursor.place) cursor.advanceTo(opening.revision);
       if (hasNoMessages) this.#storePlace(membership);
     }
   }
@@ -526,15 +756,29 @@ export class Groups {
   }
 
   /** Only a new member gets the list of a presence, or `rewind_on_join`. So a handle that wants either may have to leave first. */
-  #submitFirstJoin(membership: Membership, reader: Reader, frame: Upstream): void {
+  #submitFirstJoin(
+    membership: Membership,
+    reader: Reader,
+    frame: Upstream,
+  ): void {
     const { name, isHeld, hasHistory, handles } = membership;
-    const mustJoinAnew = reader.sink?.isInternal || (isHeld && reader.rewind === undefined && hasHistory !== false);
+    const mustJoinAnew =
+      reader.sink?.isInternal ||
+      (isHeld && reader.rewind === undefined && hasHistory !== false);
     membership.isHeld = true;
     if (reader.sink?.isInternal) this.#removeInbox(membership);
-    const isFirst = handles.values().next().value === reader && !isKeptByInbox(membership);
-    if (mustJoinAnew && isFirst) this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
+    const isFirst =
+      handles.values().next().value === reader && !isKeptByInbox(membership);
+    if (mustJoinAnew && isFirst)
+      this.#requests.submit(
+        { type: "leaveGroup", group: name },
+        { scope: "process" },
+      );
     this.#store(membership);
-    membership.joins.set(this.#requests.submit(frame, { scope: "process" }), reader);
+    membership.joins.set(
+      this.#requests.submit(frame, { scope: "process" }),
+      reader,
+    );
   }
 
   #release(membership: Membership, reader: Reader): void {
@@ -552,24 +796,39 @@ export class Groups {
     if (this.#isClosed) return;
     this.#sweepTimer ??= setTimeout(() => {
       this.#sweepTimer = undefined;
-      for (const membership of this.#memberships.values()) this.#sweep(membership);
+      for (const membership of this.#memberships.values())
+        this.#sweep(membership);
     });
   }
 
   #sweep(membership: Membership): void {
     const { name, isHeld, handles } = membership;
-    if (!isHeld || handles.size > 0 || isKeptByInbox(membership) || this.#isLeaving(membership)) return;
-    this.#requests.submit({ type: "leaveGroup", group: name }, { scope: "process" });
+    if (
+      !isHeld ||
+      handles.size > 0 ||
+      isKeptByInbox(membership) ||
+      this.#isLeaving(membership)
+    )
+      return;
+    this.#requests.submit(
+      { type: "leaveGroup", group: name },
+      { scope: "process" },
+    );
   }
 
   #isLeaving({ name }: Membership): boolean {
-    return this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === name).length > 0;
+    return (
+      this.#requests.filter(
+        (frame) => frame.type === "leaveGroup" && frame.group === name,
+      ).length > 0
+    );
   }
 
   /** Removes the inbox from a group, unless it is about to join. */
   #removeIdleInbox(membership: Membership): void {
     const { inbox } = membership;
-    if (!inbox || !isJoining(membership, inbox)) return this.#removeInbox(membership);
+    if (!inbox || !isJoining(membership, inbox))
+      return this.#removeInbox(membership);
     Object.assign(inbox, newReader());
     membership.isInToken = false;
     this.#storePlace(membership);
@@ -598,7 +857,11 @@ export class Groups {
   /** Stores a membership, or forgets it if nobody has a use for it. */
   #store(membership: Membership): void {
     const { name, inbox, isHeld } = membership;
-    if (!inbox && !isHeld && membership.joins.size + membership.handles.size === 0) {
+    if (
+      !inbox &&
+      !isHeld &&
+      membership.joins.size + membership.handles.size === 0
+    ) {
       this.#memberships.delete(name);
       return this.#journal.set(KEY_PREFIX + name, undefined);
     }

@@ -130,10 +130,18 @@ export class Inbox {
   }
 
   /** Continues a stored session, after the later of the store's and the application's watermark. Returns true if that is the latter. */
-  restore(connectionId: string, stored: Stored, watermark: string | null | undefined): boolean {
+  restore(
+    connectionId: string,
+    stored: Stored,
+    watermark: string | null | undefined,
+  ): boolean {
     const prefix = `${connectionId}:`;
-    const sequenceIdOf = (text?: string | null) => (text?.startsWith(prefix) && Number(text.slice(prefix.length))) || 0;
-    const id = Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)), sequenceIdOf(watermark));
+    const sequenceIdOf = (text?: string | null) =>
+      (text?.startsWith(prefix) && Number(text.slice(prefix.length))) || 0;
+    const id = Math.max(
+      sequenceIdOf(stored.get(WATERMARK_KEY)),
+      sequenceIdOf(watermark),
+    );
     this.#connectionId = connectionId;
     this.#ids = { received: id, processed: id, stored: id };
     this.#hasDropped = stored.get(PASSED_KEY) === true;
@@ -168,7 +176,13 @@ export class Inbox {
 
   /** Acknowledges the messages of an application that is not reading, before they fill the outbox. They stay in memory. */
   passUnread(): void {
-    if (!this.#allowsUnread || this.#readers.size > 0 || this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
+    if (
+      !this.#allowsUnread ||
+      this.#readers.size > 0 ||
+      this.#window.length === 0 ||
+      !this.#isAbove(UNREAD_SHARE_MAX)
+    )
+      return;
     this.#orphanWindow();
     if (this.#dropIfFull() > 0) this.#hasDropped = true;
     this.#journal.set(PASSED_KEY, true);
@@ -180,13 +194,24 @@ export class Inbox {
   }
 
   /** Queues a message for the application. */
-  push(frame: MessageFrame, bytes: number, fields: GroupMessage, onPassed?: () => void): void {
+  push(
+    frame: MessageFrame,
+    bytes: number,
+    fields: GroupMessage,
+    onPassed?: () => void,
+  ): void {
     const entry = this.#track(frame, bytes, onPassed);
     const processed = ({ state }: { state?: unknown } = {}) => {
-      if (entry.isInTransaction) throw new TypeError("a transaction is acknowledging this message");
+      if (entry.isInTransaction)
+        throw new TypeError("a transaction is acknowledging this message");
       return this.#markProcessed(entry, copyJson(state));
     };
-    const message = { ...fields, sequenceId: entry.sequenceId, watermark: `${entry.connectionId}:${entry.sequenceId}`, processed };
+    const message = {
+      ...fields,
+      sequenceId: entry.sequenceId,
+      watermark: `${entry.connectionId}:${entry.sequenceId}`,
+      processed,
+    };
     this.#entries.set(message, entry);
     this.#unread.push(message);
     this.#wake();
@@ -212,7 +237,8 @@ export class Inbox {
         await this.#hold;
         if (this.#isClosed || signal.aborted) return;
         if (!feed.isIdle) yield (await feed.take())!;
-        else if (this.#unread.length === 0) await (this.#change ??= deferred()).promise;
+        else if (this.#unread.length === 0)
+          await (this.#change ??= deferred()).promise;
         else if (this.#shareNext()) yield (await feed.take())!;
       }
     } finally {
@@ -225,7 +251,9 @@ export class Inbox {
     const entry = this.#entries.get(message);
     if (!entry) throw new TypeError("the message is not from this client");
     if (entry.isProcessed || entry.isInTransaction) {
-      throw new TypeError('the message is already processed; a transaction needs the option acknowledge: "processed"');
+      throw new TypeError(
+        'the message is already processed; a transaction needs the option acknowledge: "processed"',
+      );
     }
     entry.isInTransaction = true;
     return entry;
@@ -233,7 +261,8 @@ export class Inbox {
 
   /** Returns a promise if earlier messages are still unprocessed. */
   waitForTurn(entry: Entry): Promise<void> | undefined {
-    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed) return undefined;
+    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed)
+      return undefined;
     return (entry.turn ??= deferred()).promise;
   }
 
@@ -264,7 +293,8 @@ export class Inbox {
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
     const { isProcessed, bytes } = this.#entries.get(message)!;
-    if (!isProcessed) for (const feed of this.#readers) feed.push(message, bytes);
+    if (!isProcessed)
+      for (const feed of this.#readers) feed.push(message, bytes);
     return !isProcessed;
   }
 
@@ -287,12 +317,23 @@ export class Inbox {
   #dropIfFull(): number {
     if (!this.#isAbove(1)) return 0;
     const dropped = this.#unread.splice(0);
-    for (const message of dropped) void this.#markProcessed(this.#entries.get(message)!, undefined);
+    for (const message of dropped)
+      void this.#markProcessed(this.#entries.get(message)!, undefined);
     return dropped.length;
   }
 
-  #track({ sequenceId }: MessageFrame, bytes: number, onPassed: Entry["onPassed"]): Entry {
-    const entry = { connectionId: this.#connectionId, sequenceId, bytes, isProcessed: false, onPassed };
+  #track(
+    { sequenceId }: MessageFrame,
+    bytes: number,
+    onPassed: Entry["onPassed"],
+  ): Entry {
+    const entry = {
+      connectionId: this.#connectionId,
+      sequenceId,
+      bytes,
+      isProcessed: false,
+      onPassed,
+    };
     this.#ids.received = sequenceId;
     this.#window.push(entry);
     this.#count(entry, 1);
@@ -302,17 +343,26 @@ export class Inbox {
   #markProcessed(entry: Entry, state: unknown): Promise<void> {
     if (this.#isClosed) {
       const failure = deferred();
-      failure.reject(new ClosedError("the client has stopped, so the message is not marked as processed"));
+      failure.reject(
+        new ClosedError(
+          "the client has stopped, so the message is not marked as processed",
+        ),
+      );
       return failure.promise;
     }
     if (entry.isProcessed) {
-      if (state !== undefined) throw new TypeError('the message is already processed; a state needs the option acknowledge: "processed"');
+      if (state !== undefined)
+        throw new TypeError(
+          'the message is already processed; a state needs the option acknowledge: "processed"',
+        );
       return this.#journal.flush();
     }
     entry.isProcessed = true;
     entry.state = state;
     if (this.isCurrent(entry)) return this.#advance(0);
-    if (--this.#orphans === 0) for (const key of [ORPHANS_KEY, PASSED_KEY]) this.#journal.set(key, undefined);
+    if (--this.#orphans === 0)
+      for (const key of [ORPHANS_KEY, PASSED_KEY])
+        this.#journal.set(key, undefined);
     this.#release(entry);
     return this.#journal.flush();
   }
@@ -357,6 +407,9 @@ export class Inbox {
   }
 
   #isAbove(share: number): boolean {
-    return this.#backlog.messages >= share * OUTBOX_MESSAGES_MAX || this.#backlog.bytes >= share * OUTBOX_BYTES_MAX;
+    return (
+      this.#backlog.messages >= share * OUTBOX_MESSAGES_MAX ||
+      this.#backlog.bytes >= share * OUTBOX_BYTES_MAX
+    );
   }
 }

@@ -13,4 +13,10 @@ export { sessionStore } from "./session_store.js";
 export { type Changes, memoryStore, type Store } from "./store.js";
 export { StreamReader, type StreamText } from "./stream_reader.js";
 export type { StreamWriter } from "./streams.js";
-export type { AbandonOptions, DeadLetterOptions, Job, SubscribeOptions, Subscription } from "./subscriptions.js";
+export type {
+  AbandonOptions,
+  DeadLetterOptions,
+  Job,
+  SubscribeOptions,
+  Subscription,
+} from "./subscriptions.js";

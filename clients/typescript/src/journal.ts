@@ -29,11 +29,16 @@ export class Journal {
       const entries = await this.#store.open(this.#onError);
       this.#isOpen = true;
       globalThis.addEventListener?.("pagehide", this.#flushSoon);
-      return new Stored(new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])));
+      return new Stored(
+        new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])),
+      );
     } catch (cause) {
       // The message of a syntax error quotes the text, which may be a token.
-      if (cause instanceof SyntaxError) throw new StoreError("the store is damaged");
-      throw cause instanceof StoreError ? cause : new StoreError(`the store can't be opened: ${cause}`, { cause });
+      if (cause instanceof SyntaxError)
+        throw new StoreError("the store is damaged");
+      throw cause instanceof StoreError
+        ? cause
+        : new StoreError(`the store can't be opened: ${cause}`, { cause });
     }
   }
 
@@ -58,7 +63,10 @@ export class Journal {
   /** Closes the store once `ready` has resolved. A client that starts from now on waits for that. */
   closeAfter(ready: Promise<unknown>): Promise<void> {
     const closed = ready.then(() => this.#close());
-    handovers.set(this.#store, Promise.allSettled([handovers.get(this.#store), closed]).then(ignore));
+    handovers.set(
+      this.#store,
+      Promise.allSettled([handovers.get(this.#store), closed]).then(ignore),
+    );
     return closed;
   }
 
@@ -79,7 +87,9 @@ export class Journal {
         if (batch.size > 0) await this.#store.write(batch);
         return;
       } catch (cause) {
-        const error = new StoreError(`the store can't be written: ${cause}`, { cause });
+        const error = new StoreError(`the store can't be written: ${cause}`, {
+          cause,
+        });
         if (!this.#isOpen) throw error;
         this.#onError(error);
       }
@@ -106,6 +116,8 @@ export class Stored {
 
   /** Returns the values whose keys start with `prefix`, by the rest of the key. */
   list<T>(prefix: string): [string, T][] {
-    return [...this.#values].filter(([key]) => key.startsWith(prefix)).map(([key, value]) => [key.slice(prefix.length), value as T]);
+    return [...this.#values]
+      .filter(([key]) => key.startsWith(prefix))
+      .map(([key, value]) => [key.slice(prefix.length), value as T]);
   }
 }

@@ -68,18 +68,38 @@ export interface Membership {
   rejoined?: Rejoined;
 }
 
-export interface StoredMembership extends Pick<Membership, "isInToken" | "isHeld" | "hasHistory" | "metadata"> {
-  inbox?: Pick<Reader, "isJoined" | "start"> & { epoch?: string; overlap?: Overlap };
+export interface StoredMembership extends Pick<
+  Membership,
+  "isInToken" | "isHeld" | "hasHistory" | "metadata"
+> {
+  inbox?: Pick<Reader, "isJoined" | "start"> & {
+    epoch?: string;
+    overlap?: Overlap;
+  };
   rewinds: { after: number; revision: number; isForInbox: boolean }[];
 }
 
 export function newMembership(name: string): Membership {
-  return { name, handles: new Set(), isInToken: false, isHeld: false, rewinds: [], joins: new Map() };
+  return {
+    name,
+    handles: new Set(),
+    isInToken: false,
+    isHeld: false,
+    rewinds: [],
+    joins: new Map(),
+  };
 }
 
 export function newReader(sink?: Sink, rewind?: string): Reader {
   const start = { sequenceId: sink ? NOT_STARTED : 0, revision: 0 };
-  return { sink, rewind, cursor: new Cursor(), isJoined: false, start, awaited: 0 };
+  return {
+    sink,
+    rewind,
+    cursor: new Cursor(),
+    isJoined: false,
+    start,
+    awaited: 0,
+  };
 }
 
 export function hasStarted({ start }: Reader): boolean {
@@ -103,23 +123,46 @@ export function isInternal({ handles }: Membership): boolean {
 /** True if the session must stay in the group after its last handle has closed. */
 export function isKeptByInbox(membership: Membership): boolean {
   const { inbox, isInToken } = membership;
-  return inbox !== undefined && (isInToken || inbox.isJoined || isJoining(membership, inbox));
+  return (
+    inbox !== undefined &&
+    (isInToken || inbox.isJoined || isJoining(membership, inbox))
+  );
 }
 
 /** Returns the rewind that a message is part of, or nothing if it is live. */
-export function rewindOf({ rewinds }: Membership, sequenceId: number, revision: number): Rewind | undefined {
+export function rewindOf(
+  { rewinds }: Membership,
+  sequenceId: number,
+  revision: number,
+): Rewind | undefined {
   const latest = rewinds.filter(({ after }) => after < sequenceId).pop();
   return latest && revision <= latest.revision ? latest : undefined;
 }
 
 /** Handles are left out, because they end with their client. */
-export function toStored({ inbox, isInToken, isHeld, hasHistory, metadata, rewinds }: Membership): StoredMembership {
+export function toStored({
+  inbox,
+  isInToken,
+  isHeld,
+  hasHistory,
+  metadata,
+  rewinds,
+}: Membership): StoredMembership {
   return {
-    inbox: inbox && { isJoined: inbox.isJoined, start: inbox.start, epoch: inbox.cursor.epoch, overlap: inbox.cursor.overlap },
+    inbox: inbox && {
+      isJoined: inbox.isJoined,
+      start: inbox.start,
+      epoch: inbox.cursor.epoch,
+      overlap: inbox.cursor.overlap,
+    },
     isInToken,
     isHeld,
     hasHistory,
     metadata,
-    rewinds: rewinds.map(({ after, revision, reader }) => ({ after, revision, isForInbox: reader === inbox })),
+    rewinds: rewinds.map(({ after, revision, reader }) => ({
+      after,
+      revision,
+      isForInbox: reader === inbox,
+    })),
   };
 }

@@ -5,7 +5,11 @@ import type { Backlog, Message } from "./inbox.js";
 import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";
 import type { StreamWriter } from "./streams.js";
-import type { AbandonOptions, DeadLetterOptions, Job } from "./subscriptions.js";
+import type {
+  AbandonOptions,
+  DeadLetterOptions,
+  Job,
+} from "./subscriptions.js";
 
 export interface ClientOptions {
   /**
@@ -105,7 +109,11 @@ export interface InvokeResult {
 /** Collects the parts of a transaction: up to 100 messages, 100 jobs and one input. */
 export interface Transaction {
   /** A message with a known `id` is left out, and the rest takes effect. */
-  publish(group: string, data: Payload, options?: Omit<PublishOptions, "state">): void;
+  publish(
+    group: string,
+    data: Payload,
+    options?: Omit<PublishOptions, "state">,
+  ): void;
   /**
    * Acknowledges the message with the transaction, which is sent once all earlier messages are processed. If it fails, the
    * transactions of later messages wait until you have tried it again or called `message.processed()`.
@@ -118,7 +126,15 @@ export interface Transaction {
 
 /** Describes a request whose caller may no longer be there. */
 export interface RequestInfo {
-  type: "publish" | "transaction" | "event" | "invoke" | "join" | "leave" | "settle" | "stream";
+  type:
+    | "publish"
+    | "transaction"
+    | "event"
+    | "invoke"
+    | "join"
+    | "leave"
+    | "settle"
+    | "stream";
   group?: string;
   event?: string;
   data?: Payload;
@@ -153,16 +169,23 @@ export interface SessionLost {
 }
 
 /** A frame on the wire, in the shape of the JSON subprotocol. `repeat` is true if it was sent or received before. */
-export type FrameEvent = { direction: "sent"; frame: Upstream; repeat: boolean } | { direction: "received"; frame: Downstream; repeat: boolean };
+export type FrameEvent =
+  | { direction: "sent"; frame: Upstream; repeat: boolean }
+  | { direction: "received"; frame: Downstream; repeat: boolean };
 
 /** `connecting` lasts until the first session has a socket. A client is `closed` after `close`, `suspend` or a failed `start`. */
-export type Status = "idle" | "connecting" | "connected" | "reconnecting" | "closed";
+export type Status =
+  "idle" | "connecting" | "connected" | "reconnecting" | "closed";
 
 export interface ClientEvents {
   /** The client's `status` has changed. */
   status: Status;
   /** The session has a socket. For a new one whose URL asked for a rewind, the properties of `JoinResult` are set. */
-  connected: JoinResult & { connectionId: string; userId?: string; resumed: boolean };
+  connected: JoinResult & {
+    connectionId: string;
+    userId?: string;
+    resumed: boolean;
+  };
   /** A socket, or an attempt to open one, has ended. The client dials again. Without a listener, the first failure of `start` goes to the console. */
   disconnected: { code: number; reason: string };
   /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */

@@ -11,15 +11,25 @@ interface Kinds {
 }
 
 /** The data of a message. Exactly one property is set: `{ text }`, `{ json }`, `{ binary }` or `{ protobuf }`. */
-export type Payload = { [K in keyof Kinds]: Pick<Kinds, K> & { [_ in Exclude<keyof Kinds, K>]?: undefined } }[keyof Kinds];
+export type Payload = {
+  [K in keyof Kinds]: Pick<Kinds, K> & {
+    [_ in Exclude<keyof Kinds, K>]?: undefined;
+  };
+}[keyof Kinds];
 
 /** Copies a payload into a form that can be stored as JSON. Returns no properties if the payload is invalid. */
 export function toContent(payload: Payload): Content {
   const { text, json, binary, protobuf } = payload ?? {};
-  if ([text, json, binary, protobuf].filter((value) => value !== undefined).length !== 1) return {};
+  if (
+    [text, json, binary, protobuf].filter((value) => value !== undefined)
+      .length !== 1
+  )
+    return {};
   if (typeof text === "string") return { dataType: "text", data: text };
-  if (binary instanceof Uint8Array) return { dataType: "binary", data: toBase64(binary) };
-  if (protobuf instanceof Uint8Array) return { dataType: "protobuf", data: toBase64(protobuf) };
+  if (binary instanceof Uint8Array)
+    return { dataType: "binary", data: toBase64(binary) };
+  if (protobuf instanceof Uint8Array)
+    return { dataType: "protobuf", data: toBase64(protobuf) };
   const data = copyJson(json) ?? null;
   return data === null ? {} : { dataType: "json", data };
 }
@@ -43,7 +53,8 @@ export function toBytes(data: unknown): Uint8Array {
   if (data instanceof Uint8Array) return data;
   const characters = atob(data as string);
   const bytes = new Uint8Array(characters.length);
-  for (let index = 0; index < bytes.length; index++) bytes[index] = characters.charCodeAt(index);
+  for (let index = 0; index < bytes.length; index++)
+    bytes[index] = characters.charCodeAt(index);
   return bytes;
 }
 
@@ -51,6 +62,7 @@ function toBase64(bytes: Uint8Array): string {
   // A function call can take only so many arguments.
   const chunk = 8_192;
   let characters = "";
-  for (let start = 0; start < bytes.length; start += chunk) characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
+  for (let start = 0; start < bytes.length; start += chunk)
+    characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
   return btoa(characters);
 }

@@ -23,12 +23,20 @@ export interface Presence {
   close(): Promise<void>;
 }
 
-type WireMember = { connectionId: string; userId?: string | null; metadata?: Metadata; away?: boolean };
+type WireMember = {
+  connectionId: string;
+  userId?: string | null;
+  metadata?: Metadata;
+  away?: boolean;
+};
 
 /** `at` is the offset in the hub's log at which the message was true. */
 type PresenceMessage =
   | { event: "present"; at: number; members: WireMember[] }
-  | ({ event: "joined" | "updated" | "away" | "back" | "left"; at: number } & WireMember)
+  | ({
+      event: "joined" | "updated" | "away" | "back" | "left";
+      at: number;
+    } & WireMember)
   | { event: "suspended" | "resumed" };
 
 /** The departures that a list remembers, so that an older message which arrives later can't undo them. */
@@ -59,28 +67,47 @@ export class MemberList {
         this.suspended = false;
         this.#listAt = message.at;
         for (const changes of [this.#present, this.#departed]) {
-          for (const [id, { at }] of changes) if (at <= message.at) changes.delete(id);
+          for (const [id, { at }] of changes)
+            if (at <= message.at) changes.delete(id);
         }
-        for (const member of message.members) this.#set(member, message.at, true);
+        for (const member of message.members)
+          this.#set(member, message.at, true);
         return true;
       case "joined":
       case "updated":
       case "away":
       case "back":
       case "left":
-        return message.at > this.#listAt && this.#set(message, message.at, message.event !== "left");
+        return (
+          message.at > this.#listAt &&
+          this.#set(message, message.at, message.event !== "left")
+        );
       default:
         return false;
     }
   }
 
-  #set({ connectionId, userId, metadata = {}, away = false }: WireMember, at: number, isPresent: boolean): boolean {
-    if (at < ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))?.at ?? 0)) return false;
+  #set(
+    { connectionId, userId, metadata = {}, away = false }: WireMember,
+    at: number,
+    isPresent: boolean,
+  ): boolean {
+    if (
+      at <
+      ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))
+        ?.at ?? 0)
+    )
+      return false;
     this.#present.delete(connectionId);
     this.#departed.delete(connectionId);
-    if (isPresent) this.#present.set(connectionId, { at, member: { connectionId, userId: userId ?? undefined, metadata, away } });
+    if (isPresent)
+      this.#present.set(connectionId, {
+        at,
+        member: { connectionId, userId: userId ?? undefined, metadata, away },
+      });
     else this.#departed.set(connectionId, { at });
-    if (this.#departed.size > DEPARTURES_MAX) this.#departed.delete(this.#departed.keys().next().value!);
+    if (this.#departed.size > DEPARTURES_MAX)
+      this.#departed.delete(this.#departed.keys().next().value!);
     return true;
   }
 }
@@ -104,7 +131,10 @@ export class Watchers {
     this.#groups = groups;
   }
 
-  async watch(group: string, onChange: (presence: Presence) => void): Promise<Presence> {
+  async watch(
+    group: string,
+    onChange: (presence: Presence) => void,
+  ): Promise<Presence> {
     const watch = this.#watches.get(group) ?? this.#open(group);
     const listener = () => onChange(presence);
     const presence: Presence = {
@@ -115,7 +145,8 @@ export class Watchers {
         return watch.list.suspended;
       },
       close: async () => {
-        if (!watch.listeners.delete(listener) || watch.listeners.size > 0) return;
+        if (!watch.listeners.delete(listener) || watch.listeners.size > 0)
+          return;
         watch.hold.release();
         if (this.#watches.get(group) === watch) this.#watches.delete(group);
       },
@@ -137,19 +168,31 @@ export class Watchers {
 
   #open(group: string): Watch {
     const joined = deferred();
-    const hold = this.#groups.hold(group, {}, {
-      isInternal: true,
-      onJoined: () => joined.resolve(),
-      onMessage({ dataType, data }) {
-        if (dataType === "json" && watch.list.apply(data as PresenceMessage)) notify(watch);
+    const hold = this.#groups.hold(
+      group,
+      {},
+      {
+        isInternal: true,
+        onJoined: () => joined.resolve(),
+        onMessage({ dataType, data }) {
+          if (dataType === "json" && watch.list.apply(data as PresenceMessage))
+            notify(watch);
+        },
+        onGap() {},
+        onEnd: (error) => {
+          this.#watches.delete(group);
+          joined.reject(error ?? new ClosedError("the client has stopped"));
+        },
       },
-      onGap() {},
-      onEnd: (error) => {
-        this.#watches.delete(group);
-        joined.reject(error ?? new ClosedError("the client has stopped"));
-      },
-    });
-    const watch: Watch = { list: new MemberList(), members: [], hasList: false, listeners: new Set(), joined: joined.promise, hold };
+    );
+    const watch: Watch = {
+      list: new MemberList(),
+      members: [],
+      hasList: false,
+      listeners: new Set(),
+      joined: joined.promise,
+      hold,
+    };
     this.#watches.set(group, watch);
     return watch;
   }

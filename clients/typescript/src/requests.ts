@@ -41,7 +41,10 @@ export interface SubmitOptions {
 }
 
 /** The part of a request that is stored. */
-interface StoredRequest extends Pick<SubmitOptions, "state" | "isUrgent" | "isRejoin"> {
+interface StoredRequest extends Pick<
+  SubmitOptions,
+  "state" | "isUrgent" | "isRejoin"
+> {
   frame: Upstream;
 }
 
@@ -82,7 +85,11 @@ export class Requests {
   #retries = 0;
   #closedBy: Error | undefined;
 
-  constructor(journal: Journal, owner: RequestsOwner, limits: { outstanding: number; messageBytes: number }) {
+  constructor(
+    journal: Journal,
+    owner: RequestsOwner,
+    limits: { outstanding: number; messageBytes: number },
+  ) {
     this.#journal = journal;
     this.#owner = owner;
     this.#limits = limits;
@@ -94,11 +101,22 @@ export class Requests {
 
   /** Takes over the stored requests, and returns them. If there is a session, each may have been sent. */
   restore(stored: Stored, hasSession: boolean): Request[] {
-    const restored = stored.list<StoredRequest>(KEY_PREFIX).map(([id, record]): Request => {
-      const bytes = this.#owner.measure(record.frame);
-      return { ...record, id: Number(id), bytes, result: deferred(), phase: "ready", copies: hasSession ? 1 : 0, age: 0 };
-    });
-    for (const request of restored.sort((one, other) => one.id - other.id)) this.#place(request);
+    const restored = stored
+      .list<StoredRequest>(KEY_PREFIX)
+      .map(([id, record]): Request => {
+        const bytes = this.#owner.measure(record.frame);
+        return {
+          ...record,
+          id: Number(id),
+          bytes,
+          result: deferred(),
+          phase: "ready",
+          copies: hasSession ? 1 : 0,
+          age: 0,
+        };
+      });
+    for (const request of restored.sort((one, other) => one.id - other.id))
+      this.#place(request);
     const nextId = stored.get<number>(NEXT_ID_KEY);
     this.#nextId = nextId === undefined ? 1 : nextId + RESTART_ID_GAP;
     this.#admitWaiting();
@@ -110,7 +128,17 @@ export class Requests {
     if (this.#closedBy) throw this.#closedBy;
     const bytes = this.check(frame);
     const state = copyJson(options.state);
-    const request: Request = { ...options, state, frame, id: 0, bytes, result: deferred(), phase: "waiting", copies: 0, age: 0 };
+    const request: Request = {
+      ...options,
+      state,
+      frame,
+      id: 0,
+      bytes,
+      result: deferred(),
+      phase: "waiting",
+      copies: 0,
+      age: 0,
+    };
     if (request.isUrgent && this.#nextId > 0) this.#admit(request);
     else if (this.#waiting.push(request) === 1) this.#admitWaiting();
     return request;
@@ -119,8 +147,14 @@ export class Requests {
   /** Throws if a request is invalid, and otherwise returns its size in bytes. */
   check(frame: Upstream): number {
     validate(frame);
-    const bytes = this.#owner.measure({ ...frame, ackId: Number.MAX_SAFE_INTEGER });
-    check(bytes <= this.#limits.messageBytes, `the request has ${bytes} bytes, and may have ${this.#limits.messageBytes}`);
+    const bytes = this.#owner.measure({
+      ...frame,
+      ackId: Number.MAX_SAFE_INTEGER,
+    });
+    check(
+      bytes <= this.#limits.messageBytes,
+      `the request has ${bytes} bytes, and may have ${this.#limits.messageBytes}`,
+    );
     return bytes;
   }
 
@@ -153,25 +187,37 @@ export class Requests {
     clearTimeout(this.#retryTimer);
     this.#retryTimer = undefined;
     for (const request of [...this.#outstanding]) {
-      if (request.scope === "socket") this.fail(request, new SessionLostError());
+      if (request.scope === "socket")
+        this.fail(request, new SessionLostError());
       else if (request.phase !== "storing") request.phase = "ready";
     }
   }
 
   onAck(ackId: number, response: Response): void {
-    const request = this.#outstanding.find(({ frame, phase }) => frame.ackId === ackId && phase === "sent");
+    const request = this.#outstanding.find(
+      ({ frame, phase }) => frame.ackId === ackId && phase === "sent",
+    );
     if (!request) return;
     const name = response.error?.name;
     // For an event, `InternalServerError` is the failure of the application's own handler, which has been retried already.
-    const isTemporary = name === "TooManyRequests" || (name === "InternalServerError" && request.frame.type !== "event");
+    const isTemporary =
+      name === "TooManyRequests" ||
+      (name === "InternalServerError" && request.frame.type !== "event");
     // The refusal of a stream's start comes with its `streamClosed`.
     if (isTemporary && startedStreamOf(request.frame) === undefined) {
       if (name === "TooManyRequests") request.copies--;
       return this.retry(request);
     }
     // An earlier attempt at the same input has succeeded, with other outputs.
-    const isDuplicate = name === "Duplicate" || (name === "PayloadMismatch" && ackId >= INPUT_ACK_ID_BASE);
-    this.finish(request, isDuplicate ? { ...response, error: undefined, duplicate: true } : response);
+    const isDuplicate =
+      name === "Duplicate" ||
+      (name === "PayloadMismatch" && ackId >= INPUT_ACK_ID_BASE);
+    this.finish(
+      request,
+      isDuplicate
+        ? { ...response, error: undefined, duplicate: true }
+        : response,
+    );
   }
 
   /** Sends a request again after a delay, in order with the others that were refused. */
@@ -179,7 +225,8 @@ export class Requests {
     request.phase = "refused";
     this.#retryTimer ??= setTimeout(() => {
       this.#retryTimer = undefined;
-      for (const one of this.#outstanding) if (one.phase === "refused") one.phase = "ready";
+      for (const one of this.#outstanding)
+        if (one.phase === "refused") one.phase = "ready";
       this.#sendReady();
     }, backoff(this.#retries++));
   }
@@ -190,9 +237,12 @@ export class Requests {
     if (!this.#retryTimer && !request.isUrgent) this.#retries = 0;
     const { error } = response;
     if (error) {
-      request.result.reject(new RefusedError(error.name, error.message ?? "", response.position));
+      request.result.reject(
+        new RefusedError(error.name, error.message ?? "", response.position),
+      );
     } else {
-      if (request.state !== undefined) this.#journal.set(STATE_KEY, request.state);
+      if (request.state !== undefined)
+        this.#journal.set(STATE_KEY, request.state);
       request.onSuccess?.();
       request.result.resolve(response);
     }
@@ -203,17 +253,22 @@ export class Requests {
 
   /** Ends a request without a response, whether it is outstanding or waiting. */
   fail(request: Request, error: unknown): void {
-    if (!this.#remove(request)) this.#waiting = this.#waiting.filter((other) => other !== request);
+    if (!this.#remove(request))
+      this.#waiting = this.#waiting.filter((other) => other !== request);
     request.result.reject(error);
     this.#admitWaiting();
   }
 
   /** Ends the outstanding and the waiting requests that match, and returns the outstanding ones. */
   failAll(matches: (request: Request) => boolean, error: unknown): Request[] {
-    const [outstanding, waiting] = [this.#outstanding.filter(matches), this.#waiting.filter(matches)];
+    const [outstanding, waiting] = [
+      this.#outstanding.filter(matches),
+      this.#waiting.filter(matches),
+    ];
     this.#waiting = this.#waiting.filter((request) => !matches(request));
     for (const request of outstanding) this.#remove(request);
-    for (const request of [...outstanding, ...waiting]) request.result.reject(error);
+    for (const request of [...outstanding, ...waiting])
+      request.result.reject(error);
     this.#admitWaiting();
     return outstanding;
   }
@@ -223,13 +278,22 @@ export class Requests {
    * are safe to repeat, go to the next session. Streams end with their session.
    */
   onSessionLost(): Request[] {
-    const isMembership = ({ frame }: Request) => frame.type === "joinGroup" || frame.type === "leaveGroup";
-    const isUnknown = (request: Request) => request.copies > 0 && !isMembership(request);
-    const isOver = (request: Request) => isUnknown(request) || request.isRejoin || streamIdOf(request.frame) !== undefined;
+    const isMembership = ({ frame }: Request) =>
+      frame.type === "joinGroup" || frame.type === "leaveGroup";
+    const isUnknown = (request: Request) =>
+      request.copies > 0 && !isMembership(request);
+    const isOver = (request: Request) =>
+      isUnknown(request) ||
+      request.isRejoin ||
+      streamIdOf(request.frame) !== undefined;
     const failed = this.failAll(isOver, new SessionLostError());
     for (const request of [...this.#outstanding, ...this.#waiting]) {
       request.copies = 0;
-      if (request.frame.type !== "transaction" || request.frame.sequenceId === undefined) continue;
+      if (
+        request.frame.type !== "transaction" ||
+        request.frame.sequenceId === undefined
+      )
+        continue;
       // The new session numbers its messages anew.
       delete request.frame.sequenceId;
       if (request.phase === "waiting") continue;
@@ -249,7 +313,8 @@ export class Requests {
       // The wait for the handler must not count once the event has been answered.
       request.age = isBehindEvent ? 0 : request.age + 1;
       oldest.any = isBehindEvent ? Infinity : Math.max(oldest.any, request.age);
-      if (request.frame.type !== "invoke") oldest.prompt = Math.max(oldest.prompt, request.age);
+      if (request.frame.type !== "invoke")
+        oldest.prompt = Math.max(oldest.prompt, request.age);
     }
     return oldest;
   }
@@ -259,18 +324,27 @@ export class Requests {
     this.#closedBy = error;
     clearTimeout(this.#retryTimer);
     for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error);
-    if (keep) for (const request of this.#outstanding.splice(0)) request.result.reject(error);
+    if (keep)
+      for (const request of this.#outstanding.splice(0))
+        request.result.reject(error);
     this.failAll(() => true, error);
   }
 
   #fits(bytes: number): boolean {
     const { count, bytes: used } = this.#used;
-    return this.#nextId > 0 && (count === 0 || (count < this.#limits.outstanding && used + bytes <= OUTSTANDING_BYTES_MAX));
+    return (
+      this.#nextId > 0 &&
+      (count === 0 ||
+        (count < this.#limits.outstanding &&
+          used + bytes <= OUTSTANDING_BYTES_MAX))
+    );
   }
 
   #admitWaiting(): void {
-    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes)) this.#admit(this.#waiting.shift()!);
-    if (this.hasCapacity(1)) for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
+    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes))
+      this.#admit(this.#waiting.shift()!);
+    if (this.hasCapacity(1))
+      for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
   }
 
   #admit(request: Request): void {
@@ -278,7 +352,9 @@ export class Requests {
     const input = frame.type === "transaction" ? frame.sequenceId : undefined;
     request.id = this.#nextId++;
     request.phase = "storing";
-    if (frame.type !== "invoke" && !("streamId" in frame)) frame.ackId = input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
+    if (frame.type !== "invoke" && !("streamId" in frame))
+      frame.ackId =
+        input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
     if (request.state !== undefined && input === undefined) {
       this.#journal.set(STATE_KEY, request.state);
       request.state = undefined;
@@ -294,7 +370,13 @@ export class Requests {
   }
 
   #store({ id, frame, state, isUrgent, isRejoin, scope }: Request): void {
-    if (!scope) this.#journal.set(KEY_PREFIX + id, { frame, state, isUrgent, isRejoin } satisfies StoredRequest);
+    if (!scope)
+      this.#journal.set(KEY_PREFIX + id, {
+        frame,
+        state,
+        isUrgent,
+        isRejoin,
+      } satisfies StoredRequest);
   }
 
   #place(request: Request): void {
@@ -326,11 +408,20 @@ export class Requests {
     let isBehindRefusal = false;
     const starting = new Set<string | undefined>();
     for (const request of [...this.#outstanding]) {
-      if ("streamId" in request.frame && starting.has(request.frame.streamId)) continue;
+      if ("streamId" in request.frame && starting.has(request.frame.streamId))
+        continue;
       starting.add(startedStreamOf(request.frame));
-      const isOrdered = !request.isUrgent && (request.frame.type === "sendToGroup" || request.frame.type === "transaction");
+      const isOrdered =
+        !request.isUrgent &&
+        (request.frame.type === "sendToGroup" ||
+          request.frame.type === "transaction");
       isBehindRefusal ||= isOrdered && request.phase === "refused";
-      if (this.#isAttached && request.phase === "ready" && !(isOrdered && isBehindRefusal)) this.#send(request);
+      if (
+        this.#isAttached &&
+        request.phase === "ready" &&
+        !(isOrdered && isBehindRefusal)
+      )
+        this.#send(request);
     }
   }
 

@@ -31,7 +31,8 @@ export function sessionStore(name: string): Store {
 function newSessionStore(name: string): Store {
   const lockKey = `oncewire-client/${encodeURIComponent(name)}`;
   const prefix = `${lockKey}/`;
-  const keys = () => Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
+  const keys = () =>
+    Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
   const ticket = new Ticket(`${lockKey}#ticket`);
   let release: (() => void) | undefined;
   let fallback: Store | undefined;
@@ -40,8 +41,11 @@ function newSessionStore(name: string): Store {
   async function openStorage(): Promise<Map<string, string>> {
     const inherited = sessionStorage.getItem(lockKey);
     const lockName = `oncewire-client/${randomId()}`;
-    if (navigator.locks) release = inherited === null ? undefined : await acquire(inherited);
-    const isFree = navigator.locks ? release !== undefined : inherited === RELEASED;
+    if (navigator.locks)
+      release = inherited === null ? undefined : await acquire(inherited);
+    const isFree = navigator.locks
+      ? release !== undefined
+      : inherited === RELEASED;
     if (!isFree || ticket.isSpent()) {
       release?.();
       release = undefined;
@@ -55,7 +59,12 @@ function newSessionStore(name: string): Store {
     }
     ticket.renew();
     addEventListener("pagehide", leave);
-    return new Map(keys().map((key) => [key.slice(prefix.length), sessionStorage.getItem(key)!]));
+    return new Map(
+      keys().map((key) => [
+        key.slice(prefix.length),
+        sessionStorage.getItem(key)!,
+      ]),
+    );
   }
 
   /** Outdates the copies that were made while this page used the store. */
@@ -63,7 +72,8 @@ function newSessionStore(name: string): Store {
     if (fallback || !ticket.isHeld()) return;
     ticket.renew();
     // Without locks, a copy that is made while this page lives lacks the mark. A page in the back/forward cache may come back.
-    if (!navigator.locks && !event?.persisted) sessionStorage.setItem(lockKey, RELEASED);
+    if (!navigator.locks && !event?.persisted)
+      sessionStorage.setItem(lockKey, RELEASED);
   }
 
   return {
@@ -71,13 +81,21 @@ function newSessionStore(name: string): Store {
       return fallback !== undefined || !ticket.isHeld();
     },
     async open(warn) {
-      if (isOpen) throw new StoreLockedError(`another client of this page is using the store ${name}`);
+      if (isOpen)
+        throw new StoreLockedError(
+          `another client of this page is using the store ${name}`,
+        );
       isOpen = true;
       if (fallback) return fallback.open();
       try {
         return await openStorage();
       } catch (cause) {
-        warn?.(new StoreError(`sessionStorage can't be used, so the session won't survive a reload: ${cause}`, { cause }));
+        warn?.(
+          new StoreError(
+            `sessionStorage can't be used, so the session won't survive a reload: ${cause}`,
+            { cause },
+          ),
+        );
         fallback = memoryStore();
         return fallback.open();
       }
@@ -108,7 +126,10 @@ class Ticket {
 
   /** False once the storage was cleared, or another page of the tab has taken it while this one was in the back/forward cache. */
   isHeld(): boolean {
-    return this.#value !== undefined && sessionStorage.getItem(this.key) === this.#value;
+    return (
+      this.#value !== undefined &&
+      sessionStorage.getItem(this.key) === this.#value
+    );
   }
 
   isSpent(): boolean {
@@ -121,7 +142,11 @@ class Ticket {
     sessionStorage.setItem(this.key, value);
     this.#value = value;
     try {
-      if (old) localStorage.setItem(SPENT_KEY, [...spentTickets(), old].slice(-SPENT_MAX).join());
+      if (old)
+        localStorage.setItem(
+          SPENT_KEY,
+          [...spentTickets(), old].slice(-SPENT_MAX).join(),
+        );
     } catch {
       // The lock still keeps two open tabs apart.
     }
@@ -138,10 +163,17 @@ function spentTickets(): string[] {
 
 /** A reload can't interrupt a synchronous function, so only a full storage could leave a part of the changes. */
 function write(prefix: string, changes: Changes): void {
-  const before = new Map([...changes.keys()].map((key) => [key, sessionStorage.getItem(prefix + key) ?? undefined]));
+  const before = new Map(
+    [...changes.keys()].map((key) => [
+      key,
+      sessionStorage.getItem(prefix + key) ?? undefined,
+    ]),
+  );
   const apply = (values: Changes) => {
-    for (const [key, value] of values) if (value === undefined) sessionStorage.removeItem(prefix + key);
-    for (const [key, value] of values) if (value !== undefined) sessionStorage.setItem(prefix + key, value);
+    for (const [key, value] of values)
+      if (value === undefined) sessionStorage.removeItem(prefix + key);
+    for (const [key, value] of values)
+      if (value !== undefined) sessionStorage.setItem(prefix + key, value);
   };
   try {
     apply(changes);
@@ -177,7 +209,8 @@ async function acquire(lockName: string): Promise<(() => void) | undefined> {
   const isGranted = await granted.promise;
   clearTimeout(timer);
   if (!isGranted) return void release();
-  channel.onmessage = ({ data }) => data === "held?" && channel.postMessage("held");
+  channel.onmessage = ({ data }) =>
+    data === "held?" && channel.postMessage("held");
   // Another page may have asked before the lock was granted.
   channel.postMessage("held");
   return release;

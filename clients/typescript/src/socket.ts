@@ -20,4 +20,8 @@ export interface Socket {
   terminate(): boolean;
 }
 
-export type OpenSocket = (url: string, subprotocol: string, listener: SocketListener) => Socket;
+export type OpenSocket = (
+  url: string,
+  subprotocol: string,
+  listener: SocketListener,
+) => Socket;

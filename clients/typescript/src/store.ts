@@ -25,7 +25,10 @@ export interface Store {
   close(): Promise<void>;
 }
 
-export function applyChanges(entries: Map<string, string>, changes: Iterable<readonly [string, string | null | undefined]>): void {
+export function applyChanges(
+  entries: Map<string, string>,
+  changes: Iterable<readonly [string, string | null | undefined]>,
+): void {
   for (const [key, value] of changes) {
     if (typeof value === "string") entries.set(key, value);
     else entries.delete(key);
@@ -39,7 +42,8 @@ export function memoryStore(): Store {
   return {
     isVolatile: true,
     async open() {
-      if (isOpen) throw new StoreLockedError("another client is using this store");
+      if (isOpen)
+        throw new StoreLockedError("another client is using this store");
       isOpen = true;
       return entries;
     },

@@ -30,24 +30,52 @@ export interface StreamText {
  */
 export class StreamReader {
   /** The open ones by group, id and writer, in the order of their last messages. Two users can use one id at the same time. */
-  readonly #streams = new Map<string, { state: StreamText; nextNumber: number }>();
+  readonly #streams = new Map<
+    string,
+    { state: StreamText; nextNumber: number }
+  >();
   /** By group and id, because a job's attempts can have different writers. */
   readonly #attempts = new Map<string, number>();
   #characters = 0;
 
   /** Returns the stream's new state, or `undefined` if the message is not of a stream, or repeats its parts. */
-  read({ stream, group, data, metadata, fromUserId, position }: GroupMessage): StreamText | undefined {
+  read({
+    stream,
+    group,
+    data,
+    metadata,
+    fromUserId,
+    position,
+  }: GroupMessage): StreamText | undefined {
     if (!stream) return undefined;
-    const { streamId: id, streamSequenceId: number, parts = 1, endOfStream, error } = stream;
+    const {
+      streamId: id,
+      streamSequenceId: number,
+      parts = 1,
+      endOfStream,
+      error,
+    } = stream;
     const key = JSON.stringify([group, id, fromUserId]);
     const open = number > 1 ? this.#streams.get(key) : undefined;
-    if (open && !endOfStream && number + parts <= open.nextNumber) return undefined;
+    if (open && !endOfStream && number + parts <= open.nextNumber)
+      return undefined;
 
     const continued = open && number >= open.nextNumber ? open : undefined;
-    const attempt = continued?.state.attempt ?? this.#countAttempt(JSON.stringify([group, id]));
+    const attempt =
+      continued?.state.attempt ??
+      this.#countAttempt(JSON.stringify([group, id]));
     let status: StreamText["status"] = "open";
     if (endOfStream) status = error ? "failed" : "complete";
-    const before = continued?.state ?? { id, group, text: "", truncated: false, attempt, metadata, fromUserId, position };
+    const before = continued?.state ?? {
+      id,
+      group,
+      text: "",
+      truncated: false,
+      attempt,
+      metadata,
+      fromUserId,
+      position,
+    };
     const state: StreamText = {
       ...before,
       text: before.text + (data.text ?? ""),
@@ -64,7 +92,8 @@ export class StreamReader {
     const attempt = (this.#attempts.get(key) ?? 0) + 1;
     this.#attempts.delete(key);
     this.#attempts.set(key, attempt);
-    if (this.#attempts.size > STREAMS_MAX) this.#attempts.delete(this.#attempts.keys().next().value!);
+    if (this.#attempts.size > STREAMS_MAX)
+      this.#attempts.delete(this.#attempts.keys().next().value!);
     return attempt;
   }
 
@@ -72,7 +101,11 @@ export class StreamReader {
     this.#forget(key);
     this.#streams.set(key, { state, nextNumber });
     this.#characters += state.text.length;
-    while (this.#streams.size > STREAMS_MAX || this.#characters > CHARACTERS_MAX) this.#forget(this.#streams.keys().next().value!);
+    while (
+      this.#streams.size > STREAMS_MAX ||
+      this.#characters > CHARACTERS_MAX
+    )
+      this.#forget(this.#streams.keys().next().value!);
   }
 
   #forget(key: string): void {

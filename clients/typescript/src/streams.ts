@@ -4,7 +4,12 @@ import { ClosedError, RefusedError } from "./errors.js";
 import type { Response, StreamFrame, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload, toContent } from "./payload.js";
-import { type Request, type Requests, startedStreamOf, streamIdOf } from "./requests.js";
+import {
+  type Request,
+  type Requests,
+  startedStreamOf,
+  streamIdOf,
+} from "./requests.js";
 
 const KEY_PREFIX = "stream/";
 
@@ -40,7 +45,11 @@ export class Streams {
   /** The streams whose start has no ack yet. Until then, a frame with such an id may be about an earlier stream. */
   readonly #starting = new Set<string>();
 
-  constructor(journal: Journal, requests: Requests, send: (frame: Upstream) => void) {
+  constructor(
+    journal: Journal,
+    requests: Requests,
+    send: (frame: Upstream) => void,
+  ) {
     this.#journal = journal;
     this.#requests = requests;
     this.#send = send;
@@ -51,17 +60,27 @@ export class Streams {
       const id = startedStreamOf(frame);
       if (id !== undefined) this.#starting.add(id);
     }
-    return stored.list<StoredStream>(KEY_PREFIX).map(([id, stream]) => this.#writer(id, stream));
+    return stored
+      .list<StoredStream>(KEY_PREFIX)
+      .map(([id, stream]) => this.#writer(id, stream));
   }
 
   isOpen(id: string): boolean {
     return this.#open.has(id);
   }
 
-  async open(frame: Upstream & { type: "sendToGroup" }, id: string, state: unknown): Promise<StreamWriter> {
-    if (this.isOpen(id)) throw new RefusedError("BadRequest", "a stream with this id is open");
+  async open(
+    frame: Upstream & { type: "sendToGroup" },
+    id: string,
+    state: unknown,
+  ): Promise<StreamWriter> {
+    if (this.isOpen(id))
+      throw new RefusedError("BadRequest", "a stream with this id is open");
     const stream = { group: frame.group, nextPart: 1 };
-    const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX + id, stream) });
+    const { result } = this.#requests.submit(frame, {
+      state,
+      onAdmit: () => this.#journal.set(KEY_PREFIX + id, stream),
+    });
     this.#starting.add(id);
     const writer = this.#writer(id, stream);
     await result.promise;
@@ -72,24 +91,33 @@ export class Streams {
     const id = startedStreamOf(frame);
     if (id === undefined) return;
     this.#starting.delete(id);
-    if (error) this.#close(id, new RefusedError(error.name, error.message ?? ""));
+    if (error)
+      this.#close(id, new RefusedError(error.name, error.message ?? ""));
     // If the stream has ended since an earlier socket started it, the report was ignored. This brings another.
     else if (duplicate) this.#send({ type: "streamData", streamId: id });
   }
 
   onFrame(frame: StreamFrame): void {
     if (this.#starting.has(frame.streamId)) return;
-    const requests = this.#requests.filter((request) => streamIdOf(request) === frame.streamId);
+    const requests = this.#requests.filter(
+      (request) => streamIdOf(request) === frame.streamId,
+    );
     if (frame.type === "streamClosed") {
       const { error } = frame;
-      if (!error) for (const request of requests) this.#requests.finish(request, {});
-      return this.#close(frame.streamId, error && new RefusedError(error.name, error.message ?? ""));
+      if (!error)
+        for (const request of requests) this.#requests.finish(request, {});
+      return this.#close(
+        frame.streamId,
+        error && new RefusedError(error.name, error.message ?? ""),
+      );
     }
     for (const request of requests) {
       const sent = request.frame;
-      const number = sent.type === "streamData" ? sent.streamSequenceId! : Infinity;
+      const number =
+        sent.type === "streamData" ? sent.streamSequenceId! : Infinity;
       if (number < frame.expectedSequenceId) this.#requests.finish(request, {});
-      else if (frame.type === "streamNack" && request.phase === "sent") this.#requests.retry(request);
+      else if (frame.type === "streamNack" && request.phase === "sent")
+        this.#requests.retry(request);
     }
   }
 
@@ -112,17 +140,30 @@ export class Streams {
     else closed.resolve();
   }
 
-  #writer(id: string, { group, nextPart, isEnding }: StoredStream): StreamWriter {
+  #writer(
+    id: string,
+    { group, nextPart, isEnding }: StoredStream,
+  ): StreamWriter {
     const closed = deferred();
     this.#open.set(id, closed);
     const isWritable = () => !isEnding && this.#open.get(id) === closed;
     const submit = (frame: Upstream, after: StoredStream, state?: unknown) => {
-      const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX + id, after) });
+      const { result } = this.#requests.submit(frame, {
+        state,
+        onAdmit: () => this.#journal.set(KEY_PREFIX + id, after),
+      });
       ({ nextPart, isEnding } = after);
       return result.promise;
     };
-    const end = async (error?: { message?: string; userErrorCode?: string }) => {
-      if (isWritable()) submit({ type: "streamEnd", streamId: id, error }, { group, nextPart, isEnding: true });
+    const end = async (error?: {
+      message?: string;
+      userErrorCode?: string;
+    }) => {
+      if (isWritable())
+        submit(
+          { type: "streamEnd", streamId: id, error },
+          { group, nextPart, isEnding: true },
+        );
       await closed.promise;
     };
     const write = async (data: Payload, state: unknown) => {
@@ -132,7 +173,12 @@ export class Streams {
       }
       let stored;
       try {
-        const frame: Upstream = { type: "streamData", streamId: id, streamSequenceId: nextPart, ...toContent(data) };
+        const frame: Upstream = {
+          type: "streamData",
+          streamId: id,
+          streamSequenceId: nextPart,
+          ...toContent(data),
+        };
         stored = submit(frame, { group, nextPart: nextPart + 1 }, state);
       } catch (error) {
         // The caller need not be waiting, and the stream must not look complete without this part.
@@ -149,7 +195,8 @@ export class Streams {
       },
       closed: closed.promise,
       write: (data, { state } = {}) => optional(write(data, state)),
-      keepAlive: () => void (isWritable() && this.#send({ type: "streamData", streamId: id })),
+      keepAlive: () =>
+        void (isWritable() && this.#send({ type: "streamData", streamId: id })),
       end: () => end(),
       abort: ({ message, userErrorCode } = {}) =>
         end({ message, userErrorCode }).catch((error) => {

@@ -1,7 +1,13 @@
 /** Workers on durable subscriptions: their jobs, and the leases that keep those jobs from going to other workers. */
 import { cancellable, deferred, ignore, Queue } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
-import type { ErrorDetail, MessageFrame, Response, Settlement, Upstream } from "./frames.js";
+import type {
+  ErrorDetail,
+  MessageFrame,
+  Response,
+  Settlement,
+  Upstream,
+} from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
 import type { Requests } from "./requests.js";
@@ -80,13 +86,25 @@ export class Lease {
   #isSettling = false;
   #hasEnded = false;
 
-  constructor(envelope: Envelope, delivery: Delivery, recorded: Promise<void>, requests: Requests, onEnd: () => void) {
+  constructor(
+    envelope: Envelope,
+    delivery: Delivery,
+    recorded: Promise<void>,
+    requests: Requests,
+    onEnd: () => void,
+  ) {
     this.#delivery = delivery;
     this.#requests = requests;
     this.#onEnd = onEnd;
     this.checked = recorded.catch(ignore);
-    const settle = async (outcome: Settlement["outcome"], options?: AbandonOptions) => {
-      const { result } = requests.submit({ type: "settle", ...this.settlement(outcome, options) }, { isUrgent: true });
+    const settle = async (
+      outcome: Settlement["outcome"],
+      options?: AbandonOptions,
+    ) => {
+      const { result } = requests.submit(
+        { type: "settle", ...this.settlement(outcome, options) },
+        { isUrgent: true },
+      );
       await this.settleBy(result.promise);
     };
     this.job = {
@@ -104,10 +122,16 @@ export class Lease {
 
   /** The properties that name this lease in a request. */
   get names(): Pick<Settlement, "subscription" | "delivery"> {
-    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id };
+    return {
+      subscription: this.#delivery.subscription,
+      delivery: this.#delivery.id,
+    };
   }
 
-  settlement(outcome: Settlement["outcome"], { delaySeconds, reason }: AbandonOptions = {}): Settlement {
+  settlement(
+    outcome: Settlement["outcome"],
+    { delaySeconds, reason }: AbandonOptions = {},
+  ): Settlement {
     return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 
@@ -141,7 +165,10 @@ export class Lease {
     if (this.#hasEnded) return;
     this.#hasEnded = true;
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => this.end(), Math.min(this.#delivery.waitSeconds * 1_000, 2 ** 31 - 1));
+    this.#timer = setTimeout(
+      () => this.end(),
+      Math.min(this.#delivery.waitSeconds * 1_000, 2 ** 31 - 1),
+    );
   }
 
   /** Stops renewing. With a reason, it also cancels the job. */
@@ -154,17 +181,29 @@ export class Lease {
 
   #schedule(): void {
     if (this.#hasEnded) return;
-    this.#timer = setTimeout(() => {
-      if (performance.now() < this.#renewUntil) void this.#renew();
-      else this.end(new RefusedError("Stale", "the job has run for longer than renewForSeconds"));
-    }, (this.#delivery.waitSeconds * 1_000) / RENEWALS_PER_LEASE);
+    this.#timer = setTimeout(
+      () => {
+        if (performance.now() < this.#renewUntil) void this.#renew();
+        else
+          this.end(
+            new RefusedError(
+              "Stale",
+              "the job has run for longer than renewForSeconds",
+            ),
+          );
+      },
+      (this.#delivery.waitSeconds * 1_000) / RENEWALS_PER_LEASE,
+    );
   }
 
   async #renew(): Promise<void> {
     while (!this.#hasEnded) {
       try {
         const frame: Upstream = { type: "settle", ...this.settlement("renew") };
-        const { duplicate } = await this.#requests.submit(frame, { isUrgent: true, scope: "process" }).result.promise;
+        const { duplicate } = await this.#requests.submit(frame, {
+          isUrgent: true,
+          scope: "process",
+        }).result.promise;
         // A duplicate was executed before the socket dropped, which may be long ago.
         if (!duplicate) return this.#schedule();
       } catch (error) {
@@ -225,21 +264,41 @@ export class Subscriptions {
    */
   restore(stored: Stored): void {
     for (const [delivery, subscription] of stored.list<string>(KEY_PREFIX)) {
-      const { result } = this.#requests.submit({ type: "settle", subscription, delivery, outcome: "abandon" }, { isUrgent: true, scope: "process" });
+      const { result } = this.#requests.submit(
+        { type: "settle", subscription, delivery, outcome: "abandon" },
+        { isUrgent: true, scope: "process" },
+      );
       void result.promise.catch(ignore).then(() => this.#forget(delivery));
     }
   }
 
-  subscribe(name: string, { credit = 1, renewForSeconds = Infinity, worker: workerName }: SubscribeOptions): Subscription {
-    if (this.#workers.has(name)) throw new TypeError(`this client is already subscribed to ${name}`);
-    const subscribe: Upstream = { type: "subscribe", subscription: name, credit, worker: workerName };
+  subscribe(
+    name: string,
+    {
+      credit = 1,
+      renewForSeconds = Infinity,
+      worker: workerName,
+    }: SubscribeOptions,
+  ): Subscription {
+    if (this.#workers.has(name))
+      throw new TypeError(`this client is already subscribed to ${name}`);
+    const subscribe: Upstream = {
+      type: "subscribe",
+      subscription: name,
+      credit,
+      worker: workerName,
+    };
     this.#requests.check(subscribe);
     const ready = deferred();
     let wasAccepted = false;
     let failure: unknown;
     let closing: Promise<void> | undefined;
     const request = (frame: Upstream, onSuccess?: () => void) =>
-      this.#requests.submit(frame, { isUrgent: true, scope: "socket", onSuccess }).result.promise;
+      this.#requests.submit(frame, {
+        isUrgent: true,
+        scope: "socket",
+        onSuccess,
+      }).result.promise;
     const worker: Worker = {
       renewForSeconds,
       jobs: new Queue(),
@@ -273,7 +332,10 @@ export class Subscriptions {
     };
     const unsubscribe = async () => {
       // A worker also ends with its socket, so no failure of this request matters.
-      if (this.#isAttached && this.#workers.get(name) === worker) await request({ type: "unsubscribe", subscription: name }).catch(ignore);
+      if (this.#isAttached && this.#workers.get(name) === worker)
+        await request({ type: "unsubscribe", subscription: name }).catch(
+          ignore,
+        );
       worker.end();
     };
     const close = () => (closing ??= unsubscribe());
@@ -288,14 +350,22 @@ export class Subscriptions {
       } finally {
         lease?.letRunOut();
         await close();
-        await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
+        await Promise.allSettled(
+          worker.jobs
+            .clear()
+            .map(({ job }) => job.abandon({ delaySeconds: 0 })),
+        );
       }
     }
 
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
     if (this.#isAttached) worker.subscribe();
-    return { ready: ready.promise, close, [Symbol.asyncIterator]: () => cancellable(jobs) };
+    return {
+      ready: ready.promise,
+      close,
+      [Symbol.asyncIterator]: () => cancellable(jobs),
+    };
   }
 
   /**
@@ -304,9 +374,15 @@ export class Subscriptions {
    */
   onDelivery(envelope: Envelope, delivery: Delivery): void {
     this.#journal.set(KEY_PREFIX + delivery.id, delivery.subscription);
-    const lease: Lease = new Lease(envelope, delivery, this.#journal.flush(), this.#requests, () => {
-      if (this.#leases.delete(lease)) this.#forget(delivery.id);
-    });
+    const lease: Lease = new Lease(
+      envelope,
+      delivery,
+      this.#journal.flush(),
+      this.#requests,
+      () => {
+        if (this.#leases.delete(lease)) this.#forget(delivery.id);
+      },
+    );
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job, lease);
     if (this.#closingBy) lease.cancel(this.#closingBy);
@@ -346,10 +422,15 @@ export class Subscriptions {
   /** Cancels all jobs, and gives them back. The workers go first, or the gateway would lease the jobs to them again. */
   async abandonAll(error: Error): Promise<void> {
     this.#closingBy = error;
-    const unsubscribed = [...this.#workers.values()].map((worker) => worker.unsubscribe());
+    const unsubscribed = [...this.#workers.values()].map((worker) =>
+      worker.unsubscribe(),
+    );
     for (const lease of this.#leases) lease.cancel(error);
     await Promise.all(unsubscribed);
-    while (this.#leases.size > 0 && !this.#isClosed) await Promise.allSettled([...this.#leases].map(({ job }) => job.abandon({ delaySeconds: 0 })));
+    while (this.#leases.size > 0 && !this.#isClosed)
+      await Promise.allSettled(
+        [...this.#leases].map(({ job }) => job.abandon({ delaySeconds: 0 })),
+      );
   }
 
   close(error: Error): void {
@@ -361,7 +442,8 @@ export class Subscriptions {
 
   /** Cancels the jobs of a subscription, whose leases can no longer be renewed or settled. */
   #cancelJobs(name: string, error: RefusedError): void {
-    for (const lease of [...this.#leases]) if (lease.job.subscription === name) lease.end(error);
+    for (const lease of [...this.#leases])
+      if (lease.job.subscription === name) lease.end(error);
   }
 
   #forget(delivery: string): void {

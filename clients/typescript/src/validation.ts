@@ -3,7 +3,13 @@
  * the other requests and the unprocessed messages. The limits are those of `protocol/common/src/wire/limits.rs`.
  */
 import { RefusedError } from "./errors.js";
-import type { Content, Metadata, Publish, Settlement, Upstream } from "./frames.js";
+import type {
+  Content,
+  Metadata,
+  Publish,
+  Settlement,
+  Upstream,
+} from "./frames.js";
 import { toBytes } from "./payload.js";
 import { isAny } from "./protobuf.js";
 
@@ -24,13 +30,20 @@ export function check(isValid: unknown, rule: string): asserts isValid {
 
 /** Throws a `RefusedError` with the code `BadRequest` if the gateway could not decode the frame. */
 export function validate(frame: Upstream): void {
-  check(!isDeeper(frame, JSON_DEPTH_MAX), `JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`);
+  check(
+    !isDeeper(frame, JSON_DEPTH_MAX),
+    `JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`,
+  );
   switch (frame.type) {
     case "sendToGroup":
       checkPublish(frame);
       if (!frame.stream) return checkPayload(frame);
       checkId(frame.stream.streamId);
-      return checkInteger("idleTimeoutMs", frame.stream.idleTimeoutMs, UINT32_MAX);
+      return checkInteger(
+        "idleTimeoutMs",
+        frame.stream.idleTimeoutMs,
+        UINT32_MAX,
+      );
     case "joinGroup":
     case "leaveGroup":
       checkGroup(frame.group);
@@ -64,7 +77,10 @@ function checkPublish({ group, metadata, noEcho, ttlSeconds }: Publish): void {
   checkGroup(group);
   checkMetadata(metadata);
   checkInteger("ttlSeconds", ttlSeconds, TTL_SECONDS_MAX);
-  check(noEcho === undefined || typeof noEcho === "boolean", "noEcho must be a boolean");
+  check(
+    noEcho === undefined || typeof noEcho === "boolean",
+    "noEcho must be a boolean",
+  );
 }
 
 function checkSettlement({ delaySeconds }: Settlement): void {
@@ -72,36 +88,78 @@ function checkSettlement({ delaySeconds }: Settlement): void {
 }
 
 function checkPayload({ dataType, data }: Content): void {
-  check(dataType, "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null");
-  check(dataType !== "protobuf" || isAny(toBytes(data)), "{ protobuf } must be an encoded google.protobuf.Any; other messages go in { binary }");
+  check(
+    dataType,
+    "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null",
+  );
+  check(
+    dataType !== "protobuf" || isAny(toBytes(data)),
+    "{ protobuf } must be an encoded google.protobuf.Any; other messages go in { binary }",
+  );
 }
 
 function checkGroup(group: string): void {
-  const isValid = isText(group) && group.length <= GROUP_LENGTH_MAX && /\P{White_Space}/u.test(group);
-  check(isValid, `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`);
+  const isValid =
+    isText(group) &&
+    group.length <= GROUP_LENGTH_MAX &&
+    /\P{White_Space}/u.test(group);
+  check(
+    isValid,
+    `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`,
+  );
 }
 
 function checkName(name: string): void {
-  check(isText(name) && NAME.test(name), "a name must be a letter, followed by up to 127 letters, digits and _ . -");
+  check(
+    isText(name) && NAME.test(name),
+    "a name must be a letter, followed by up to 127 letters, digits and _ . -",
+  );
 }
 
 function checkId(id: string): void {
-  check(isText(id) && id !== "" && new TextEncoder().encode(id).length <= ID_BYTES_MAX, `an id must have 1 to ${ID_BYTES_MAX} bytes`);
+  check(
+    isText(id) &&
+      id !== "" &&
+      new TextEncoder().encode(id).length <= ID_BYTES_MAX,
+    `an id must have 1 to ${ID_BYTES_MAX} bytes`,
+  );
 }
 
-function checkMetadata(metadata: Metadata = {}, { isOfMember = false } = {}): void {
+function checkMetadata(
+  metadata: Metadata = {},
+  { isOfMember = false } = {},
+): void {
   let bytes = 0;
   for (const [key, value] of Object.entries(metadata)) {
-    check(METADATA_KEY.test(key), "a metadata key must be a valid HTTP header name of up to 256 characters");
+    check(
+      METADATA_KEY.test(key),
+      "a metadata key must be a valid HTTP header name of up to 256 characters",
+    );
     check(isText(value), "a metadata value must be a string");
-    check(isOfMember || METADATA_VALUE.test(value), "a metadata value or message id must be up to 1024 ASCII characters");
-    bytes += key.length + (isOfMember ? new TextEncoder().encode(value).length : value.length);
+    check(
+      isOfMember || METADATA_VALUE.test(value),
+      "a metadata value or message id must be up to 1024 ASCII characters",
+    );
+    bytes +=
+      key.length +
+      (isOfMember ? new TextEncoder().encode(value).length : value.length);
   }
-  check(bytes <= METADATA_BYTES_MAX, `metadata may have ${METADATA_BYTES_MAX} bytes`);
+  check(
+    bytes <= METADATA_BYTES_MAX,
+    `metadata may have ${METADATA_BYTES_MAX} bytes`,
+  );
 }
 
-function checkInteger(name: string, value: number | undefined, max: number): void {
-  check(value === undefined || (Number.isInteger(value) && value >= 0 && value <= max), `${name} must be an integer from 0 to ${max}`);
+function checkInteger(
+  name: string,
+  value: number | undefined,
+  max: number,
+): void {
+  check(
+    value === undefined ||
+      (Number.isInteger(value) && value >= 0 && value <= max),
+    `${name} must be an integer from 0 to ${max}`,
+  );
 }
 
 function checkOptionalText(name: string, value: string | undefined): void {
@@ -115,5 +173,8 @@ function isText(value: unknown): value is string {
 
 function isDeeper(value: unknown, levels: number): boolean {
   if (typeof value !== "object" || value === null) return false;
-  return levels === 0 || Object.values(value).some((child) => isDeeper(child, levels - 1));
+  return (
+    levels === 0 ||
+    Object.values(value).some((child) => isDeeper(child, levels - 1))
+  );
 }

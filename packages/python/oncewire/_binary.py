@@ -17,4 +17,6 @@ def binary_path() -> Path:
     for path in [Path(__file__).parent.parent / "bin" / "oncewire", *recorded]:
         if path.is_file():
             return path.resolve()
-    raise FileNotFoundError("the oncewire program is missing: install the wheel, or give a test its path in ONCEWIRE_BINARY")
+    raise FileNotFoundError(
+        "the oncewire program is missing: install the wheel, or give a test its path in ONCEWIRE_BINARY"
+    )

@@ -25,7 +25,11 @@ class GatewayError(Exception):
     """A call failed. The message ends with the gateway's output."""
 
 
-def start_gateway(settings: Mapping[str, Any] | None = None, *, binary: str | os.PathLike[str] | None = None) -> Gateway:
+def start_gateway(
+    settings: Mapping[str, Any] | None = None,
+    *,
+    binary: str | os.PathLike[str] | None = None,
+) -> Gateway:
     """Starts a gateway on a free loopback port, with a new access key and a temporary data directory, and waits until it is ready.
 
     `settings` has the keys of the configuration file, such as `{"hubs": {"chat": {"anonymous": True}}}`, except for `listen`,
@@ -49,7 +53,9 @@ class Gateway:
     connection_string: str
     """For a server SDK."""
 
-    def __init__(self, settings: Mapping[str, Any], binary: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self, settings: Mapping[str, Any], binary: str | os.PathLike[str] | None = None
+    ) -> None:
         request = json.dumps(dict(settings), default=os.fspath)
         self._lock = threading.Lock()
         self._unanswered = 0
@@ -88,7 +94,12 @@ class Gateway:
         return os.pread(descriptor, LOG_BYTES_MAX, start).decode(errors="replace")
 
     def client_url(
-        self, *, hub: str = "chat", user: str | None = None, roles: Sequence[str] = DEFAULT_ROLES, groups: Sequence[str] = ()
+        self,
+        *,
+        hub: str = "chat",
+        user: str | None = None,
+        roles: Sequence[str] = DEFAULT_ROLES,
+        groups: Sequence[str] = (),
     ) -> str:
         """Returns a URL for a client SDK, with a token that is valid for an hour.
 
@@ -96,24 +107,45 @@ class Gateway:
         """
         if isinstance(roles, str) or isinstance(groups, str):
             raise TypeError("roles and groups are lists of strings")
-        flags = [f"--endpoint={self.endpoint}", f"--hub={hub}", *([] if user is None else [f"--user={user}"])]
-        flags += [f"--role={role}" for role in roles] + [f"--group={group}" for group in groups]
+        flags = [
+            f"--endpoint={self.endpoint}",
+            f"--hub={hub}",
+            *([] if user is None else [f"--user={user}"]),
+        ]
+        flags += [f"--role={role}" for role in roles] + [
+            f"--group={group}" for group in groups
+        ]
         environment = {"ONCEWIRE_ACCESS_KEY": self._access_key}
-        result = subprocess.run([self._binary, "token", *flags], env=environment, capture_output=True, encoding="utf-8")
+        result = subprocess.run(
+            [self._binary, "token", *flags],
+            env=environment,
+            capture_output=True,
+            encoding="utf-8",
+        )
         if result.returncode != 0:
             raise GatewayError(f"can't create a client URL: {result.stderr.strip()}")
         return result.stdout.strip()
 
-    def drop_socket(self, *, user: str | None = None, connection_id: str | None = None) -> None:
+    def drop_socket(
+        self, *, user: str | None = None, connection_id: str | None = None
+    ) -> None:
         """Drops sockets without a close frame. Once it returns, no more bytes pass through them."""
-        self._request("drop a socket", json.dumps({"dropSocket": {"user": user, "connectionId": connection_id}}))
+        self._request(
+            "drop a socket",
+            json.dumps({"dropSocket": {"user": user, "connectionId": connection_id}}),
+        )
 
-    def lose_next_ack(self, *, user: str | None = None, connection_id: str | None = None) -> None:
+    def lose_next_ack(
+        self, *, user: str | None = None, connection_id: str | None = None
+    ) -> None:
         """Makes sockets lose their next ack: the next successful request is executed, and then the socket is dropped instead.
 
         It skips clients without a subprotocol, which get no acks.
         """
-        self._request("lose the next ack", json.dumps({"loseNextAck": {"user": user, "connectionId": connection_id}}))
+        self._request(
+            "lose the next ack",
+            json.dumps({"loseNextAck": {"user": user, "connectionId": connection_id}}),
+        )
 
     def crash(self) -> None:
         """Kills the gateway with SIGKILL. It stays down until `restart()`."""
@@ -153,9 +185,15 @@ class Gateway:
             while self._unanswered:
                 text = self._process.stdout.readline()
                 self._unanswered -= 1
-            answer = _parse_answer(text) if text else {"error": f"oncewire ended with exit code {self._process.wait()}"}
+            answer = (
+                _parse_answer(text)
+                if text
+                else {"error": f"oncewire ended with exit code {self._process.wait()}"}
+            )
             if "error" in answer:
-                raise GatewayError(f"can't {action}: {answer['error']}\n{self.log}".strip())
+                raise GatewayError(
+                    f"can't {action}: {answer['error']}\n{self.log}".strip()
+                )
             return answer
 
 

@@ -25,7 +25,9 @@ def oncewire_binary() -> str | os.PathLike[str] | None:
 
 @pytest.fixture
 def oncewire_gateway(
-    request: pytest.FixtureRequest, oncewire_settings: dict[str, Any], oncewire_binary: str | os.PathLike[str] | None
+    request: pytest.FixtureRequest,
+    oncewire_settings: dict[str, Any],
+    oncewire_binary: str | os.PathLike[str] | None,
 ) -> Iterator[Gateway]:
     """An Oncewire gateway for this test alone. If the test fails, the report shows the gateway's log."""
     with start_gateway(oncewire_settings, binary=oncewire_binary) as gateway:

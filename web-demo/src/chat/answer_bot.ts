@@ -40,7 +40,8 @@ export class AnswerBot {
   /** Continues the previous page's answer, if there is one. Calls `onChange` when `isBusy` changes. */
   constructor(onChange: () => void) {
     this.#onChange = onChange;
-    if (sessionStorage.getItem(BUSY_KEY) !== null) this.#idle = this.#run(undefined, Date.now());
+    if (sessionStorage.getItem(BUSY_KEY) !== null)
+      this.#idle = this.#run(undefined, Date.now());
   }
 
   get isBusy(): boolean {
@@ -62,7 +63,10 @@ export class AnswerBot {
 
   /** Publishes the rest of the stored stream, or else a new one in `group` whose first part was due at `askedAt`. */
   async #run(group: string | undefined, askedAt: number): Promise<void> {
-    const client = new OncewireClient({ getUrl: async () => (await negotiate(USER)).url, store: sessionStore("chat-bot") });
+    const client = new OncewireClient({
+      getUrl: async () => (await negotiate(USER)).url,
+      store: sessionStore("chat-bot"),
+    });
     client.on("error", reportUnlessOffline);
     this.#client = client;
     sessionStorage.setItem(BUSY_KEY, "true");
@@ -70,13 +74,23 @@ export class AnswerBot {
       // A duplicate of this tab finds no stream, because the original still owns the store.
       const { streams, state } = await client.start();
       const startedAt: number = streams[0] ? state : askedAt;
-      const stream = streams[0] ?? (group && (await client.openStream(group, { idleTimeoutMs: IDLE_TIMEOUT_MS, state: startedAt })));
+      const stream =
+        streams[0] ??
+        (group &&
+          (await client.openStream(group, {
+            idleTimeoutMs: IDLE_TIMEOUT_MS,
+            state: startedAt,
+          })));
       if (!stream) return;
       this.#setBusy(true);
       // The clock decides which parts are due, because browsers slow down the timers of a background tab.
       const timer = setInterval(() => {
-        const due = Math.min((Date.now() - startedAt) / PART_INTERVAL_MS + 1, PARTS.length);
-        for (const text of PARTS.slice(stream.nextPart - 1, Math.max(due, 0))) void stream.write({ text });
+        const due = Math.min(
+          (Date.now() - startedAt) / PART_INTERVAL_MS + 1,
+          PARTS.length,
+        );
+        for (const text of PARTS.slice(stream.nextPart - 1, Math.max(due, 0)))
+          void stream.write({ text });
         if (stream.nextPart > PARTS.length) stream.end().catch(() => {});
       }, PART_INTERVAL_MS / 2);
       await stream.closed.finally(() => clearInterval(timer));

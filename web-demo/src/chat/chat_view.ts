@@ -14,23 +14,75 @@ const ROOM_KEY = "oncewire/chat-room";
 const TUNNEL_MS = 6_000;
 /** The list follows new text only if it is scrolled to within this distance of its end. */
 const FOLLOW_PIXELS = 40;
-const NAMES = ["Ada", "Grace", "Edsger", "Barbara", "Leslie", "Radia", "Ken", "Lynn"];
+const NAMES = [
+  "Ada",
+  "Grace",
+  "Edsger",
+  "Barbara",
+  "Leslie",
+  "Radia",
+  "Ken",
+  "Lynn",
+];
 
 export class ChatView {
   readonly title = "Chat";
   readonly element: HTMLElement;
-  readonly #user = h("input", { id: "chat-user", required: true, maxlength: NAME_CHARACTERS_MAX, autocomplete: "off" });
-  readonly #room = h("input", { id: "chat-room", required: true, maxlength: NAME_CHARACTERS_MAX, autocomplete: "off", list: "chat-rooms" });
+  readonly #user = h("input", {
+    id: "chat-user",
+    required: true,
+    maxlength: NAME_CHARACTERS_MAX,
+    autocomplete: "off",
+  });
+  readonly #room = h("input", {
+    id: "chat-room",
+    required: true,
+    maxlength: NAME_CHARACTERS_MAX,
+    autocomplete: "off",
+    list: "chat-rooms",
+  });
   readonly #list = h("ol");
-  readonly #log = h("div", { class: "sayings", role: "log", "aria-label": "Messages", tabindex: "0" }, this.#list);
-  readonly #text = h("input", { id: "chat-text", maxlength: TEXT_CHARACTERS_MAX, autocomplete: "off", placeholder: "Write a message" });
-  readonly #send = h("button", { type: "submit", class: "primary", disabled: true }, "Send");
+  readonly #log = h(
+    "div",
+    { class: "sayings", role: "log", "aria-label": "Messages", tabindex: "0" },
+    this.#list,
+  );
+  readonly #text = h("input", {
+    id: "chat-text",
+    maxlength: TEXT_CHARACTERS_MAX,
+    autocomplete: "off",
+    placeholder: "Write a message",
+  });
+  readonly #send = h(
+    "button",
+    { type: "submit", class: "primary", disabled: true },
+    "Send",
+  );
   readonly #state = h("p", { class: "room-state", role: "status" });
-  readonly #tunnel = h("button", { type: "button", id: "chat-tunnel" }, "Enter a tunnel");
-  readonly #cut = h("button", { type: "button", id: "chat-cut" }, "Cut the socket");
-  readonly #kill = h("button", { type: "button", id: "chat-kill", hidden: true }, "Kill the gateway");
-  readonly #ask = h("button", { type: "button", id: "chat-ask" }, "Stream an answer");
-  readonly #members = h("ul", { class: "members", "aria-label": "In the room" });
+  readonly #tunnel = h(
+    "button",
+    { type: "button", id: "chat-tunnel" },
+    "Enter a tunnel",
+  );
+  readonly #cut = h(
+    "button",
+    { type: "button", id: "chat-cut" },
+    "Cut the socket",
+  );
+  readonly #kill = h(
+    "button",
+    { type: "button", id: "chat-kill", hidden: true },
+    "Kill the gateway",
+  );
+  readonly #ask = h(
+    "button",
+    { type: "button", id: "chat-ask" },
+    "Stream an answer",
+  );
+  readonly #members = h("ul", {
+    class: "members",
+    "aria-label": "In the room",
+  });
   readonly #bot = new AnswerBot(() => this.#enableButtons());
   readonly #joinForm: HTMLElement;
   readonly #roomPanel: HTMLElement;
@@ -42,18 +94,31 @@ export class ChatView {
   #isScrollDue = false;
 
   constructor() {
-    const stored = { user: sessionStorage.getItem(USER_KEY), room: sessionStorage.getItem(ROOM_KEY) };
+    const stored = {
+      user: sessionStorage.getItem(USER_KEY),
+      room: sessionStorage.getItem(ROOM_KEY),
+    };
     const names = shuffled(NAMES);
     this.#user.value = stored.user ?? names[0] ?? "";
     this.#room.value = stored.room ?? "lobby";
-    const rooms = h("datalist", { id: "chat-rooms" }, ...["lobby", "kitchen", "workshop"].map((value) => h("option", { value })));
+    const rooms = h(
+      "datalist",
+      { id: "chat-rooms" },
+      ...["lobby", "kitchen", "workshop"].map((value) =>
+        h("option", { value }),
+      ),
+    );
     this.#joinForm = h(
       "form",
       { class: "enter panel" },
       field("chat-user", "Your name", this.#user),
       field("chat-room", "Room", this.#room),
       rooms,
-      h("button", { type: "submit", class: "primary", id: "chat-enter" }, "Enter the room"),
+      h(
+        "button",
+        { type: "submit", class: "primary", id: "chat-enter" },
+        "Enter the room",
+      ),
     );
     const say = h(
       "form",
@@ -70,9 +135,21 @@ export class ChatView {
       event.preventDefault();
       this.#sendMessage();
     });
-    const invite = h("button", { type: "button", id: "chat-invite" }, "Open a second tab");
-    const leave = h("button", { type: "button", id: "chat-leave", class: "quiet" }, "Leave");
-    const reload = h("button", { type: "button", id: "chat-reload" }, "Reload the page");
+    const invite = h(
+      "button",
+      { type: "button", id: "chat-invite" },
+      "Open a second tab",
+    );
+    const leave = h(
+      "button",
+      { type: "button", id: "chat-leave", class: "quiet" },
+      "Leave",
+    );
+    const reload = h(
+      "button",
+      { type: "button", id: "chat-reload" },
+      "Reload the page",
+    );
     // The new tab gets a copy of this tab's storage, so it enters the same room.
     onClick(invite, () => window.open(location.href));
     onClick(leave, () => this.#leave());
@@ -81,14 +158,23 @@ export class ChatView {
     onClick(this.#cut, () => this.#cutSockets());
     onClick(reload, () => location.reload());
     // This fails if the gateway is already down, which `onSocket` reports.
-    onClick(this.#kill, () => void restartGateway(this.#currentRoom?.connectionId).catch(() => {}));
+    onClick(
+      this.#kill,
+      () =>
+        void restartGateway(this.#currentRoom?.connectionId).catch(() => {}),
+    );
     this.#log.addEventListener("scroll", () => {
       const { scrollHeight, scrollTop, clientHeight } = this.#log;
-      if (!this.#isScrollDue) this.#isFollowing = scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
+      if (!this.#isScrollDue)
+        this.#isFollowing =
+          scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
     });
     addEventListener("pagehide", () => this.#currentRoom?.leave());
     // The browser's back button can bring this page back without loading it again.
-    addEventListener("pageshow", ({ persisted }) => persisted && this.#currentRoom && void this.#enter());
+    addEventListener(
+      "pageshow",
+      ({ persisted }) => persisted && this.#currentRoom && void this.#enter(),
+    );
     this.#roomPanel = h(
       "section",
       { class: "panel talk", "aria-label": "Room", hidden: true },
@@ -97,10 +183,29 @@ export class ChatView {
       this.#log,
       say,
       h("div", { class: "tries" }, this.#ask, invite),
-      h("div", { class: "tries", role: "group", "aria-label": "Faults" }, this.#tunnel, this.#cut, reload, this.#kill),
+      h(
+        "div",
+        { class: "tries", role: "group", "aria-label": "Faults" },
+        this.#tunnel,
+        this.#cut,
+        reload,
+        this.#kill,
+      ),
     );
-    const lead = h("h1", {}, "A chat that ", h("em", {}, "misses nothing"), ", even in a tunnel.");
-    this.element = h("div", { class: "chat" }, lead, this.#joinForm, this.#roomPanel);
+    const lead = h(
+      "h1",
+      {},
+      "A chat that ",
+      h("em", {}, "misses nothing"),
+      ", even in a tunnel.",
+    );
+    this.element = h(
+      "div",
+      { class: "chat" },
+      lead,
+      this.#joinForm,
+      this.#roomPanel,
+    );
     this.#user.addEventListener("input", () => (this.#isNameEdited = true));
     void this.#restore(stored.user, names, stored.room !== null);
   }
@@ -110,14 +215,23 @@ export class ChatView {
   }
 
   /** Picks a name that no other tab uses, not even a duplicate of this one, and rejoins the room after a reload. */
-  async #restore(storedName: string | null, names: string[], wasInRoom: boolean): Promise<void> {
-    const [navigation] = performance.getEntriesByType("navigation") as PerformanceNavigationTiming[];
+  async #restore(
+    storedName: string | null,
+    names: string[],
+    wasInRoom: boolean,
+  ): Promise<void> {
+    const [navigation] = performance.getEntriesByType(
+      "navigation",
+    ) as PerformanceNavigationTiming[];
     // After a reload the name is this tab's own, although the previous page may still hold its lock.
     if (storedName !== null && navigation?.type === "reload") {
       this.#nameLock.keep(storedName);
     } else {
-      const name = await this.#nameLock.takeFree(storedName === null ? names : [storedName, ...names]);
-      if (!this.#isNameEdited && this.#currentRoom === undefined) this.#user.value = name;
+      const name = await this.#nameLock.takeFree(
+        storedName === null ? names : [storedName, ...names],
+      );
+      if (!this.#isNameEdited && this.#currentRoom === undefined)
+        this.#user.value = name;
     }
     if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
   }
@@ -139,23 +253,42 @@ export class ChatView {
     this.#showState(`Entering ${name} …`);
     const room = new Room(name, user, {
       onChange: (message) => this.#currentRoom === room && this.#show(message),
-      onAnswer: (answer) => this.#currentRoom === room && this.#showAnswer(answer),
+      onAnswer: (answer) =>
+        this.#currentRoom === room && this.#showAnswer(answer),
       onHistoryEnd: () => this.#currentRoom === room && this.#showHistoryEnd(),
-      onMembers: (names) => this.#currentRoom === room && this.#members.replaceChildren(...names.map((name) => h("li", {}, name))),
+      onMembers: (names) =>
+        this.#currentRoom === room &&
+        this.#members.replaceChildren(
+          ...names.map((name) => h("li", {}, name)),
+        ),
       onSocket: (isOpen) => {
         if (this.#currentRoom !== room || this.#send.disabled) return;
-        this.#showState(isOpen ? `You are ${user} in ${name}.` : "You are offline. Your messages will wait.", isOpen);
+        this.#showState(
+          isOpen
+            ? `You are ${user} in ${name}.`
+            : "You are offline. Your messages will wait.",
+          isOpen,
+        );
       },
     });
     this.#currentRoom = room;
-    const hasEntered = await room.enter().then(() => true, () => false);
+    const hasEntered = await room.enter().then(
+      () => true,
+      () => false,
+    );
     if (this.#currentRoom !== room) return;
-    if (!hasEntered) return this.#showState("The gateway is not responding. Start it, and reload this page.");
+    if (!hasEntered)
+      return this.#showState(
+        "The gateway is not responding. Start it, and reload this page.",
+      );
     this.#send.disabled = false;
     this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
     // If the gateway is down again, the button stays hidden until the room is next entered.
-    gatewayStatus([]).then(({ canRestart }) => (this.#kill.hidden = !canRestart), () => {});
+    gatewayStatus([]).then(
+      ({ canRestart }) => (this.#kill.hidden = !canRestart),
+      () => {},
+    );
   }
 
   #leave(): void {
@@ -174,12 +307,16 @@ export class ChatView {
     this.#showState(notice);
     // This fails if the connection has dropped, which `onSocket` reports.
     await room.freeze(TUNNEL_MS).catch(() => {});
-    if (this.#currentRoom === room && this.#state.textContent === notice) this.#showState(`You are ${room.user} in ${room.name}.`, true);
+    if (this.#currentRoom === room && this.#state.textContent === notice)
+      this.#showState(`You are ${room.user} in ${room.name}.`, true);
   }
 
   /** Cuts the reader's socket, and the bot's too if this tab is publishing an answer. */
   #cutSockets(): void {
-    for (const id of [this.#currentRoom?.connectionId, this.#bot.connectionId]) {
+    for (const id of [
+      this.#currentRoom?.connectionId,
+      this.#bot.connectionId,
+    ]) {
       // This fails if the socket is already gone.
       if (id !== undefined) injectFault("cut", id).catch(() => {});
     }
@@ -187,7 +324,8 @@ export class ChatView {
 
   #streamAnswer(): void {
     this.#isFollowing = true;
-    if (this.#currentRoom !== undefined) this.#bot.answer(this.#currentRoom.group);
+    if (this.#currentRoom !== undefined)
+      this.#bot.answer(this.#currentRoom.group);
   }
 
   #sendMessage(): void {
@@ -199,22 +337,41 @@ export class ChatView {
   }
 
   #show(message: ChatMessage): void {
-    const create = () => h("li", { class: message.isMine ? "mine" : "theirs" }, h("b", {}, message.from), h("span", {}, message.text));
+    const create = () =>
+      h(
+        "li",
+        { class: message.isMine ? "mine" : "theirs" },
+        h("b", {}, message.from),
+        h("span", {}, message.text),
+      );
     const item = this.#item(message, create);
     if (message.isMine) {
-      const ticks = item.querySelector(".ticks") ?? item.appendChild(h("small", { class: "ticks" }));
+      const ticks =
+        item.querySelector(".ticks") ??
+        item.appendChild(h("small", { class: "ticks" }));
       const step = stepOf(message);
       (ticks as HTMLElement).dataset.step = step;
       ticks.replaceChildren(
         h("span", { "aria-hidden": "true" }, STEPS[step].sign),
-        h("span", {}, step === "received" ? `received by ${message.receivedBy.join(", ")}` : STEPS[step].text),
+        h(
+          "span",
+          {},
+          step === "received"
+            ? `received by ${message.receivedBy.join(", ")}`
+            : STEPS[step].text,
+        ),
       );
     }
   }
 
   #showAnswer(answer: Answer): void {
     const item = this.#item(answer, () => {
-      const heading = h("b", {}, answer.from, h("i", {}, "canned text, no language model"));
+      const heading = h(
+        "b",
+        {},
+        answer.from,
+        h("i", {}, "canned text, no language model"),
+      );
       return h("li", { class: "answer" }, heading, h("span"), h("small"));
     });
     const { state, text, rewoundParts } = answer;
@@ -222,7 +379,10 @@ export class ChatView {
     // Screen readers then announce the answer once, and not word by word.
     item.ariaBusy = String(state === "streaming");
     setText(item.children[1] as Element, text);
-    const origin = rewoundParts === 0 ? "" : ` · ${rewoundParts} ${rewoundParts === 1 ? "part" : "parts"} from history`;
+    const origin =
+      rewoundParts === 0
+        ? ""
+        : ` · ${rewoundParts} ${rewoundParts === 1 ? "part" : "parts"} from history`;
     setText(item.children[2] as Element, state + origin);
   }
 
@@ -257,13 +417,17 @@ export class ChatView {
 
   #enableButtons(): void {
     const isOpen = this.#state.dataset.open === "true";
-    for (const button of [this.#tunnel, this.#cut, this.#kill]) button.disabled = !isOpen;
+    for (const button of [this.#tunnel, this.#cut, this.#kill])
+      button.disabled = !isOpen;
     this.#ask.disabled = !isOpen || this.#bot.isBusy;
   }
 }
 
 function shuffled(names: readonly string[]): string[] {
-  return names.map((name) => ({ name, at: Math.random() })).sort((a, b) => a.at - b.at).map(({ name }) => name);
+  return names
+    .map((name) => ({ name, at: Math.random() }))
+    .sort((a, b) => a.at - b.at)
+    .map(({ name }) => name);
 }
 
 type Step = "waiting" | "sent" | "acknowledged" | "received";
@@ -281,6 +445,10 @@ function stepOf({ isSent, isAcked, receivedBy }: ChatMessage): Step {
   return isSent ? "sent" : "waiting";
 }
 
-function field(id: string, label: string, input: HTMLInputElement): HTMLElement {
+function field(
+  id: string,
+  label: string,
+  input: HTMLInputElement,
+): HTMLElement {
   return h("p", { class: "field" }, h("label", { for: id }, label), input);
 }

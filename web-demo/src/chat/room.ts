@@ -1,7 +1,12 @@
 /**
  * The model of a chat room: its messages, their delivery receipts, streamed answers, and its members.
  */
-import { ClosedError, type Message, OncewireClient, type StreamPosition } from "oncewire-client";
+import {
+  ClosedError,
+  type Message,
+  OncewireClient,
+  type StreamPosition,
+} from "oncewire-client";
 
 import { injectFault, negotiate, reportUnlessOffline } from "../gateway.js";
 import { randomId } from "../random.js";
@@ -71,11 +76,17 @@ export class Room {
     this.group = `room-${name.replace(/[%!]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}`;
     this.#listener = listener;
     // The session is kept in memory, because a reloaded page has to get the whole conversation again anyway.
-    this.#client = new OncewireClient({ getUrl: async () => (await negotiate(user)).url });
+    this.#client = new OncewireClient({
+      getUrl: async () => (await negotiate(user)).url,
+    });
     this.#client.on("connected", () => listener.onSocket(true));
     this.#client.on("disconnected", () => listener.onSocket(false));
     this.#client.on("sessionLost", () => this.#interruptAnswers());
-    this.#client.on("frame", ({ frame }) => frame.type === "sendToGroup" && this.#onSent(parsePayload(frame.data)));
+    this.#client.on(
+      "frame",
+      ({ frame }) =>
+        frame.type === "sendToGroup" && this.#onSent(parsePayload(frame.data)),
+    );
     this.#client.on("error", reportUnlessOffline);
   }
 
@@ -90,7 +101,11 @@ export class Room {
       this.#client.join(this.group, { rewind: String(REWIND_MESSAGES) }),
       this.#client.watch(this.group, ({ members }) => {
         // A user with several sessions appears once.
-        this.#listener.onMembers([...new Set(members.map(({ userId }) => userId ?? "anonymous"))].sort());
+        this.#listener.onMembers(
+          [
+            ...new Set(members.map(({ userId }) => userId ?? "anonymous")),
+          ].sort(),
+        );
       }),
     ]);
     this.#rewoundLeft = rewound ?? 0;
@@ -110,20 +125,30 @@ export class Room {
 
   send(text: string): void {
     const id = randomId(16);
-    const message: ChatMessage = { id, from: this.user, text, isMine: true, isSent: false, isAcked: false, receivedBy: [] };
+    const message: ChatMessage = {
+      id,
+      from: this.user,
+      text,
+      isMine: true,
+      isSent: false,
+      isAcked: false,
+      receivedBy: [],
+    };
     this.#show(message);
-    const acked = this.#client.publish(this.group, { json: { say: { id, from: this.user, text } } satisfies ChatPayload });
-    acked.then(
-      () => {
-        message.isAcked = true;
-        this.#listener.onChange(message);
-      },
-      reportUnlessClosed,
-    );
+    const acked = this.#client.publish(this.group, {
+      json: { say: { id, from: this.user, text } } satisfies ChatPayload,
+    });
+    acked.then(() => {
+      message.isAcked = true;
+      this.#listener.onChange(message);
+    }, reportUnlessClosed);
   }
 
   #onSent(payload: ChatPayload | undefined): void {
-    const message = payload !== undefined && "say" in payload ? this.#messages.get(payload.say.id) : undefined;
+    const message =
+      payload !== undefined && "say" in payload
+        ? this.#messages.get(payload.say.id)
+        : undefined;
     if (message === undefined || message.isSent) return;
     message.isSent = true;
     this.#listener.onChange(message);
@@ -140,15 +165,24 @@ export class Room {
 
   async #receive(): Promise<void> {
     for await (const message of this.#client.messages()) {
-      if (message.stream === undefined) this.#onPayload(parsePayload(message.data.json));
+      if (message.stream === undefined)
+        this.#onPayload(parsePayload(message.data.json));
       else this.#onPart(message, message.stream);
-      if (this.#rewoundLeft > 0 && --this.#rewoundLeft === 0) this.#listener.onHistoryEnd();
+      if (this.#rewoundLeft > 0 && --this.#rewoundLeft === 0)
+        this.#listener.onHistoryEnd();
     }
   }
 
   #onPart({ fromUserId, data }: Message, part: StreamPosition): void {
     const [id, from] = [part.streamId, fromUserId ?? "anonymous"];
-    const answer = this.#answers.get(id) ?? { id, from, text: "", lastPart: 0, rewoundParts: 0, state: "streaming" };
+    const answer = this.#answers.get(id) ?? {
+      id,
+      from,
+      text: "",
+      lastPart: 0,
+      rewoundParts: 0,
+      state: "streaming",
+    };
     const parts = part.parts ?? 1;
     if (part.streamSequenceId <= answer.lastPart) return;
     this.#answers.set(id, answer);
@@ -169,16 +203,30 @@ export class Room {
     if ("say" in payload) {
       if (this.#messages.has(payload.say.id)) return;
       const isMine = payload.say.from === this.user;
-      const message: ChatMessage = { ...payload.say, isMine, isSent: true, isAcked: true, receivedBy: [] };
+      const message: ChatMessage = {
+        ...payload.say,
+        isMine,
+        isSent: true,
+        isAcked: true,
+        receivedBy: [],
+      };
       this.#show(message);
       if (isMine) return;
       this.#pendingReceipts.push(message);
-      this.#receiptTimer ??= setTimeout(() => this.#sendReceipts(), RECEIPT_DELAY_MS);
+      this.#receiptTimer ??= setTimeout(
+        () => this.#sendReceipts(),
+        RECEIPT_DELAY_MS,
+      );
     } else {
       const { by, ids } = payload.receipt;
       for (const id of ids) {
         const message = this.#messages.get(id);
-        if (message === undefined || message.receivedBy.includes(by) || message.receivedBy.length >= RECEIVED_BY_MAX) continue;
+        if (
+          message === undefined ||
+          message.receivedBy.includes(by) ||
+          message.receivedBy.length >= RECEIVED_BY_MAX
+        )
+          continue;
         message.receivedBy.push(by);
         this.#listener.onChange(message);
       }
@@ -188,11 +236,17 @@ export class Room {
   #sendReceipts(): void {
     this.#receiptTimer = undefined;
     // After a reload, history also brings this user's earlier receipts.
-    const ids = this.#pendingReceipts.filter(({ receivedBy }) => !receivedBy.includes(this.user)).map(({ id }) => id);
+    const ids = this.#pendingReceipts
+      .filter(({ receivedBy }) => !receivedBy.includes(this.user))
+      .map(({ id }) => id);
     this.#pendingReceipts = [];
     while (ids.length > 0) {
-      const receipt: ChatPayload = { receipt: { by: this.user, ids: ids.splice(0, RECEIPT_IDS_MAX) } };
-      this.#client.publish(this.group, { json: receipt }).catch(reportUnlessClosed);
+      const receipt: ChatPayload = {
+        receipt: { by: this.user, ids: ids.splice(0, RECEIPT_IDS_MAX) },
+      };
+      this.#client
+        .publish(this.group, { json: receipt })
+        .catch(reportUnlessClosed);
     }
   }
 

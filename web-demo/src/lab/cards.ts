@@ -25,22 +25,39 @@ export class Card {
       this.#counters.push({ output, value });
       list.append(h("div", {}, h("dt", {}, label), output));
     }
-    const client = participant.kind === "official" ? "official client, JSON" : "our client, protobuf";
+    const client =
+      participant.kind === "official"
+        ? "official client, JSON"
+        : "our client, protobuf";
     this.element = h(
       "article",
-      { class: `card ${participant.label.toLowerCase()}`, "data-participant": participant.label },
+      {
+        class: `card ${participant.label.toLowerCase()}`,
+        "data-participant": participant.label,
+      },
       h("h3", {}, participant.name, this.#state),
-      h("p", { class: "kind" }, `${client} · session `, this.#session, this.#node),
+      h(
+        "p",
+        { class: "kind" },
+        `${client} · session `,
+        this.#session,
+        this.#node,
+      ),
       list,
     );
   }
 
   refresh(): void {
     const { socket, connectionId, node } = this.#participant;
-    const texts = { connecting: "connecting", open: "connected", down: "offline" };
+    const texts = {
+      connecting: "connecting",
+      open: "connected",
+      down: "offline",
+    };
     setText(this.#state, texts[socket]);
     this.#state.dataset.socket = socket;
-    if (this.#participant.role === "publisher") this.element.dataset.publisher = (this.#participant as Publisher).id;
+    if (this.#participant.role === "publisher")
+      this.element.dataset.publisher = (this.#participant as Publisher).id;
     setText(this.#session, connectionId?.slice(0, 6) ?? "none yet");
     this.#session.dataset.session = connectionId ?? "";
     setText(this.#node, node === undefined ? "" : ` on\u00a0${node}`);
@@ -60,18 +77,37 @@ function publisherCounters(publisher: Publisher): Counter[] {
     ["acked", "Acknowledged", () => publisher.acked],
     ["outbox", "Waiting for an ack", () => publisher.outboxDepth],
     ["again", "Sent again", () => publisher.sentAgain],
-    ["answered-duplicate", "Answered “Duplicate”", () => publisher.answeredDuplicate],
-    ["resumed", "Reconnects", () => publisher.sockets.resumed + publisher.sockets.replaced],
+    [
+      "answered-duplicate",
+      "Answered “Duplicate”",
+      () => publisher.answeredDuplicate,
+    ],
+    [
+      "resumed",
+      "Reconnects",
+      () => publisher.sockets.resumed + publisher.sockets.replaced,
+    ],
   ];
 }
 
-function subscriberCounters(subscriber: Subscriber, publishers: readonly Publisher[]): Counter[] {
+function subscriberCounters(
+  subscriber: Subscriber,
+  publishers: readonly Publisher[],
+): Counter[] {
   return [
     ["delivered", "Delivered", () => subscriber.checker.delivered],
-    ["waiting", "Waiting at the gateway", () => waitingFor(subscriber, publishers)],
+    [
+      "waiting",
+      "Waiting at the gateway",
+      () => waitingFor(subscriber, publishers),
+    ],
     ["suppressed", "Came twice, dropped", () => subscriber.suppressed],
     ["gaps", "Gaps", () => subscriber.checker.gaps + subscriber.checker.lost],
     ["out-of-order", "Out of order", () => subscriber.checker.outOfOrder],
-    ["resumed", "Reconnects", () => subscriber.sockets.resumed + subscriber.sockets.replaced],
+    [
+      "resumed",
+      "Reconnects",
+      () => subscriber.sockets.resumed + subscriber.sockets.replaced,
+    ],
   ];
 }

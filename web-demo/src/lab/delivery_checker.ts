@@ -28,7 +28,13 @@ export type Arrival = "next" | "ahead" | "late" | "duplicate" | "ignored";
 
 /** The serializable state of a checker. */
 export interface CheckerState {
-  publishers: [publisher: string, progress: Omit<PublisherProgress, "missing" | "optional"> & { missing: Ranges["pairs"]; optional: Ranges["pairs"] }][];
+  publishers: [
+    publisher: string,
+    progress: Omit<PublisherProgress, "missing" | "optional"> & {
+      missing: Ranges["pairs"];
+      optional: Ranges["pairs"];
+    },
+  ][];
   delivered: number;
   duplicated: number;
   outOfOrder: number;
@@ -43,7 +49,11 @@ export class DeliveryChecker {
   constructor(state?: CheckerState) {
     if (state === undefined) return;
     for (const [publisher, progress] of state.publishers) {
-      this.#publishers.set(publisher, { ...progress, missing: new Ranges(progress.missing), optional: new Ranges(progress.optional) });
+      this.#publishers.set(publisher, {
+        ...progress,
+        missing: new Ranges(progress.missing),
+        optional: new Ranges(progress.optional),
+      });
     }
     this.#delivered = state.delivered;
     this.#duplicated = state.duplicated;
@@ -51,11 +61,22 @@ export class DeliveryChecker {
   }
 
   get state(): CheckerState {
-    const publishers = [...this.#publishers].map(([publisher, progress]): CheckerState["publishers"][number] => [
-      publisher,
-      { ...progress, missing: progress.missing.pairs, optional: progress.optional.pairs },
-    ]);
-    return { publishers, delivered: this.#delivered, duplicated: this.#duplicated, outOfOrder: this.#outOfOrder };
+    const publishers = [...this.#publishers].map(
+      ([publisher, progress]): CheckerState["publishers"][number] => [
+        publisher,
+        {
+          ...progress,
+          missing: progress.missing.pairs,
+          optional: progress.optional.pairs,
+        },
+      ],
+    );
+    return {
+      publishers,
+      delivered: this.#delivered,
+      duplicated: this.#duplicated,
+      outOfOrder: this.#outOfOrder,
+    };
   }
 
   get delivered(): number {
@@ -73,19 +94,34 @@ export class DeliveryChecker {
 
   /** The number of skipped messages that may still arrive. */
   get gaps(): number {
-    return this.#count(({ missing, finalizedUpTo }) => missing.count() - missing.count(finalizedUpTo));
+    return this.#count(
+      ({ missing, finalizedUpTo }) =>
+        missing.count() - missing.count(finalizedUpTo),
+    );
   }
 
   /** The number of skipped messages that can no longer arrive. */
   get lost(): number {
-    return this.#count(({ missing, finalizedUpTo }) => missing.count(finalizedUpTo));
+    return this.#count(({ missing, finalizedUpTo }) =>
+      missing.count(finalizedUpTo),
+    );
   }
 
   /** Starts tracking a publisher at the number after `number`. Does nothing if it is already tracked. */
   expectAfter(publisher: string, number: number): void {
-    if (this.#publishers.has(publisher) || this.#publishers.size >= PUBLISHERS_MAX) return;
+    if (
+      this.#publishers.has(publisher) ||
+      this.#publishers.size >= PUBLISHERS_MAX
+    )
+      return;
     const [missing, optional] = [new Ranges(), new Ranges()];
-    this.#publishers.set(publisher, { first: number + 1, largest: number, missing, optional, finalizedUpTo: 0 });
+    this.#publishers.set(publisher, {
+      first: number + 1,
+      largest: number,
+      missing,
+      optional,
+      finalizedUpTo: 0,
+    });
   }
 
   /** Returns the first number expected from a publisher, or `undefined` if it is not tracked. */
@@ -104,11 +140,16 @@ export class DeliveryChecker {
   record(publisher: string, number: number): Arrival {
     this.expectAfter(publisher, number - 1);
     const progress = this.#publishers.get(publisher);
-    if (progress === undefined || number > progress.largest + AHEAD_MAX) return "ignored";
+    if (progress === undefined || number > progress.largest + AHEAD_MAX)
+      return "ignored";
     if (number > progress.largest) {
       const arrival = number === progress.largest + 1 ? "next" : "ahead";
       progress.missing.add(progress.largest + 1, number - 1);
-      for (const optional of progress.optional.within(progress.largest + 1, number - 1)) progress.missing.remove(optional);
+      for (const optional of progress.optional.within(
+        progress.largest + 1,
+        number - 1,
+      ))
+        progress.missing.remove(optional);
       progress.optional.remove(number);
       progress.largest = number;
       this.#delivered++;
@@ -127,22 +168,31 @@ export class DeliveryChecker {
   markOptional(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
     if (progress === undefined) return;
-    if (progress.missing.remove(number) || number > progress.largest) progress.optional.add(number, number);
+    if (progress.missing.remove(number) || number > progress.largest)
+      progress.optional.add(number, number);
   }
 
   /** Counts the missing numbers up to `number` as lost. Call it once a message published after the recovery has arrived. */
   finalize(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
-    if (progress !== undefined) progress.finalizedUpTo = Math.max(progress.finalizedUpTo, number);
+    if (progress !== undefined)
+      progress.finalizedUpTo = Math.max(progress.finalizedUpTo, number);
   }
 
   /** Like {@link finalize}, for all numbers received from all publishers, including those that have left. */
   finalizeAll(): void {
-    for (const progress of this.#publishers.values()) progress.finalizedUpTo = Math.max(progress.finalizedUpTo, progress.largest);
+    for (const progress of this.#publishers.values())
+      progress.finalizedUpTo = Math.max(
+        progress.finalizedUpTo,
+        progress.largest,
+      );
   }
 
   #count(count: (progress: PublisherProgress) => number): number {
-    return [...this.#publishers.values()].reduce((sum, progress) => sum + count(progress), 0);
+    return [...this.#publishers.values()].reduce(
+      (sum, progress) => sum + count(progress),
+      0,
+    );
   }
 }
 
@@ -151,11 +201,22 @@ export function parseChecker(text: string): DeliveryChecker | undefined {
   try {
     const state = JSON.parse(text) as CheckerState;
     const numbers = [state.delivered, state.duplicated, state.outOfOrder];
-    for (const [publisher, { first, largest, finalizedUpTo, missing, optional }] of state.publishers) {
+    for (const [
+      publisher,
+      { first, largest, finalizedUpTo, missing, optional },
+    ] of state.publishers) {
       if (typeof publisher !== "string") return undefined;
-      numbers.push(first, largest, finalizedUpTo, ...missing.flat(), ...optional.flat());
+      numbers.push(
+        first,
+        largest,
+        finalizedUpTo,
+        ...missing.flat(),
+        ...optional.flat(),
+      );
     }
-    return numbers.every(Number.isSafeInteger) ? new DeliveryChecker(state) : undefined;
+    return numbers.every(Number.isSafeInteger)
+      ? new DeliveryChecker(state)
+      : undefined;
   } catch {
     return undefined;
   }

@@ -14,7 +14,11 @@ const RUN_MS_MAX = 45_000;
 export class GuardComparison {
   readonly element: HTMLElement;
   readonly #sides = [new Side(false), new Side(true)];
-  readonly #button = h("button", { type: "button", id: "guard-run", "aria-disabled": "false" }, h("b", {}, "Lose an ack in both"));
+  readonly #button = h(
+    "button",
+    { type: "button", id: "guard-run", "aria-disabled": "false" },
+    h("b", {}, "Lose an ack in both"),
+  );
   #isRunning = false;
 
   constructor() {
@@ -54,15 +58,28 @@ export class GuardComparison {
 /** A publisher and a subscriber in one of the two hubs. */
 class Side {
   readonly element: HTMLElement;
-  readonly #received = h("ol", { class: "orders", "aria-label": "Received by the subscriber" });
+  readonly #received = h("ol", {
+    class: "orders",
+    "aria-label": "Received by the subscriber",
+  });
   readonly #verdict = h("b");
-  readonly #story = h("span", {}, "What the subscriber receives will appear here.");
+  readonly #story = h(
+    "span",
+    {},
+    "What the subscriber receives will appear here.",
+  );
 
   constructor(private readonly hasGuard: boolean) {
     this.element = h(
       "div",
-      { class: "guard-side", id: hasGuard ? "guard-on" : "guard-off", "data-state": "new" },
-      hasGuard ? h("h3", {}, "With ", h("code", {}, "--retry-guard")) : h("h3", {}, "Without the retry guard"),
+      {
+        class: "guard-side",
+        id: hasGuard ? "guard-on" : "guard-off",
+        "data-state": "new",
+      },
+      hasGuard
+        ? h("h3", {}, "With ", h("code", {}, "--retry-guard"))
+        : h("h3", {}, "Without the retry guard"),
       this.#received,
       h("p", { role: "status" }, this.#verdict, " ", this.#story),
     );
@@ -70,26 +87,50 @@ class Side {
 
   async run(): Promise<void> {
     this.#received.replaceChildren();
-    this.#show("running", "Sending …", "The SDK waits a second before it retries.");
-    const credential = { getClientAccessUrl: async () => (await negotiate("SDK", { retryGuard: this.hasGuard })).url };
-    const clients = [new WebPubSubClient(credential), new WebPubSubClient(credential)] as const;
-    const timeout = new Promise<never>((_, reject) => setTimeout(reject, RUN_MS_MAX, new Error("the orders did not arrive")));
+    this.#show(
+      "running",
+      "Sending …",
+      "The SDK waits a second before it retries.",
+    );
+    const credential = {
+      getClientAccessUrl: async () =>
+        (await negotiate("SDK", { retryGuard: this.hasGuard })).url,
+    };
+    const clients = [
+      new WebPubSubClient(credential),
+      new WebPubSubClient(credential),
+    ] as const;
+    const timeout = new Promise<never>((_, reject) =>
+      setTimeout(reject, RUN_MS_MAX, new Error("the orders did not arrive")),
+    );
     try {
-      const { extraCopies, isDuplicated } = await Promise.race([this.#sendOrders(...clients), timeout]);
+      const { extraCopies, isDuplicated } = await Promise.race([
+        this.#sendOrders(...clients),
+        timeout,
+      ]);
       this.#show(
         extraCopies > 0 ? "bad" : "good",
-        extraCopies > 0 ? `${extraCopies} duplicated.` : "Each order arrived once.",
+        extraCopies > 0
+          ? `${extraCopies} duplicated.`
+          : "Each order arrived once.",
         isDuplicated
           ? "The gateway recognised the retry and answered “Duplicate”."
           : "The retry looked like a new message, so it was published again.",
       );
     } catch (error) {
-      this.#show("failed", "That did not work:", error instanceof Error ? error.message : "no connection");
+      this.#show(
+        "failed",
+        "That did not work:",
+        error instanceof Error ? error.message : "no connection",
+      );
     }
     for (const client of clients) client.stop();
   }
 
-  async #sendOrders(publisher: WebPubSubClient, subscriber: WebPubSubClient): Promise<{ extraCopies: number; isDuplicated: boolean }> {
+  async #sendOrders(
+    publisher: WebPubSubClient,
+    subscriber: WebPubSubClient,
+  ): Promise<{ extraCopies: number; isDuplicated: boolean }> {
     const [first, second, last] = ORDERS;
     const group = `orders-${randomId(3)}`;
     const received: unknown[] = [];
@@ -97,11 +138,19 @@ class Side {
       subscriber.on("group-message", ({ message: { data } }) => {
         const isCopy = received.includes(data);
         received.push(data);
-        this.#received.append(h("li", { class: isCopy && "copy" }, isCopy ? `${data} again` : String(data)));
+        this.#received.append(
+          h(
+            "li",
+            { class: isCopy && "copy" },
+            isCopy ? `${data} again` : String(data),
+          ),
+        );
         if (data === last) resolve();
       });
     });
-    const connectionId = new Promise<string>((resolve) => publisher.on("connected", (event) => resolve(event.connectionId)));
+    const connectionId = new Promise<string>((resolve) =>
+      publisher.on("connected", (event) => resolve(event.connectionId)),
+    );
     await Promise.all([publisher.start(), subscriber.start()]);
     await subscriber.joinGroup(group);
     await publisher.sendToGroup(group, first, "text");
@@ -109,10 +158,17 @@ class Side {
     const { isDuplicated } = await publisher.sendToGroup(group, second, "text");
     await publisher.sendToGroup(group, last, "text");
     await hasLast;
-    return { extraCopies: received.length - new Set(received).size, isDuplicated };
+    return {
+      extraCopies: received.length - new Set(received).size,
+      isDuplicated,
+    };
   }
 
-  #show(state: "running" | "good" | "bad" | "failed", verdict: string, story: string): void {
+  #show(
+    state: "running" | "good" | "bad" | "failed",
+    verdict: string,
+    story: string,
+  ): void {
     this.element.dataset.state = state;
     setText(this.#verdict, verdict);
     setText(this.#story, story);

@@ -53,39 +53,62 @@ export class Incident {
         const waiting = waitingFor(target as Subscriber, this.publishers);
         this.#waitingPeak = Math.max(this.#waitingPeak, waiting);
       } else {
-        this.#outboxPeak = Math.max(this.#outboxPeak, (target as Publisher).outboxDepth);
+        this.#outboxPeak = Math.max(
+          this.#outboxPeak,
+          (target as Publisher).outboxDepth,
+        );
       }
     }
-    const down = this.targets.filter((target) => target.socket !== "open").length;
+    const down = this.targets.filter(
+      (target) => target.socket !== "open",
+    ).length;
     this.text = this.#join(down > 0 && `${plural(down, "socket")} down`);
     if (down > 0) this.summary = "Reconnecting …";
-    else if (!this.drops && this.#waitingPeak > 0) this.summary = "Messages are waiting at the gateway …";
+    else if (!this.drops && this.#waitingPeak > 0)
+      this.summary = "Messages are waiting at the gateway …";
   }
 
   /** Computes the outcome, once all clients have recovered. */
   close(): void {
     const now = this.#snapshot();
-    const difference = (counter: keyof Snapshot) => now[counter] - this.#before[counter];
-    const [lost, duplicated, outOfOrder] = [difference("lost"), difference("duplicated"), difference("outOfOrder")];
-    const outage = Math.round(Math.max(0, ...this.targets.map((target) => target.lastOutageMs ?? 0)));
-    const [resumed, replaced, uncertain] = [difference("resumed"), difference("replaced"), difference("uncertain")];
+    const difference = (counter: keyof Snapshot) =>
+      now[counter] - this.#before[counter];
+    const [lost, duplicated, outOfOrder] = [
+      difference("lost"),
+      difference("duplicated"),
+      difference("outOfOrder"),
+    ];
+    const outage = Math.round(
+      Math.max(0, ...this.targets.map((target) => target.lastOutageMs ?? 0)),
+    );
+    const [resumed, replaced, uncertain] = [
+      difference("resumed"),
+      difference("replaced"),
+      difference("uncertain"),
+    ];
     const [again, duplicates, suppressed] = [
       difference("sentAgain"),
       difference("answeredDuplicate"),
       difference("suppressed"),
     ];
     this.text = this.#join(
-      this.drops && resumed > 0 && (resumed === 1 ? `resumed in ${outage} ms` : `${resumed} sessions resumed in ${outage} ms`),
+      this.drops &&
+        resumed > 0 &&
+        (resumed === 1
+          ? `resumed in ${outage} ms`
+          : `${resumed} sessions resumed in ${outage} ms`),
       replaced > 0 && `${plural(replaced, "session")} lost and replaced`,
       uncertain > 0 && `${plural(uncertain, "message")} in doubt`,
       again > 0 && `${again} sent again with the same ack id`,
-      duplicates > 0 && `${duplicates} of them had been stored: answered “Duplicate”`,
+      duplicates > 0 &&
+        `${duplicates} of them had been stored: answered “Duplicate”`,
       suppressed > 0 && `${suppressed} came twice, dropped by sequence id`,
       `${lost} lost`,
       `${duplicated} duplicated`,
       outOfOrder > 0 && `${outOfOrder} out of order`,
     );
-    this.state = lost + duplicated + outOfOrder + replaced === 0 ? "good" : "bad";
+    this.state =
+      lost + duplicated + outOfOrder + replaced === 0 ? "good" : "bad";
     if (replaced > 0) {
       this.summary = `${plural(replaced, "session")} did not survive. Sessions need a store on disk, and a gateway that is back within 30 s.`;
     } else if (this.state === "bad") {
@@ -96,13 +119,23 @@ export class Incident {
   }
 
   /** Describes the mechanism that prevented a loss. */
-  #describeRecovery(resumed: number, duplicates: number, outageMs: number): string {
-    const time = outageMs < 1_000 ? `${outageMs} ms` : `${(outageMs / 1_000).toFixed(1)} s`;
+  #describeRecovery(
+    resumed: number,
+    duplicates: number,
+    outageMs: number,
+  ): string {
+    const time =
+      outageMs < 1_000
+        ? `${outageMs} ms`
+        : `${(outageMs / 1_000).toFixed(1)} s`;
     if (this.moves.length > 0) return `${this.moves.join(". ")}.`;
-    if (resumed > 1) return `${resumed} clients had their sessions back after ${time}.`;
-    if (duplicates > 0) return `It sent ${plural(duplicates, "message")} again, and the gateway saw the repeat.`;
+    if (resumed > 1)
+      return `${resumed} clients had their sessions back after ${time}.`;
+    if (duplicates > 0)
+      return `It sent ${plural(duplicates, "message")} again, and the gateway saw the repeat.`;
     if (resumed > 0) return `It had its session back after ${time}.`;
-    if (this.#waitingPeak > 0) return `The gateway kept ${plural(this.#waitingPeak, "message")} for it.`;
+    if (this.#waitingPeak > 0)
+      return `The gateway kept ${plural(this.#waitingPeak, "message")} for it.`;
     return "The gateway caught up.";
   }
 
@@ -115,9 +148,13 @@ export class Incident {
 
   #join(...parts: (string | false)[]): string {
     const waited =
-      this.#waitingPeak > 0 && `${plural(this.#waitingPeak, "message")} waited at the gateway`;
-    const queued = this.#outboxPeak > 1 && `${this.#outboxPeak} waited for an ack`;
-    return [this.title, ...this.moves, waited, queued, ...parts].filter((part) => part !== false).join(" · ");
+      this.#waitingPeak > 0 &&
+      `${plural(this.#waitingPeak, "message")} waited at the gateway`;
+    const queued =
+      this.#outboxPeak > 1 && `${this.#outboxPeak} waited for an ack`;
+    return [this.title, ...this.moves, waited, queued, ...parts]
+      .filter((part) => part !== false)
+      .join(" · ");
   }
 
   #snapshot(): Snapshot {
@@ -131,17 +168,25 @@ export class Incident {
       replaced: sum(this.targets, ({ sockets }) => sockets.replaced),
       suppressed: sum(this.subscribers, ({ suppressed }) => suppressed),
       sentAgain: sum(this.publishers, ({ sentAgain }) => sentAgain),
-      answeredDuplicate: sum(this.publishers, ({ answeredDuplicate }) => answeredDuplicate),
+      answeredDuplicate: sum(
+        this.publishers,
+        ({ answeredDuplicate }) => answeredDuplicate,
+      ),
       uncertain: sum(this.publishers, ({ uncertain }) => uncertain),
     };
   }
 }
 
 /** Returns the number of acknowledged messages that a subscriber has not received yet. */
-export function waitingFor(subscriber: Subscriber, publishers: readonly Publisher[]): number {
+export function waitingFor(
+  subscriber: Subscriber,
+  publishers: readonly Publisher[],
+): number {
   return publishers.reduce((waiting, publisher) => {
     if (!subscriber.checker.isTracking(publisher.id)) return waiting;
-    return waiting + publisher.ackedAfter(subscriber.checker.largest(publisher.id));
+    return (
+      waiting + publisher.ackedAfter(subscriber.checker.largest(publisher.id))
+    );
   }, 0);
 }
 

@@ -21,13 +21,26 @@ export class LabView {
   readonly #lab = new Lab(DEFAULT_RATE);
   readonly #cards: Card[];
   readonly #controls: Controls;
-  readonly #totals: { output: HTMLElement; value: () => number; isBad: boolean }[] = [];
+  readonly #totals: {
+    output: HTMLElement;
+    value: () => number;
+    isBad: boolean;
+  }[] = [];
   readonly #tour = new Tour(this.#lab);
   readonly #headline = h("b");
   readonly #story = h("p", { class: "story" });
-  readonly #storyBox = h("div", { class: "story-box", role: "status" }, this.#headline, this.#story);
+  readonly #storyBox = h(
+    "div",
+    { class: "story-box", role: "status" },
+    this.#headline,
+    this.#story,
+  );
   readonly #log = h("ol", { class: "incidents" });
-  readonly #reload = h("section", { class: "panel reload", "aria-labelledby": "reload-title", hidden: true });
+  readonly #reload = h("section", {
+    class: "panel reload",
+    "aria-labelledby": "reload-title",
+    hidden: true,
+  });
   readonly #gateway = h("p", { class: "gateway", id: "gateway" });
   readonly #throughput: Plot;
   readonly #waiting: Plot;
@@ -39,7 +52,9 @@ export class LabView {
 
   constructor() {
     const lab = this.#lab;
-    this.#cards = lab.participants.map((participant) => new Card(participant, lab.publishers));
+    this.#cards = lab.participants.map(
+      (participant) => new Card(participant, lab.publishers),
+    );
     this.#controls = new Controls(lab);
     const names = lab.participants.map(({ name }) => name);
     this.#throughput = new Plot("Delivered per second", [
@@ -53,19 +68,45 @@ export class LabView {
     this.element = h(
       "div",
       { class: "lab" },
-      h("h1", {}, "Break these live connections, and every message still arrives ", h("em", {}, "exactly once"), "."),
+      h(
+        "h1",
+        {},
+        "Break these live connections, and every message still arrives ",
+        h("em", {}, "exactly once"),
+        ".",
+      ),
       this.#tour.element,
-      h("section", { class: "verdict panel", "aria-label": "Verdict" }, this.#totalsList(), this.#storyBox),
+      h(
+        "section",
+        { class: "verdict panel", "aria-label": "Verdict" },
+        this.#totalsList(),
+        this.#storyBox,
+      ),
       new TimelineView(lab.timeline, names).element,
       this.#controls.element,
       this.#reload,
       new GuardComparison().element,
-      h("section", { class: "cards", "aria-label": "Publishers and subscribers" }, ...this.#cards.map(({ element }) => element)),
+      h(
+        "section",
+        { class: "cards", "aria-label": "Publishers and subscribers" },
+        ...this.#cards.map(({ element }) => element),
+      ),
       h(
         "div",
         { class: "below" },
-        h("section", { class: "panel plots", "aria-labelledby": "plots-title" }, h("h2", { id: "plots-title" }, "The last minute"), this.#throughput.element, this.#waiting.element),
-        h("section", { class: "panel", "aria-labelledby": "log-title" }, h("h2", { id: "log-title" }, "What you broke"), this.#log),
+        h(
+          "section",
+          { class: "panel plots", "aria-labelledby": "plots-title" },
+          h("h2", { id: "plots-title" }, "The last minute"),
+          this.#throughput.element,
+          this.#waiting.element,
+        ),
+        h(
+          "section",
+          { class: "panel", "aria-labelledby": "log-title" },
+          h("h2", { id: "log-title" }, "What you broke"),
+          this.#log,
+        ),
       ),
       howItWorks(),
       this.#gateway,
@@ -82,18 +123,47 @@ export class LabView {
   }
 
   #totalsList(): HTMLElement {
-    const sum = (count: (subscriber: Lab["subscribers"][number]) => number) => () =>
-      this.#lab.subscribers.reduce((total, subscriber) => total + count(subscriber), 0);
+    const sum =
+      (count: (subscriber: Lab["subscribers"][number]) => number) => () =>
+        this.#lab.subscribers.reduce(
+          (total, subscriber) => total + count(subscriber),
+          0,
+        );
     const list = h("dl", { class: "totals" });
-    const add = (key: string, label: string, value: () => number, isBad: boolean) => {
+    const add = (
+      key: string,
+      label: string,
+      value: () => number,
+      isBad: boolean,
+    ) => {
       const output = h("dd", { "data-total": key }, "0");
       this.#totals.push({ output, value, isBad });
       list.append(h("div", {}, h("dt", {}, label), output));
     };
-    add("delivered", "delivered", sum(({ checker }) => checker.delivered), false);
-    add("lost", "lost", sum(({ checker }) => checker.lost), true);
-    add("duplicated", "duplicated", sum(({ checker }) => checker.duplicated), true);
-    add("out-of-order", "out of order", sum(({ checker }) => checker.outOfOrder), true);
+    add(
+      "delivered",
+      "delivered",
+      sum(({ checker }) => checker.delivered),
+      false,
+    );
+    add(
+      "lost",
+      "lost",
+      sum(({ checker }) => checker.lost),
+      true,
+    );
+    add(
+      "duplicated",
+      "duplicated",
+      sum(({ checker }) => checker.duplicated),
+      true,
+    );
+    add(
+      "out-of-order",
+      "out of order",
+      sum(({ checker }) => checker.outOfOrder),
+      true,
+    );
     return list;
   }
 
@@ -119,11 +189,23 @@ export class LabView {
 
   #renderSummary(): void {
     const [latest] = this.#lab.incidents;
-    const isOnline = this.#lab.isReady && this.#lab.participants.every(({ socket }) => socket === "open");
+    const isOnline =
+      this.#lab.isReady &&
+      this.#lab.participants.every(({ socket }) => socket === "open");
     const idle = isOnline
-      ? { title: "Four clients in this page are connected", summary: "Two publish and two subscribe. Start\u00a0with\u00a0step\u00a01.", state: "idle" }
-      : { title: "Connecting …", summary: "If this takes long, check that the gateway is running.", state: "running" };
-    const { title, summary, state } = (isOnline || latest?.state !== "good" ? latest : undefined) ?? idle;
+      ? {
+          title: "Four clients in this page are connected",
+          summary:
+            "Two publish and two subscribe. Start\u00a0with\u00a0step\u00a01.",
+          state: "idle",
+        }
+      : {
+          title: "Connecting …",
+          summary: "If this takes long, check that the gateway is running.",
+          state: "running",
+        };
+    const { title, summary, state } =
+      (isOnline || latest?.state !== "good" ? latest : undefined) ?? idle;
     setText(this.#headline, state === "failed" ? "That did not work" : title);
     setText(this.#story, unbroken(summary));
     this.#storyBox.dataset.state = state;
@@ -134,8 +216,14 @@ export class LabView {
     const text = shown.map((incident) => incident.text).join("\n");
     if (text === this.#shownLog && this.#log.childElementCount > 0) return;
     this.#shownLog = text;
-    const items = shown.map((incident) => h("li", { "data-state": incident.state }, unbroken(incident.text)));
-    this.#log.replaceChildren(...(items.length > 0 ? items : [h("li", { class: "none" }, "Nothing yet.")]));
+    const items = shown.map((incident) =>
+      h("li", { "data-state": incident.state }, unbroken(incident.text)),
+    );
+    this.#log.replaceChildren(
+      ...(items.length > 0
+        ? items
+        : [h("li", { class: "none" }, "Nothing yet.")]),
+    );
   }
 
   #renderReload(): void {
@@ -163,41 +251,75 @@ export class LabView {
   #plot(): void {
     const { publishers, subscribers } = this.#lab;
     const delivered = subscribers.map(({ checker }) => checker.delivered);
-    const rates = delivered.map((now, index) => now - (this.#deliveredBefore[index] ?? now));
+    const rates = delivered.map(
+      (now, index) => now - (this.#deliveredBefore[index] ?? now),
+    );
     this.#deliveredBefore = delivered;
     if (!this.element.isConnected) return;
     this.#throughput.push(rates);
-    const outboxes = publishers.reduce((sum, { outboxDepth }) => sum + outboxDepth, 0);
-    const waiting = subscribers.reduce((sum, subscriber) => sum + waitingFor(subscriber, publishers), 0);
+    const outboxes = publishers.reduce(
+      (sum, { outboxDepth }) => sum + outboxDepth,
+      0,
+    );
+    const waiting = subscribers.reduce(
+      (sum, subscriber) => sum + waitingFor(subscriber, publishers),
+      0,
+    );
     this.#waiting.push([outboxes, waiting]);
   }
 }
 
 /** Prevents line breaks after a number and before a separator dot. */
 function unbroken(text: string): string {
-  return text.replaceAll(" · ", "\u00a0· ").replaceAll(/(\d) (?=\S)/g, "$1\u00a0");
+  return text
+    .replaceAll(" · ", "\u00a0· ")
+    .replaceAll(/(\d) (?=\S)/g, "$1\u00a0");
 }
 
 function howItWorks(): HTMLElement {
   const steps = [
-    ["Publishing", "Each message has an ack id. The client sends it again under the same id until the gateway acknowledges it, and the gateway executes it once: it answers a repeat with “Duplicate”."],
-    ["Delivering", "The gateway numbers the messages of each session, and keeps them until the client confirms them."],
-    ["Coming back", "After a drop the client returns with its connection id and a token. The gateway redelivers what was not acknowledged, under the same ids, and the client drops those that it already has."],
-    ["Surviving a kill", "Sessions and messages are in a log on the disk before they are acknowledged. The next process reads it and goes on. In a cluster every gateway reads that log, so another one goes on at once."],
+    [
+      "Publishing",
+      "Each message has an ack id. The client sends it again under the same id until the gateway acknowledges it, and the gateway executes it once: it answers a repeat with “Duplicate”.",
+    ],
+    [
+      "Delivering",
+      "The gateway numbers the messages of each session, and keeps them until the client confirms them.",
+    ],
+    [
+      "Coming back",
+      "After a drop the client returns with its connection id and a token. The gateway redelivers what was not acknowledged, under the same ids, and the client drops those that it already has.",
+    ],
+    [
+      "Surviving a kill",
+      "Sessions and messages are in a log on the disk before they are acknowledged. The next process reads it and goes on. In a cluster every gateway reads that log, so another one goes on at once.",
+    ],
   ];
   return h(
     "details",
     { class: "panel how" },
     h("summary", {}, "How does it work?"),
-    h("dl", {}, ...steps.map(([term, text]) => h("div", {}, h("dt", {}, term), h("dd", {}, text)))),
+    h(
+      "dl",
+      {},
+      ...steps.map(([term, text]) =>
+        h("div", {}, h("dt", {}, term), h("dd", {}, text)),
+      ),
+    ),
   );
 }
 
 function reloadTable({ official, protobuf }: ReloadReport): Node[] {
   const id = (text: string) => text.slice(0, 6) || "none";
   const session = (side: ReloadReport["official"]) =>
-    side.isSameSession ? `the same, ${id(side.connectionAfter)}` : `a new one, ${id(side.connectionBefore)} → ${id(side.connectionAfter)}`;
-  const unanswered = ({ sentAgain, sentFirst, uncertain }: ReloadReport["official"]) => {
+    side.isSameSession
+      ? `the same, ${id(side.connectionAfter)}`
+      : `a new one, ${id(side.connectionBefore)} → ${id(side.connectionAfter)}`;
+  const unanswered = ({
+    sentAgain,
+    sentFirst,
+    uncertain,
+  }: ReloadReport["official"]) => {
     const parts = [
       sentAgain > 0 && `${sentAgain} sent again, all answered`,
       sentFirst > 0 && `${sentFirst} sent for the first time, all answered`,
@@ -207,17 +329,52 @@ function reloadTable({ official, protobuf }: ReloadReport): Node[] {
   };
   const rows: [string, string, string, string][] = [
     ["session", "Session", session(official), session(protobuf)],
-    ["missed", "Messages the subscriber missed", String(official.missed), String(protobuf.missed)],
-    ["duplicated", "Delivered twice", String(official.duplicated), String(protobuf.duplicated)],
-    ["unanswered", "Publishes without an answer", unanswered(official), unanswered(protobuf)],
+    [
+      "missed",
+      "Messages the subscriber missed",
+      String(official.missed),
+      String(protobuf.missed),
+    ],
+    [
+      "duplicated",
+      "Delivered twice",
+      String(official.duplicated),
+      String(protobuf.duplicated),
+    ],
+    [
+      "unanswered",
+      "Publishes without an answer",
+      unanswered(official),
+      unanswered(protobuf),
+    ],
   ];
-  const head = h("tr", {}, h("td"), h("th", { scope: "col" }, "Official client"), h("th", { scope: "col" }, "Protobuf client"));
+  const head = h(
+    "tr",
+    {},
+    h("td"),
+    h("th", { scope: "col" }, "Official client"),
+    h("th", { scope: "col" }, "Protobuf client"),
+  );
   const body = rows.map(([key, name, one, other]) =>
-    h("tr", { "data-row": key }, h("th", { scope: "row" }, name), h("td", {}, one), h("td", {}, other)),
+    h(
+      "tr",
+      { "data-row": key },
+      h("th", { scope: "row" }, name),
+      h("td", {}, one),
+      h("td", {}, other),
+    ),
   );
   return [
     h("h2", { id: "reload-title" }, "What the reload did"),
-    h("p", {}, "The official client’s session ends with its page. The protobuf client keeps its session in the tab and resumes it."),
-    h("div", { class: "table-box" }, h("table", {}, h("thead", {}, head), h("tbody", {}, ...body))),
+    h(
+      "p",
+      {},
+      "The official client’s session ends with its page. The protobuf client keeps its session in the tab and resumes it.",
+    ),
+    h(
+      "div",
+      { class: "table-box" },
+      h("table", {}, h("thead", {}, head), h("tbody", {}, ...body)),
+    ),
   ];
 }

@@ -34,8 +34,13 @@ export interface Numbered {
 /** Validates a group message, since anyone can publish to the group. Returns `undefined` if it is not a lab payload. */
 export function asNumbered(content: unknown): Numbered | undefined {
   const { publisher, number } = (content ?? {}) as Partial<Numbered>;
-  if (typeof publisher !== "string" || publisher.length > PUBLISHER_CHARACTERS_MAX) return undefined;
-  if (typeof number !== "number" || !Number.isSafeInteger(number) || number < 1) return undefined;
+  if (
+    typeof publisher !== "string" ||
+    publisher.length > PUBLISHER_CHARACTERS_MAX
+  )
+    return undefined;
+  if (typeof number !== "number" || !Number.isSafeInteger(number) || number < 1)
+    return undefined;
   return { publisher, number };
 }
 
@@ -86,7 +91,10 @@ export abstract class Participant {
   abstract count(event: TraceEvent): void;
 
   protected open(
-    hooks: Pick<ProtobufLinkListener, "onMessage" | "saveState" | "restoreState">,
+    hooks: Pick<
+      ProtobufLinkListener,
+      "onMessage" | "saveState" | "restoreState"
+    >,
   ): void {
     const getUrl = async () => (await negotiate(this.label.toLowerCase())).url;
     const listener: LinkListener = {
@@ -103,7 +111,10 @@ export abstract class Participant {
     this.link =
       this.kind === "official"
         ? new OfficialLink(getUrl, listener)
-        : new ProtobufLink(`lab-${this.label}`, getUrl, { ...hooks, ...listener });
+        : new ProtobufLink(`lab-${this.label}`, getUrl, {
+            ...hooks,
+            ...listener,
+          });
   }
 
   #follow(event: TraceEvent): void {
@@ -120,7 +131,8 @@ export abstract class Participant {
   }
 
   #onSessionReady(): void {
-    if (this.socket === "down" && this.downAt !== undefined) this.lastOutageMs = performance.now() - this.downAt;
+    if (this.socket === "down" && this.downAt !== undefined)
+      this.lastOutageMs = performance.now() - this.downAt;
     this.socket = "open";
   }
 }
@@ -137,7 +149,9 @@ function parsePublisherState(text: string): PublisherState | undefined {
   try {
     const state = JSON.parse(text) as PublisherState;
     const numbers = [state.nextNumber, state.uncertain, state.refused];
-    return typeof state.id === "string" && numbers.every(Number.isSafeInteger) ? state : undefined;
+    return typeof state.id === "string" && numbers.every(Number.isSafeInteger)
+      ? state
+      : undefined;
   } catch {
     return undefined;
   }
@@ -157,12 +171,21 @@ export class Publisher extends Participant {
   answeredDuplicate = 0;
   /** All numbers up to this one are acknowledged, since acks arrive in order. */
   ackedUpTo = 0;
-  #state: PublisherState = { id: randomId(3), nextNumber: 1, uncertain: 0, refused: 0 };
+  #state: PublisherState = {
+    id: randomId(3),
+    nextNumber: 1,
+    uncertain: 0,
+    refused: 0,
+  };
   /** The number of messages waiting to be passed to the client. */
   #backlog = 0;
   #inFlight = 0;
   #group = "";
-  #ackWaiters: { number: number; resolve: () => void; reject: (error: unknown) => void }[] = [];
+  #ackWaiters: {
+    number: number;
+    resolve: () => void;
+    reject: (error: unknown) => void;
+  }[] = [];
   /** The numbers written to a socket since the page loaded, and not yet acknowledged. */
   readonly #awaitingAck = new Set<number>();
   /** The numbers passed to the client, but not written to a socket since the page loaded. */
@@ -171,7 +194,12 @@ export class Publisher extends Participant {
   #restoredOutcomes: Promise<boolean>[] = [];
   #restoredAcked: number[] = [];
 
-  constructor(label: string, name: string, kind: LinkKind, listener: ParticipantListener) {
+  constructor(
+    label: string,
+    name: string,
+    kind: LinkKind,
+    listener: ParticipantListener,
+  ) {
     super(label, name, kind, listener);
     this.open({
       onMessage: () => {},
@@ -197,7 +225,13 @@ export class Publisher extends Participant {
   }
 
   get acked(): number {
-    return this.#state.nextNumber - 1 - this.#inFlight - this.#state.uncertain - this.#state.refused;
+    return (
+      this.#state.nextNumber -
+      1 -
+      this.#inFlight -
+      this.#state.uncertain -
+      this.#state.refused
+    );
   }
 
   /** The number of publishes whose session ended before their ack, so that their outcome is unknown. */
@@ -217,7 +251,9 @@ export class Publisher extends Participant {
 
   /** Counts the acknowledged numbers above `number`. */
   ackedAfter(number: number): number {
-    const rejected = this.#rejected.filter((one) => one > number && one <= this.ackedUpTo).length;
+    const rejected = this.#rejected.filter(
+      (one) => one > number && one <= this.ackedUpTo,
+    ).length;
     return Math.max(0, this.ackedUpTo - number - rejected);
   }
 
@@ -234,13 +270,19 @@ export class Publisher extends Participant {
     for (const { data, result } of started?.pending ?? []) {
       const message = asNumbered(data?.json);
       if (!message) continue;
-      this.#state.nextNumber = Math.max(this.#state.nextNumber, message.number + 1);
+      this.#state.nextNumber = Math.max(
+        this.#state.nextNumber,
+        message.number + 1,
+      );
       this.ackedUpTo = Math.min(this.ackedUpTo, message.number - 1);
       this.#inFlight++;
-      if (!this.#awaitingAck.has(message.number)) this.#unsent.add(message.number);
+      if (!this.#awaitingAck.has(message.number))
+        this.#unsent.add(message.number);
       const isAcked = this.#awaitOutcome(message.number, result);
       this.#restoredOutcomes.push(isAcked);
-      void isAcked.then((acked) => acked && this.#restoredAcked.push(message.number));
+      void isAcked.then(
+        (acked) => acked && this.#restoredAcked.push(message.number),
+      );
     }
     return started;
   }
@@ -256,7 +298,9 @@ export class Publisher extends Participant {
   /** Waits until the gateway has acknowledged a number. Throws if that publish is rejected. */
   async ackOf(number: number): Promise<void> {
     if (number <= this.ackedUpTo) return;
-    await new Promise<void>((resolve, reject) => this.#ackWaiters.push({ number, resolve, reject }));
+    await new Promise<void>((resolve, reject) =>
+      this.#ackWaiters.push({ number, resolve, reject }),
+    );
   }
 
   override count(event: TraceEvent): void {
@@ -268,7 +312,8 @@ export class Publisher extends Participant {
         this.#unsent.delete(number);
       }
     }
-    if (event.kind === "ack" && event.outcome === "duplicate") this.answeredDuplicate++;
+    if (event.kind === "ack" && event.outcome === "duplicate")
+      this.answeredDuplicate++;
   }
 
   #pump(): void {
@@ -283,7 +328,10 @@ export class Publisher extends Participant {
   }
 
   /** Waits for a publish to finish and updates the counters. Returns true if it was acknowledged. */
-  async #awaitOutcome(number: number, published: Promise<unknown>): Promise<boolean> {
+  async #awaitOutcome(
+    number: number,
+    published: Promise<unknown>,
+  ): Promise<boolean> {
     let isAcked = true;
     try {
       await published;
@@ -325,7 +373,12 @@ export class Subscriber extends Participant {
   suppressed = 0;
   #waiters: { publisher: string; number: number; resolve: () => void }[] = [];
 
-  constructor(label: string, name: string, kind: LinkKind, listener: ParticipantListener) {
+  constructor(
+    label: string,
+    name: string,
+    kind: LinkKind,
+    listener: ParticipantListener,
+  ) {
     super(label, name, kind, listener);
     this.open({
       onMessage: (_, content) => this.#onMessage(content),
@@ -348,7 +401,9 @@ export class Subscriber extends Participant {
   /** Waits until a publisher's message with this number, or a later one, was delivered. */
   async deliveryOf(publisher: string, number: number): Promise<void> {
     if (number <= this.checker.largest(publisher)) return;
-    await new Promise<void>((resolve) => this.#waiters.push({ publisher, number, resolve }));
+    await new Promise<void>((resolve) =>
+      this.#waiters.push({ publisher, number, resolve }),
+    );
   }
 
   override count(event: TraceEvent): void {
@@ -358,10 +413,12 @@ export class Subscriber extends Participant {
   #onMessage(content: unknown): void {
     const message = asNumbered(content);
     if (message === undefined) return;
-    if (this.checker.record(message.publisher, message.number) === "ignored") return;
+    if (this.checker.record(message.publisher, message.number) === "ignored")
+      return;
     this.listener.onDelivery(this, message);
     this.#waiters = this.#waiters.filter((waiter) => {
-      const hasArrived = waiter.number <= this.checker.largest(waiter.publisher);
+      const hasArrived =
+        waiter.number <= this.checker.largest(waiter.publisher);
       if (hasArrived) waiter.resolve();
       return !hasArrived;
     });

@@ -27,8 +27,13 @@ export class Plot {
 
   constructor(title: string, series: readonly Series[]) {
     this.#series = series;
-    this.#data = [seconds(), ...series.map(() => new Array<number>(SECONDS).fill(0))];
-    const keys = series.map(({ label, color }) => h("li", {}, h("span", { class: `key ${color}` }), label));
+    this.#data = [
+      seconds(),
+      ...series.map(() => new Array<number>(SECONDS).fill(0)),
+    ];
+    const keys = series.map(({ label, color }) =>
+      h("li", {}, h("span", { class: `key ${color}` }), label),
+    );
     this.element = h(
       "figure",
       { class: "plot" },
@@ -36,7 +41,9 @@ export class Plot {
       this.#box,
       this.#summary,
     );
-    new ResizeObserver(() => this.#plot?.setSize({ width: this.#box.clientWidth, height: HEIGHT })).observe(this.#box);
+    new ResizeObserver(() =>
+      this.#plot?.setSize({ width: this.#box.clientWidth, height: HEIGHT }),
+    ).observe(this.#box);
     onThemeChange(() => this.#createPlot());
   }
 
@@ -46,25 +53,46 @@ export class Plot {
       column?.shift();
       column?.push(value);
     }
-    this.#summary.textContent = this.#series.map(({ label }, index) => `${label}: ${values[index]}`).join(", ");
-    if (this.#plot === undefined && this.#box.clientWidth > 0) this.#createPlot();
+    this.#summary.textContent = this.#series
+      .map(({ label }, index) => `${label}: ${values[index]}`)
+      .join(", ");
+    if (this.#plot === undefined && this.#box.clientWidth > 0)
+      this.#createPlot();
     this.#plot?.setData(this.#data as uPlot.AlignedData);
   }
 
   #createPlot(): void {
     if (this.#box.clientWidth === 0) return;
     this.#plot?.destroy();
-    const axis = { stroke: cssValue("--muted"), grid: { stroke: cssValue("--line"), width: 1 }, ticks: { show: false } };
+    const axis = {
+      stroke: cssValue("--muted"),
+      grid: { stroke: cssValue("--line"), width: 1 },
+      ticks: { show: false },
+    };
     const options: uPlot.Options = {
       width: this.#box.clientWidth,
       height: HEIGHT,
       cursor: { show: false },
       legend: { show: false },
-      scales: { x: { time: false }, y: { range: (_, __, max) => [0, Math.max(4, max * 1.1)] } },
-      axes: [{ ...axis, values: (_, splits) => splits.map((second) => `${second} s`) }, { ...axis, size: 46 }],
+      scales: {
+        x: { time: false },
+        y: { range: (_, __, max) => [0, Math.max(4, max * 1.1)] },
+      },
+      axes: [
+        {
+          ...axis,
+          values: (_, splits) => splits.map((second) => `${second} s`),
+        },
+        { ...axis, size: 46 },
+      ],
       series: [
         {},
-        ...this.#series.map(({ label, color }) => ({ label, stroke: cssValue(`--${color}`), width: 2, points: { show: false } })),
+        ...this.#series.map(({ label, color }) => ({
+          label,
+          stroke: cssValue(`--${color}`),
+          width: 2,
+          points: { show: false },
+        })),
       ],
     };
     this.#plot = new uPlot(options, this.#data as uPlot.AlignedData, this.#box);

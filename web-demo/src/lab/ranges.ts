@@ -14,13 +14,22 @@ export class Ranges {
 
   /** Counts the numbers up to and including `last`. */
   count(last = Number.MAX_SAFE_INTEGER): number {
-    return this.#ranges.reduce((sum, range) => sum + Math.max(0, Math.min(range[1], last) - range[0] + 1), 0);
+    return this.#ranges.reduce(
+      (sum, range) =>
+        sum + Math.max(0, Math.min(range[1], last) - range[0] + 1),
+      0,
+    );
   }
 
   /** Yields the set's numbers from `first` to `last`, inclusive. */
   *within(first: number, last: number): Generator<number> {
     for (const [from, to] of this.#ranges) {
-      for (let number = Math.max(first, from); number <= Math.min(last, to); number++) yield number;
+      for (
+        let number = Math.max(first, from);
+        number <= Math.min(last, to);
+        number++
+      )
+        yield number;
     }
   }
 
@@ -28,16 +37,28 @@ export class Ranges {
   add(first: number, last: number): void {
     if (last < first) return;
     const after = this.#ranges.findIndex((range) => range[0] > last);
-    this.#ranges.splice(after < 0 ? this.#ranges.length : after, 0, [first, last]);
+    this.#ranges.splice(after < 0 ? this.#ranges.length : after, 0, [
+      first,
+      last,
+    ]);
   }
 
   /** Removes a number. Returns true if it was in the set. */
   remove(number: number): boolean {
-    const index = this.#ranges.findIndex(([first, last]) => first <= number && number <= last);
+    const index = this.#ranges.findIndex(
+      ([first, last]) => first <= number && number <= last,
+    );
     const range = this.#ranges[index];
     if (range === undefined) return false;
-    const rest: [number, number][] = [[range[0], number - 1], [number + 1, range[1]]];
-    this.#ranges.splice(index, 1, ...rest.filter(([first, last]) => first <= last));
+    const rest: [number, number][] = [
+      [range[0], number - 1],
+      [number + 1, range[1]],
+    ];
+    this.#ranges.splice(
+      index,
+      1,
+      ...rest.filter(([first, last]) => first <= last),
+    );
     return true;
   }
 }

@@ -7,10 +7,37 @@ const ENTRIES_MAX = 6_000;
 const OUTAGES_MAX = 200;
 
 export type Entry =
-  | { kind: "publish"; at: number; lane: number; publisher: number; number: number; isRetry: boolean }
-  | { kind: "ack"; at: number; lane: number; publisher: number; number: number; duplicate: boolean }
-  | { kind: "deliver"; at: number; lane: number; publisher: number; number: number; publishedAt: number | undefined }
-  | { kind: "suppressed"; at: number; lane: number; publisher: number; number: number }
+  | {
+      kind: "publish";
+      at: number;
+      lane: number;
+      publisher: number;
+      number: number;
+      isRetry: boolean;
+    }
+  | {
+      kind: "ack";
+      at: number;
+      lane: number;
+      publisher: number;
+      number: number;
+      duplicate: boolean;
+    }
+  | {
+      kind: "deliver";
+      at: number;
+      lane: number;
+      publisher: number;
+      number: number;
+      publishedAt: number | undefined;
+    }
+  | {
+      kind: "suppressed";
+      at: number;
+      lane: number;
+      publisher: number;
+      number: number;
+    }
   | { kind: "sequenceAck"; at: number; lane: number; sequenceId: number }
   | { kind: "fault"; at: number; lane: number | undefined; label: string };
 
@@ -29,7 +56,8 @@ export class Timeline {
   readonly #acked = new Set<string>();
 
   add(entry: Entry): void {
-    if (entry.kind === "publish" && !entry.isRetry) this.#published.set(key(entry), entry.at);
+    if (entry.kind === "publish" && !entry.isRetry)
+      this.#published.set(key(entry), entry.at);
     if (entry.kind === "ack") this.#acked.add(key(entry));
     this.entries.push(entry);
     if (this.entries.length <= ENTRIES_MAX) return;
@@ -49,16 +77,28 @@ export class Timeline {
   }
 
   down(lane: number, at: number): void {
-    if (this.outages.some((outage) => outage.lane === lane && outage.end === undefined)) return;
+    if (
+      this.outages.some(
+        (outage) => outage.lane === lane && outage.end === undefined,
+      )
+    )
+      return;
     this.outages.push({ lane, start: at, end: undefined });
     if (this.outages.length > OUTAGES_MAX) this.outages.shift();
   }
 
   up(lane: number, at: number): void {
-    for (const outage of this.outages) if (outage.lane === lane) outage.end ??= at;
+    for (const outage of this.outages)
+      if (outage.lane === lane) outage.end ??= at;
   }
 }
 
-function key({ publisher, number }: { publisher: number; number: number }): string {
+function key({
+  publisher,
+  number,
+}: {
+  publisher: number;
+  number: number;
+}): string {
   return `${publisher}/${number}`;
 }

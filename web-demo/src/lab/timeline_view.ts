@@ -37,7 +37,10 @@ export class TimelineView {
   readonly element: HTMLElement;
   readonly #timeline: Timeline;
   readonly #labels: readonly string[];
-  readonly #canvas = h("canvas", { role: "img", "aria-label": "Timeline of messages" });
+  readonly #canvas = h("canvas", {
+    role: "img",
+    "aria-label": "Timeline of messages",
+  });
   readonly #list = h("ol", { class: "events" });
   readonly #details: HTMLDetailsElement;
   #pausedAt: number | undefined;
@@ -48,22 +51,43 @@ export class TimelineView {
   constructor(timeline: Timeline, labels: readonly string[]) {
     this.#timeline = timeline;
     this.#labels = labels;
-    this.#details = h("details", { class: "as-text" }, h("summary", {}, "Show numbers, acks and events"), legend(), this.#list);
-    const pause = h("button", { type: "button", class: "quiet", "aria-pressed": "false" }, "Pause");
+    this.#details = h(
+      "details",
+      { class: "as-text" },
+      h("summary", {}, "Show numbers, acks and events"),
+      legend(),
+      this.#list,
+    );
+    const pause = h(
+      "button",
+      { type: "button", class: "quiet", "aria-pressed": "false" },
+      "Pause",
+    );
     onClick(pause, () => {
-      this.#pausedAt = this.#pausedAt === undefined ? performance.now() : undefined;
+      this.#pausedAt =
+        this.#pausedAt === undefined ? performance.now() : undefined;
       pause.setAttribute("aria-pressed", String(this.#pausedAt !== undefined));
     });
     this.element = h(
       "section",
       { class: "panel timeline", "aria-labelledby": "timeline-title" },
-      h("div", { class: "panel-head" }, h("h2", { id: "timeline-title" }, "Each dot is a message"), pause),
+      h(
+        "div",
+        { class: "panel-head" },
+        h("h2", { id: "timeline-title" }, "Each dot is a message"),
+        pause,
+      ),
       h("div", { class: "canvas-box" }, this.#canvas),
       this.#details,
     );
     onThemeChange(() => (this.#palette = undefined));
     const draw = () => {
-      if (this.element.isConnected && !document.hidden && performance.now() >= this.#nextFrameAt) this.#draw();
+      if (
+        this.element.isConnected &&
+        !document.hidden &&
+        performance.now() >= this.#nextFrameAt
+      )
+        this.#draw();
       requestAnimationFrame(draw);
     };
     requestAnimationFrame(draw);
@@ -80,7 +104,10 @@ export class TimelineView {
     if (box === null || context === null) return;
     const width = box.clientWidth;
     const scale = devicePixelRatio;
-    if (this.#canvas.width !== Math.round(width * scale) || this.#canvas.height !== Math.round(HEIGHT * scale)) {
+    if (
+      this.#canvas.width !== Math.round(width * scale) ||
+      this.#canvas.height !== Math.round(HEIGHT * scale)
+    ) {
       this.#canvas.width = Math.round(width * scale);
       this.#canvas.height = Math.round(HEIGHT * scale);
     }
@@ -89,10 +116,20 @@ export class TimelineView {
     this.#palette ??= readPalette();
     const now = this.#now();
     const span = width < 560 ? 4_500 : 12_000;
-    const x = (at: number) => width - MARGIN - ((now - at) / span) * (width - MARGIN - GUTTER);
+    const x = (at: number) =>
+      width - MARGIN - ((now - at) / span) * (width - MARGIN - GUTTER);
     const start = now - span;
-    const visible = this.#timeline.entries.filter(({ at }) => at >= start && at <= now);
-    new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, start, now, this.#details.open);
+    const visible = this.#timeline.entries.filter(
+      ({ at }) => at >= start && at <= now,
+    );
+    new Drawing(
+      context,
+      this.#palette,
+      width,
+      x,
+      this.#timeline,
+      this.#labels,
+    ).draw(visible, start, now, this.#details.open);
     this.#updateTextAlternative(visible);
     this.#nextFrameAt = performance.now() + visible.length * PAUSE_MS_PER_ENTRY;
   }
@@ -101,17 +138,24 @@ export class TimelineView {
     const now = performance.now();
     if (now - this.#lastLabel < 1_000) return;
     this.#lastLabel = now;
-    const count = (kind: Entry["kind"]) => visible.filter((entry) => entry.kind === kind).length;
+    const count = (kind: Entry["kind"]) =>
+      visible.filter((entry) => entry.kind === kind).length;
     const label = `Timeline of the last seconds: ${count("publish")} published, ${count("ack")} acknowledged, ${count("deliver")} delivered, ${count("suppressed")} repeated frames dropped`;
     this.#canvas.setAttribute("aria-label", label);
     if (!this.#details.open) return;
     const latest = this.#timeline.entries.slice(-TEXT_ENTRIES).reverse();
-    this.#list.replaceChildren(...latest.map((entry) => h("li", {}, this.#describe(entry))));
+    this.#list.replaceChildren(
+      ...latest.map((entry) => h("li", {}, this.#describe(entry))),
+    );
   }
 
   #describe(entry: Entry): string {
-    const lane = entry.lane === undefined ? "All" : (this.#labels[entry.lane] ?? "");
-    const of = "publisher" in entry ? `${this.#labels[entry.publisher]} #${entry.number}` : "";
+    const lane =
+      entry.lane === undefined ? "All" : (this.#labels[entry.lane] ?? "");
+    const of =
+      "publisher" in entry
+        ? `${this.#labels[entry.publisher]} #${entry.number}`
+        : "";
     switch (entry.kind) {
       case "publish":
         return `${lane} ${entry.isRetry ? "sent again" : "sent"} #${entry.number}`;
@@ -143,12 +187,24 @@ class Drawing {
   ) {}
 
   /** Draws the frame. Symbols that need the legend are drawn only while it is shown. */
-  draw(visible: readonly Entry[], start: number, now: number, hasLegend: boolean): void {
+  draw(
+    visible: readonly Entry[],
+    start: number,
+    now: number,
+    hasLegend: boolean,
+  ): void {
     this.#outages(start, now);
     this.#lanes();
     const isDense = visible.length > DENSE_ENTRIES;
-    if (!isDense) for (const entry of visible) if (entry.kind === "deliver") this.#wire(entry);
-    const symbols = hasLegend ? visible : visible.filter(({ kind }) => kind === "publish" || kind === "deliver" || kind === "fault");
+    if (!isDense)
+      for (const entry of visible)
+        if (entry.kind === "deliver") this.#wire(entry);
+    const symbols = hasLegend
+      ? visible
+      : visible.filter(
+          ({ kind }) =>
+            kind === "publish" || kind === "deliver" || kind === "fault",
+        );
     for (const entry of symbols) this.#symbol(entry, isDense || !hasLegend);
     this.#gutter();
   }
@@ -185,7 +241,13 @@ class Drawing {
     context.globalAlpha = hasWaited ? 0.7 : 0.16;
     context.lineWidth = hasWaited ? 1.4 : 1;
     const from = Math.max(GUTTER, this.x(entry.publishedAt));
-    line(context, from, LANES_Y[entry.publisher] ?? 0, this.x(entry.at), LANES_Y[entry.lane] ?? 0);
+    line(
+      context,
+      from,
+      LANES_Y[entry.publisher] ?? 0,
+      this.x(entry.at),
+      LANES_Y[entry.lane] ?? 0,
+    );
     context.globalAlpha = 1;
   }
 
@@ -198,13 +260,23 @@ class Drawing {
       case "publish": {
         const color = palette.publishers[entry.publisher] ?? "";
         if (entry.isRetry) ring(context, x, y, 8, palette.warn);
-        dot(context, x, y, 4.5, this.timeline.isAcked(entry.publisher, entry.number) ? color : palette.surface, color);
+        dot(
+          context,
+          x,
+          y,
+          4.5,
+          this.timeline.isAcked(entry.publisher, entry.number)
+            ? color
+            : palette.surface,
+          color,
+        );
         if (!isPlain) this.#number(entry, x, y - 10);
         break;
       }
       case "ack":
         if (entry.duplicate) diamond(context, x, y + 13, palette.warn);
-        else if (!isPlain) tick(context, x, y + 12, palette.publishers[entry.publisher] ?? "");
+        else if (!isPlain)
+          tick(context, x, y + 12, palette.publishers[entry.publisher] ?? "");
         break;
       case "deliver": {
         const color = palette.publishers[entry.publisher] ?? "";
@@ -226,18 +298,27 @@ class Drawing {
 
   #fault(entry: Entry & { kind: "fault" }, x: number, y: number): void {
     const { context, palette } = this;
-    const [top, bottom] = entry.lane === undefined ? [16, HEIGHT - 6] : [y - 24, y + 24];
+    const [top, bottom] =
+      entry.lane === undefined ? [16, HEIGHT - 6] : [y - 24, y + 24];
     context.strokeStyle = palette.warn;
     context.lineWidth = 2;
     line(context, x, top, x, bottom);
     context.fillStyle = palette.warn;
     context.font = "700 13px system-ui, sans-serif";
     context.textAlign = x > this.width - 120 ? "right" : "left";
-    context.fillText(entry.label, x > this.width - 120 ? x - 5 : x + 5, entry.lane === undefined ? 13 : top);
+    context.fillText(
+      entry.label,
+      x > this.width - 120 ? x - 5 : x + 5,
+      entry.lane === undefined ? 13 : top,
+    );
   }
 
   /** Draws a message's number, unless it would overlap the previous one. */
-  #number(entry: Entry & { kind: "publish" | "deliver" }, x: number, y: number): void {
+  #number(
+    entry: Entry & { kind: "publish" | "deliver" },
+    x: number,
+    y: number,
+  ): void {
     // On a subscriber's lane, the numbers of both publishers together would look out of order.
     if (entry.kind === "deliver" && entry.publisher !== 0) return;
     const key = `${entry.kind}${entry.lane}`;
@@ -281,18 +362,42 @@ function legend(): HTMLElement {
     ring(context, 10, 8, 7, palette.warn);
     dot(context, 10, 8, 3.5, blue(palette), blue(palette));
   };
-  const items: [string, (context: CanvasRenderingContext2D, palette: Palette) => void][] = [
-    ["sent", (context, palette) => dot(context, 10, 8, 4.5, palette.surface, blue(palette))],
-    ["acknowledged", (context, palette) => dot(context, 10, 8, 4.5, blue(palette), blue(palette))],
+  const items: [
+    string,
+    (context: CanvasRenderingContext2D, palette: Palette) => void,
+  ][] = [
+    [
+      "sent",
+      (context, palette) =>
+        dot(context, 10, 8, 4.5, palette.surface, blue(palette)),
+    ],
+    [
+      "acknowledged",
+      (context, palette) =>
+        dot(context, 10, 8, 4.5, blue(palette), blue(palette)),
+    ],
     ["sent again, same ack id", again],
-    ["answered “Duplicate”", (context, palette) => diamond(context, 10, 8, palette.warn)],
-    ["came twice, dropped", (context, palette) => cross(context, 10, 8, palette.warn)],
-    ["sequence ack", (context, palette) => triangle(context, 10, 8, palette.muted)],
+    [
+      "answered “Duplicate”",
+      (context, palette) => diamond(context, 10, 8, palette.warn),
+    ],
+    [
+      "came twice, dropped",
+      (context, palette) => cross(context, 10, 8, palette.warn),
+    ],
+    [
+      "sequence ack",
+      (context, palette) => triangle(context, 10, 8, palette.muted),
+    ],
   ];
   const canvases: (() => void)[] = [];
   const list = h("ul", { class: "legend" });
   for (const [text, paint] of items) {
-    const canvas = h("canvas", { width: 40, height: 32, "aria-hidden": "true" });
+    const canvas = h("canvas", {
+      width: 40,
+      height: 32,
+      "aria-hidden": "true",
+    });
     canvases.push(() => {
       const context = canvas.getContext("2d");
       context?.setTransform(2, 0, 0, 2, 0, 0);
@@ -301,21 +406,41 @@ function legend(): HTMLElement {
     });
     list.append(h("li", {}, canvas, text));
   }
-  list.append(h("li", {}, h("span", { class: "swatch-down", "aria-hidden": "true" }), "offline"));
+  list.append(
+    h(
+      "li",
+      {},
+      h("span", { class: "swatch-down", "aria-hidden": "true" }),
+      "offline",
+    ),
+  );
   const paintAll = () => canvases.forEach((paint) => paint());
   onThemeChange(paintAll);
   requestAnimationFrame(paintAll);
   return list;
 }
 
-function line(context: CanvasRenderingContext2D, x1: number, y1: number, x2: number, y2: number): void {
+function line(
+  context: CanvasRenderingContext2D,
+  x1: number,
+  y1: number,
+  x2: number,
+  y2: number,
+): void {
   context.beginPath();
   context.moveTo(x1, y1);
   context.lineTo(x2, y2);
   context.stroke();
 }
 
-function dot(context: CanvasRenderingContext2D, x: number, y: number, r: number, fill: string, stroke: string): void {
+function dot(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  r: number,
+  fill: string,
+  stroke: string,
+): void {
   context.beginPath();
   context.arc(x, y, r, 0, 2 * Math.PI);
   context.fillStyle = fill;
@@ -325,7 +450,13 @@ function dot(context: CanvasRenderingContext2D, x: number, y: number, r: number,
   context.stroke();
 }
 
-function ring(context: CanvasRenderingContext2D, x: number, y: number, r: number, stroke: string): void {
+function ring(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  r: number,
+  stroke: string,
+): void {
   context.beginPath();
   context.arc(x, y, r, 0, 2 * Math.PI);
   context.lineWidth = 1.8;
@@ -333,7 +464,11 @@ function ring(context: CanvasRenderingContext2D, x: number, y: number, r: number
   context.stroke();
 }
 
-function shape(context: CanvasRenderingContext2D, fill: string, points: [number, number][]): void {
+function shape(
+  context: CanvasRenderingContext2D,
+  fill: string,
+  points: [number, number][],
+): void {
   context.beginPath();
   for (const [x, y] of points) context.lineTo(x, y);
   context.closePath();
@@ -341,7 +476,12 @@ function shape(context: CanvasRenderingContext2D, fill: string, points: [number,
   context.fill();
 }
 
-function diamond(context: CanvasRenderingContext2D, x: number, y: number, fill: string): void {
+function diamond(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  fill: string,
+): void {
   shape(context, fill, [
     [x, y - 5],
     [x + 5, y],
@@ -350,7 +490,12 @@ function diamond(context: CanvasRenderingContext2D, x: number, y: number, fill: 
   ]);
 }
 
-function triangle(context: CanvasRenderingContext2D, x: number, y: number, fill: string): void {
+function triangle(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  fill: string,
+): void {
   shape(context, fill, [
     [x, y - 4],
     [x + 4, y + 3],
@@ -358,7 +503,12 @@ function triangle(context: CanvasRenderingContext2D, x: number, y: number, fill:
   ]);
 }
 
-function tick(context: CanvasRenderingContext2D, x: number, y: number, stroke: string): void {
+function tick(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  stroke: string,
+): void {
   context.lineWidth = 1.5;
   context.strokeStyle = stroke;
   context.beginPath();
@@ -368,7 +518,12 @@ function tick(context: CanvasRenderingContext2D, x: number, y: number, stroke: s
   context.stroke();
 }
 
-function cross(context: CanvasRenderingContext2D, x: number, y: number, stroke: string): void {
+function cross(
+  context: CanvasRenderingContext2D,
+  x: number,
+  y: number,
+  stroke: string,
+): void {
   context.lineWidth = 1.8;
   context.strokeStyle = stroke;
   line(context, x - 3.5, y - 3.5, x + 3.5, y + 3.5);

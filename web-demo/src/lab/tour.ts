@@ -17,15 +17,24 @@ export class Tour {
 
   constructor(lab: Lab) {
     this.#lab = lab;
-    for (const [index, step] of this.#steps.entries()) onClick(step.button, () => void this.#press(step, index));
-    this.element = h("ol", { class: "tour", "aria-label": "Tour" }, ...this.#steps.map(({ button }) => h("li", {}, button)));
+    for (const [index, step] of this.#steps.entries())
+      onClick(step.button, () => void this.#press(step, index));
+    this.element = h(
+      "ol",
+      { class: "tour", "aria-label": "Tour" },
+      ...this.#steps.map(({ button }) => h("li", {}, button)),
+    );
   }
 
   refresh(): void {
     const isFree = this.#isFree();
     for (const [index, fault] of this.#faults().entries()) {
       const step = this.#steps[index];
-      step?.show(fault, isFree && fault.inject !== undefined, isFree && step === this.#next());
+      step?.show(
+        fault,
+        isFree && fault.inject !== undefined,
+        isFree && step === this.#next(),
+      );
     }
   }
 
@@ -36,11 +45,14 @@ export class Tour {
     step.state = (await inject()).state;
     this.refresh();
     // Move the focus on, so that pressing Enter three times completes the tour.
-    if (document.activeElement === step.button) this.#next()?.button.focus({ preventScroll: true });
+    if (document.activeElement === step.button)
+      this.#next()?.button.focus({ preventScroll: true });
   }
 
   #isFree(): boolean {
-    return this.#lab.isReady && this.#steps.every(({ state }) => state !== "running");
+    return (
+      this.#lab.isReady && this.#steps.every(({ state }) => state !== "running")
+    );
   }
 
   #next(): Step | undefined {
@@ -51,11 +63,27 @@ export class Tour {
     const lab = this.#lab;
     const [[publisher], [subscriber]] = [lab.publishers, lab.subscribers];
     return [
-      { title: "Freeze a subscriber", hint: `no signal for ${STALL_MS / 1000} seconds`, inject: () => lab.injectFault("stall", subscriber) },
-      { title: "Cut off a publisher", hint: "in the middle of a send", inject: () => lab.injectFault("lose-next-ack", publisher) },
+      {
+        title: "Freeze a subscriber",
+        hint: `no signal for ${STALL_MS / 1000} seconds`,
+        inject: () => lab.injectFault("stall", subscriber),
+      },
+      {
+        title: "Cut off a publisher",
+        hint: "in the middle of a send",
+        inject: () => lab.injectFault("lose-next-ack", publisher),
+      },
       lab.status?.canRestart === false
-        ? { title: "Flood the gateway", hint: `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`, inject: () => lab.flood() }
-        : { title: "Kill the gateway", hint: "with a real kill -9", ...(lab.knowsGateways && { inject: () => lab.kill(subscriber) }) },
+        ? {
+            title: "Flood the gateway",
+            hint: `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`,
+            inject: () => lab.flood(),
+          }
+        : {
+            title: "Kill the gateway",
+            hint: "with a real kill -9",
+            ...(lab.knowsGateways && { inject: () => lab.kill(subscriber) }),
+          },
     ];
   }
 }
@@ -68,11 +96,26 @@ class Step {
   readonly #hint = h("small");
 
   constructor(private readonly number: number) {
-    this.button = h("button", { type: "button", id: `tour-${number}` }, this.#badge, this.#title, this.#hint);
+    this.button = h(
+      "button",
+      { type: "button", id: `tour-${number}` },
+      this.#badge,
+      this.#title,
+      this.#hint,
+    );
   }
 
   show({ title, hint }: Fault, canPress: boolean, isNext: boolean): void {
-    setText(this.#badge, { new: this.number, running: this.number, good: "✓", bad: "!", failed: "!" }[this.state]);
+    setText(
+      this.#badge,
+      {
+        new: this.number,
+        running: this.number,
+        good: "✓",
+        bad: "!",
+        failed: "!",
+      }[this.state],
+    );
     setText(this.#title, title);
     setText(this.#hint, hint);
     this.button.dataset.state = this.state;

@@ -10,8 +10,13 @@ const OBSERVER_PARAMETER = "observer";
 const observers = new Map<string, Observer>();
 
 /** Returns a variant of `url` whose sockets report their events to `trace`. */
-export function observe(url: string, name: string, trace: TraceListener): string {
-  if (globalThis.WebSocket !== ObservedSocket) globalThis.WebSocket = ObservedSocket;
+export function observe(
+  url: string,
+  name: string,
+  trace: TraceListener,
+): string {
+  if (globalThis.WebSocket !== ObservedSocket)
+    globalThis.WebSocket = ObservedSocket;
   const observed = new URL(url);
   observed.searchParams.set(OBSERVER_PARAMETER, name);
   if (!observers.has(name)) observers.set(name, new Observer(trace));
@@ -27,7 +32,9 @@ class ObservedSocket extends WebSocket {
     this.#observer = observers.get(searchParams.get(OBSERVER_PARAMETER) ?? "");
     const observer = this.#observer;
     if (observer === undefined) return;
-    this.addEventListener("open", () => observer.opened(searchParams.has("awps_connection_id")));
+    this.addEventListener("open", () =>
+      observer.opened(searchParams.has("awps_connection_id")),
+    );
     this.addEventListener("close", ({ code }) => observer.closed(code));
     this.addEventListener("message", ({ data }) => observer.onReceived(data));
   }
@@ -62,38 +69,68 @@ class Observer {
 
   onSent(data: unknown): void {
     const frame = parse(data);
-    if (frame?.type === "sequenceAck") this.#trace({ kind: "sequenceAck", sequenceId: Number(frame.sequenceId) });
-    if (frame?.type !== "sendToGroup" || typeof frame.ackId !== "number") return;
+    if (frame?.type === "sequenceAck")
+      this.#trace({
+        kind: "sequenceAck",
+        sequenceId: Number(frame.sequenceId),
+      });
+    if (frame?.type !== "sendToGroup" || typeof frame.ackId !== "number")
+      return;
     const { ackId, data: content } = frame;
     const isRetry = this.#sent.has(ackId);
     this.#sent.add(ackId);
-    this.#trace({ kind: "publish", ackId, isRetry, group: String(frame.group), content });
+    this.#trace({
+      kind: "publish",
+      ackId,
+      isRetry,
+      group: String(frame.group),
+      content,
+    });
   }
 
   onReceived(data: unknown): void {
     const frame = parse(data);
     if (frame === undefined) return;
-    if (frame.type === "system" && frame.event === "connected") return this.#connected(frame);
+    if (frame.type === "system" && frame.event === "connected")
+      return this.#connected(frame);
     if (this.#isResuming) this.#trace({ kind: "resumed" });
     this.#isResuming = false;
     if (frame.type === "ack") {
       const error = frame.error as { name?: string } | undefined;
-      const outcome = frame.success === true ? "success" : error?.name === "Duplicate" ? "duplicate" : "refused";
+      const outcome =
+        frame.success === true
+          ? "success"
+          : error?.name === "Duplicate"
+            ? "duplicate"
+            : "refused";
       if (outcome !== "refused") this.#sent.delete(Number(frame.ackId));
-      this.#trace({ kind: "ack", ackId: Number(frame.ackId), outcome } satisfies TraceEvent);
+      this.#trace({
+        kind: "ack",
+        ackId: Number(frame.ackId),
+        outcome,
+      } satisfies TraceEvent);
     }
     if (frame.type === "message" && typeof frame.sequenceId === "number") {
       const { sequenceId, data: content } = frame;
       const isRedelivery = sequenceId <= this.#largestSequenceId;
       this.#largestSequenceId = Math.max(this.#largestSequenceId, sequenceId);
-      this.#trace({ kind: "message", sequenceId, isRedelivery, group: String(frame.group), content });
+      this.#trace({
+        kind: "message",
+        sequenceId,
+        isRedelivery,
+        group: String(frame.group),
+        content,
+      });
     }
   }
 
   #connected(frame: Record<string, unknown>): void {
     this.#sent.clear();
     this.#largestSequenceId = 0;
-    this.#trace({ kind: "connected", connectionId: String(frame.connectionId) });
+    this.#trace({
+      kind: "connected",
+      connectionId: String(frame.connectionId),
+    });
   }
 }
 

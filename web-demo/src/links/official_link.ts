@@ -24,13 +24,22 @@ export class OfficialLink implements Link {
     const name = `official-${++linkCount}`;
     const trace: LinkListener["trace"] = (event) => {
       listener.trace?.(event);
-      if (event.kind === "opened") setTimeout(() => this.#outbox.socketOpened());
+      if (event.kind === "opened")
+        setTimeout(() => this.#outbox.socketOpened());
     };
-    const credential = { getClientAccessUrl: async () => observe(await getUrl(), name, trace) };
+    const credential = {
+      getClientAccessUrl: async () => observe(await getUrl(), name, trace),
+    };
     // The client's own retries would use a new ack id each time, so the outbox retries instead.
-    this.#client = new WebPubSubClient(credential, { messageRetryOptions: { maxRetries: 0 } });
-    this.#outbox = new OrderedOutbox((group, content, ackId) => this.#attempt(group, content, ackId));
-    this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data));
+    this.#client = new WebPubSubClient(credential, {
+      messageRetryOptions: { maxRetries: 0 },
+    });
+    this.#outbox = new OrderedOutbox((group, content, ackId) =>
+      this.#attempt(group, content, ackId),
+    );
+    this.#client.on("group-message", ({ message }) =>
+      listener.onMessage(message.group, message.data),
+    );
     this.#client.on("connected", ({ connectionId }) => {
       const isFirst = this.#connectionId === undefined;
       this.#connectionId = connectionId;
@@ -44,7 +53,9 @@ export class OfficialLink implements Link {
   }
 
   async start(): Promise<undefined> {
-    const connected = new Promise<void>((resolve) => (this.#onConnected = resolve));
+    const connected = new Promise<void>(
+      (resolve) => (this.#onConnected = resolve),
+    );
     // The client reconnects by itself only after its first successful connection.
     while (!this.#isStopped) {
       try {
@@ -80,9 +91,15 @@ export class OfficialLink implements Link {
     this.#client.stop();
   }
 
-  async #attempt(group: string, content: unknown, ackId: number): Promise<{ isDuplicated: boolean }> {
+  async #attempt(
+    group: string,
+    content: unknown,
+    ackId: number,
+  ): Promise<{ isDuplicated: boolean }> {
     try {
-      return await this.#client.sendToGroup(group, content as object, "json", { ackId });
+      return await this.#client.sendToGroup(group, content as object, "json", {
+        ackId,
+      });
     } catch (error) {
       throw isFinal(error) ? new PublishRefusedError(String(error)) : error;
     }
@@ -90,5 +107,8 @@ export class OfficialLink implements Link {
 }
 
 function isFinal(error: unknown): boolean {
-  return error instanceof SendMessageError && FINAL_REFUSALS.includes(error.errorDetail?.name ?? "");
+  return (
+    error instanceof SendMessageError &&
+    FINAL_REFUSALS.includes(error.errorDetail?.name ?? "")
+  );
 }

@@ -15,7 +15,11 @@ const RETRY_DELAY_MS = 250;
 const FIRST_ACK_ID = 1_001;
 
 /** Sends a message once. Rejects if the socket is lost before the ack arrives. */
-export type Attempt = (group: string, content: unknown, ackId: number) => Promise<{ isDuplicated: boolean }>;
+export type Attempt = (
+  group: string,
+  content: unknown,
+  ackId: number,
+) => Promise<{ isDuplicated: boolean }>;
 
 /** An error for which a retry would not help. */
 export class PublishRefusedError extends Error {
@@ -47,7 +51,13 @@ export class OrderedOutbox {
 
   publish(group: string, content: unknown): Promise<PublishResult> {
     return new Promise((resolve, reject) => {
-      this.#entries.push({ ackId: this.#nextAckId++, group, content, resolve, reject });
+      this.#entries.push({
+        ackId: this.#nextAckId++,
+        group,
+        content,
+        resolve,
+        reject,
+      });
       this.#pump();
     });
   }
@@ -58,7 +68,10 @@ export class OrderedOutbox {
   }
 
   #pump(): void {
-    while (!this.#needsRetry && this.#inFlight < Math.min(this.#entries.length, IN_FLIGHT_MAX)) {
+    while (
+      !this.#needsRetry &&
+      this.#inFlight < Math.min(this.#entries.length, IN_FLIGHT_MAX)
+    ) {
       const entry = this.#entries[this.#inFlight++];
       if (entry !== undefined) void this.#send(entry);
     }
@@ -67,15 +80,21 @@ export class OrderedOutbox {
   async #send(entry: Entry): Promise<void> {
     this.#openAttempts++;
     try {
-      const { isDuplicated } = await this.#attempt(entry.group, entry.content, entry.ackId);
+      const { isDuplicated } = await this.#attempt(
+        entry.group,
+        entry.content,
+        entry.ackId,
+      );
       this.#complete(entry, () => entry.resolve({ isDuplicate: isDuplicated }));
     } catch (error) {
-      if (error instanceof PublishRefusedError) this.#complete(entry, () => entry.reject(error));
+      if (error instanceof PublishRefusedError)
+        this.#complete(entry, () => entry.reject(error));
       else this.#needsRetry = true;
     }
     this.#openAttempts--;
     if (!this.#needsRetry) this.#pump();
-    else if (this.#openAttempts === 0) this.#timer ??= setTimeout(() => this.#retryAll(), RETRY_DELAY_MS);
+    else if (this.#openAttempts === 0)
+      this.#timer ??= setTimeout(() => this.#retryAll(), RETRY_DELAY_MS);
   }
 
   #complete(entry: Entry, notify: () => void): void {

@@ -1,7 +1,12 @@
 /**
  * A link that uses Oncewire's own client with protobuf. Its session survives a page reload.
  */
-import { type FrameEvent, OncewireClient, sessionStore, type StartResult } from "oncewire-client";
+import {
+  type FrameEvent,
+  OncewireClient,
+  sessionStore,
+  type StartResult,
+} from "oncewire-client";
 
 import { reportUnlessOffline } from "../gateway.js";
 import type { Link, LinkListener, PublishResult } from "./link.js";
@@ -23,19 +28,34 @@ export class ProtobufLink implements Link {
   readonly #listener: ProtobufLinkListener;
 
   /** `name` identifies the session within the tab. */
-  constructor(name: string, getUrl: () => Promise<string>, listener: ProtobufLinkListener) {
+  constructor(
+    name: string,
+    getUrl: () => Promise<string>,
+    listener: ProtobufLinkListener,
+  ) {
     this.#listener = listener;
     const store = sessionStore(name);
-    this.#client = new OncewireClient({ getUrl, store, protocol: "protobuf", acknowledge: "processed", maxOutstanding: OUTSTANDING_MAX });
-    const trace = (event: TraceEvent | undefined) => event && listener.trace?.(event);
+    this.#client = new OncewireClient({
+      getUrl,
+      store,
+      protocol: "protobuf",
+      acknowledge: "processed",
+      maxOutstanding: OUTSTANDING_MAX,
+    });
+    const trace = (event: TraceEvent | undefined) =>
+      event && listener.trace?.(event);
     let isFirst = true;
     this.#client.on("connected", ({ connectionId, resumed }) => {
       trace({ kind: "opened", resuming: resumed });
-      trace(resumed ? { kind: "resumed" } : { kind: "connected", connectionId });
+      trace(
+        resumed ? { kind: "resumed" } : { kind: "connected", connectionId },
+      );
       if (isFirst || !resumed) listener.onSession(connectionId, isFirst);
       isFirst = false;
     });
-    this.#client.on("disconnected", ({ code }) => trace({ kind: "closed", code }));
+    this.#client.on("disconnected", ({ code }) =>
+      trace({ kind: "closed", code }),
+    );
     this.#client.on("frame", (event) => trace(toTrace(event)));
     this.#client.on("error", reportUnlessOffline);
   }
@@ -46,7 +66,8 @@ export class ProtobufLink implements Link {
 
   async start(): Promise<StartResult> {
     const started = await this.#client.start();
-    if (typeof started.state === "string") this.#listener.restoreState(started.state);
+    if (typeof started.state === "string")
+      this.#listener.restoreState(started.state);
     void this.#receive();
     return started;
   }
@@ -56,7 +77,11 @@ export class ProtobufLink implements Link {
   }
 
   async publish(group: string, content: unknown): Promise<PublishResult> {
-    const { duplicate } = await this.#client.publish(group, { json: content }, { state: this.#listener.saveState() });
+    const { duplicate } = await this.#client.publish(
+      group,
+      { json: content },
+      { state: this.#listener.saveState() },
+    );
     return { isDuplicate: duplicate };
   }
 
@@ -75,11 +100,31 @@ export class ProtobufLink implements Link {
 function toTrace({ frame, repeat }: FrameEvent): TraceEvent | undefined {
   switch (frame.type) {
     case "sendToGroup":
-      return { kind: "publish", ackId: frame.ackId ?? 0, isRetry: repeat, group: frame.group, content: frame.data };
+      return {
+        kind: "publish",
+        ackId: frame.ackId ?? 0,
+        isRetry: repeat,
+        group: frame.group,
+        content: frame.data,
+      };
     case "ack":
-      return { kind: "ack", ackId: frame.ackId, outcome: frame.success ? "success" : frame.error?.name === "Duplicate" ? "duplicate" : "refused" };
+      return {
+        kind: "ack",
+        ackId: frame.ackId,
+        outcome: frame.success
+          ? "success"
+          : frame.error?.name === "Duplicate"
+            ? "duplicate"
+            : "refused",
+      };
     case "message":
-      return { kind: "message", sequenceId: frame.sequenceId, isRedelivery: repeat, group: frame.group ?? "", content: frame.data };
+      return {
+        kind: "message",
+        sequenceId: frame.sequenceId,
+        isRedelivery: repeat,
+        group: frame.group ?? "",
+        content: frame.data,
+      };
     case "sequenceAck":
       return { kind: "sequenceAck", sequenceId: frame.sequenceId };
     default:

@@ -15,10 +15,22 @@ export type TraceEvent =
   /** The gateway started a new session. */
   | { kind: "connected"; connectionId: string }
   /** A publish was written to the socket. `isRetry` is true if it was sent before with the same ack id. */
-  | { kind: "publish"; ackId: number; isRetry: boolean; group: string; content: unknown }
+  | {
+      kind: "publish";
+      ackId: number;
+      isRetry: boolean;
+      group: string;
+      content: unknown;
+    }
   | { kind: "ack"; ackId: number; outcome: AckOutcome }
   /** A message arrived. `isRedelivery` is true if its sequence id was already seen. */
-  | { kind: "message"; sequenceId: number; isRedelivery: boolean; group: string; content: unknown }
+  | {
+      kind: "message";
+      sequenceId: number;
+      isRedelivery: boolean;
+      group: string;
+      content: unknown;
+    }
   | { kind: "sequenceAck"; sequenceId: number };
 
 export type TraceListener = (event: TraceEvent) => void;

@@ -24,7 +24,10 @@ export class Question {
 
   /** The reason why an answer may never come. */
   get failure(): string | undefined {
-    return this.#failure ?? this.workers.find(({ state }) => state === "failed")?.note;
+    return (
+      this.#failure ??
+      this.workers.find(({ state }) => state === "failed")?.note
+    );
   }
 
   stop(): void {
@@ -36,7 +39,9 @@ export class Question {
     const queue = await createQueue();
     const reader = new OncewireClient({ getUrl: () => queue.url });
     this.#reader = reader;
-    this.workers = WORKER_NAMES.map((name) => new Supervisor(name, queue, this.onChange));
+    this.workers = WORKER_NAMES.map(
+      (name) => new Supervisor(name, queue, this.onChange),
+    );
     this.onChange();
     const answers = reader.group(answerGroup(queue.name));
     await reader.start();

@@ -10,7 +10,9 @@ the same step. So however often you try, exactly one answer is complete: this on
 /** Longer than a lease and the pause before a retry, so that a frozen worker wakes up during the next attempt. */
 export const FREEZE_SECONDS = 6;
 
-export type Command = { type: "start"; url: string; queue: string; name: string } | { type: "freeze" };
+export type Command =
+  | { type: "start"; url: string; queue: string; name: string }
+  | { type: "freeze" };
 
 export interface Report {
   state: "idle" | "writing" | "frozen" | "failed";

@@ -21,8 +21,14 @@ export class Supervisor {
   /** Ends the thread between two instructions. Its client gets no chance to tell the gateway. */
   kill(): void {
     this.stop();
-    this.#restartTimer = setTimeout(() => this.#start(), RESTART_SECONDS * 1_000);
-    this.#set("killed", `Its thread is gone. A new one starts after ${RESTART_SECONDS} s.`);
+    this.#restartTimer = setTimeout(
+      () => this.#start(),
+      RESTART_SECONDS * 1_000,
+    );
+    this.#set(
+      "killed",
+      `Its thread is gone. A new one starts after ${RESTART_SECONDS} s.`,
+    );
   }
 
   freeze(): void {
@@ -36,13 +42,22 @@ export class Supervisor {
   }
 
   #start(): void {
-    const thread = new Worker(new URL("./thread.ts", import.meta.url), { type: "module" });
+    const thread = new Worker(new URL("./thread.ts", import.meta.url), {
+      type: "module",
+    });
     this.#thread = thread;
     thread.addEventListener("message", ({ data }: MessageEvent<Report>) => {
       if (this.#thread === thread) this.#set(data.state, data.note);
     });
-    thread.addEventListener("error", () => this.#set("failed", "its thread could not run"));
-    this.#send({ type: "start", url: this.queue.url, queue: this.queue.name, name: this.name });
+    thread.addEventListener("error", () =>
+      this.#set("failed", "its thread could not run"),
+    );
+    this.#send({
+      type: "start",
+      url: this.queue.url,
+      queue: this.queue.name,
+      name: this.name,
+    });
     this.#set("starting", "It connects to the gateway.");
   }
 

@@ -1,7 +1,13 @@
 /** A worker that answers a subscription's jobs. It runs in a thread of its own, which the page can kill at any moment. */
 import { type Job, OncewireClient, RefusedError } from "oncewire-client";
 
-import { ANSWER, answerGroup, type Command, FREEZE_SECONDS, type Report } from "./script.js";
+import {
+  ANSWER,
+  answerGroup,
+  type Command,
+  FREEZE_SECONDS,
+  type Report,
+} from "./script.js";
 
 const WORD_INTERVAL_MS = 100;
 const WORDS = ANSWER.split(/(?<=\s)/);
@@ -10,7 +16,10 @@ let shouldFreeze = false;
 
 addEventListener("message", ({ data: command }: MessageEvent<Command>) => {
   if (command.type === "freeze") shouldFreeze = true;
-  else work(command.url, command.queue, command.name).catch((error: Error) => report("failed", error.message));
+  else
+    work(command.url, command.queue, command.name).catch((error: Error) =>
+      report("failed", error.message),
+    );
 });
 
 async function work(url: string, queue: string, name: string): Promise<void> {
@@ -27,15 +36,28 @@ async function work(url: string, queue: string, name: string): Promise<void> {
         report("idle", "It completed the job.");
       } catch (error) {
         // The end of the stream has given the job back.
-        report("idle", error instanceof RefusedError ? `Its next word was refused: ${error.code}.` : "It lost its session.");
+        report(
+          "idle",
+          error instanceof RefusedError
+            ? `Its next word was refused: ${error.code}.`
+            : "It lost its session.",
+        );
       }
     }
   }
 }
 
-async function answer(client: OncewireClient, job: Job, name: string): Promise<void> {
+async function answer(
+  client: OncewireClient,
+  job: Job,
+  name: string,
+): Promise<void> {
   shouldFreeze = false;
-  const stream = await client.openStream(answerGroup(job.subscription), { id: "answer", job, metadata: { worker: name } });
+  const stream = await client.openStream(answerGroup(job.subscription), {
+    id: "answer",
+    job,
+    metadata: { worker: name },
+  });
   for (const [index, text] of WORDS.entries()) {
     await new Promise((resolve) => setTimeout(resolve, WORD_INTERVAL_MS));
     if (shouldFreeze) freeze();

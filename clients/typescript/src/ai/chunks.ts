@@ -26,7 +26,8 @@ export class Chunks {
     const { stream, status } = turn;
     const text = textOf(turn);
     const id = String(stream?.attempt);
-    const hasRestarted = this.#part && (this.#part.id !== id || text.length < this.#part.length);
+    const hasRestarted =
+      this.#part && (this.#part.id !== id || text.length < this.#part.length);
     if (hasRestarted) {
       if (status === "stopped") throw abortError();
       if (!this.#replacesAttempts) throw new AnswerError("Stale");
@@ -58,7 +59,10 @@ export class Chunks {
       this.#hasEndedText = true;
       return { type: "text-end", id: this.#part.id };
     }
-    return { type: "finish", messageMetadata: { status, truncated: stream?.truncated } };
+    return {
+      type: "finish",
+      messageMetadata: { status, truncated: stream?.truncated },
+    };
   }
 }
 

@@ -1,27 +1,53 @@
 /** `useChat` runs this user's requests. The messages come from the group, so that all pages agree and text can be replaced. */
 import { Chat, useChat, type UseChatHelpers } from "@ai-sdk/react";
 import type { ChatInit } from "ai";
-import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
+import {
+  useCallback,
+  useEffect,
+  useMemo,
+  useRef,
+  useState,
+  useSyncExternalStore,
+} from "react";
 
-import { type MessagesOptions, type MessagesResult, useMessages } from "../react/hooks.js";
+import {
+  type MessagesOptions,
+  type MessagesResult,
+  useMessages,
+} from "../react/hooks.js";
 import { useConnection, useLatest } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import { useGate } from "./gate.js";
 import { Responses } from "./responses.js";
 import { type RequestOptions, Room, type TrustOptions } from "./room.js";
-import { type ChatMessage, isAwaited, toAnswer, toMessages, type Turn } from "./turns.js";
+import {
+  type ChatMessage,
+  isAwaited,
+  toAnswer,
+  toMessages,
+  type Turn,
+} from "./turns.js";
 
 const NO_TURNS: Turn[] = [];
 
 /** The options of `useOncewireChat`. */
-export interface ChatOptions extends RequestOptions, TrustOptions, MessagesOptions, Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
+export interface ChatOptions
+  extends
+    RequestOptions,
+    TrustOptions,
+    MessagesOptions,
+    Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
   /** The name of the chat's group, which needs history. */
   id: string;
 }
 
 /** `status` is that of this user's last question. `regenerate` asks that question again, unless it is given a `messageId`. */
 export interface ChatResult
-  extends Pick<UseChatHelpers<ChatMessage>, "id" | "status" | "error" | "clearError" | "sendMessage" | "regenerate">,
+  extends
+    Pick<
+      UseChatHelpers<ChatMessage>,
+      "id" | "status" | "error" | "clearError" | "sendMessage" | "regenerate"
+    >,
     Omit<MessagesResult, "messages" | "error"> {
   /** Everybody's questions, each followed by its answer. An answer has no parts until its text begins. */
   readonly messages: ChatMessage[];
@@ -30,9 +56,20 @@ export interface ChatResult
 }
 
 /** `useChat` for a group. It resumes after a reload, and a worker's retry replaces the half answer. */
-export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onFinish, onError, ...request }: ChatOptions): ChatResult {
+export function useOncewireChat({
+  id,
+  rewind = DEFAULT_REWIND,
+  fetchHistory,
+  onFinish,
+  onError,
+  ...request
+}: ChatOptions): ChatResult {
   const { client } = useConnection();
-  const { messages: _, error: groupError, ...group } = useMessages(id, { rewind, fetchHistory });
+  const {
+    messages: _,
+    error: groupError,
+    ...group
+  } = useMessages(id, { rewind, fetchHistory });
   const options = useLatest({ ...request, replacesAttempts: true });
   const callbacks = useLatest({ onFinish, onError });
   const previous = useRef<ChatMessage[]>([]);
@@ -47,7 +84,11 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
       onFinish(event) {
         const turn = room.turn(event.message.id);
         const messages = toMessages(room.turns(), previous.current);
-        callbacks.current.onFinish?.({ ...event, message: turn ? toAnswer(turn) : event.message, messages });
+        callbacks.current.onFinish?.({
+          ...event,
+          message: turn ? toAnswer(turn) : event.message,
+          messages,
+        });
       },
     });
     return { room, responses, instance };
@@ -55,25 +96,40 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
   useEffect(() => responses.mount(), [responses]);
   const chat = useChat({ chat: instance });
 
-  const turns = useSyncExternalStore(room.subscribe, room.turns, () => NO_TURNS);
+  const turns = useSyncExternalStore(
+    room.subscribe,
+    room.turns,
+    () => NO_TURNS,
+  );
   const messages = useMemo(() => toMessages(turns, previous.current), [turns]);
   useEffect(() => {
     previous.current = messages;
   }, [messages]);
 
   const isIdle = chat.status === "ready" || chat.status === "error";
-  const unreadId = isIdle && !room.failure() ? room.unread()?.answerId : undefined;
+  const unreadId =
+    isIdle && !room.failure() ? room.unread()?.answerId : undefined;
   useEffect(() => {
     if (unreadId !== undefined) void instance.resumeStream();
   }, [unreadId, instance]);
 
-  const [stopFailure, setStopFailure] = useState<{ room: Room; error: Error }>();
+  const [stopFailure, setStopFailure] = useState<{
+    room: Room;
+    error: Error;
+  }>();
   const latest = useLatest({ chat, room, responses, client, id });
   const { isWaiting, wait, cancel } = useGate(!group.isLoading);
-  const actions = useMemo((): Pick<ChatResult, "sendMessage" | "regenerate" | "clearError"> => {
-    const current = () => toMessages(latest.current.room.turns(), previous.current);
+  const actions = useMemo((): Pick<
+    ChatResult,
+    "sendMessage" | "regenerate" | "clearError"
+  > => {
+    const current = () =>
+      toMessages(latest.current.room.turns(), previous.current);
     // A question that has waited must not go to another chat, or in another user's name.
-    const waitForChat = async () => (await wait()) && latest.current.id === id && (!client || latest.current.client === client);
+    const waitForChat = async () =>
+      (await wait()) &&
+      latest.current.id === id &&
+      (!client || latest.current.client === client);
     return {
       async sendMessage(message, requestOptions) {
         setStopFailure(undefined);
@@ -81,17 +137,27 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
         const { chat, responses } = latest.current;
         // A request carries the messages that `useChat` has.
         chat.setMessages(current());
-        return chat.sendMessage(message, { ...requestOptions, metadata: responses.stops });
+        return chat.sendMessage(message, {
+          ...requestOptions,
+          metadata: responses.stops,
+        });
       },
       regenerate({ messageId, ...requestOptions } = {}) {
         const known = current();
         const { chat, room, responses } = latest.current;
         const newest = chat.messages.at(-1);
         // A question whose request has failed is known only to `useChat`.
-        const unsent = newest?.role === "user" && !known.some(({ id }) => id === newest.id) ? [newest] : [];
+        const unsent =
+          newest?.role === "user" && !known.some(({ id }) => id === newest.id)
+            ? [newest]
+            : [];
         chat.setMessages([...known, ...unsent]);
         const lastId = unsent[0]?.id ?? room.own().at(-1)?.answerId;
-        return chat.regenerate({ ...requestOptions, messageId: messageId ?? lastId, metadata: responses.stops });
+        return chat.regenerate({
+          ...requestOptions,
+          messageId: messageId ?? lastId,
+          metadata: responses.stops,
+        });
       },
       clearError() {
         setStopFailure(undefined);
@@ -106,10 +172,12 @@ export function useOncewireChat({ id, rewind = DEFAULT_REWIND, fetchHistory, onF
     await room.stop().catch((error) => setStopFailure({ room, error }));
   }, [room, responses, cancel]);
 
-  const error = chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
+  const error =
+    chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
   // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
   let status = isWaiting ? "submitted" : chat.status;
   const last = room.own().at(-1);
-  if (last && isAwaited(last) && !room.failure()) status = last.status === "waiting" ? "submitted" : "streaming";
+  if (last && isAwaited(last) && !room.failure())
+    status = last.status === "waiting" ? "submitted" : "streaming";
   return { ...group, ...actions, id, messages, status, error, stop };
 }

@@ -24,7 +24,12 @@ export class Responses implements ChatTransport<ChatMessage> {
     return () => this.#mounted.abort();
   }
 
-  async sendMessages({ messages, metadata, headers, body }: Request): Promise<ReadableStream<UIMessageChunk>> {
+  async sendMessages({
+    messages,
+    metadata,
+    headers,
+    body,
+  }: Request): Promise<ReadableStream<UIMessageChunk>> {
     if (metadata !== this.stops) throw abortError();
     return this.#room.ask(messages, this.#mounted.signal, { headers, body });
   }

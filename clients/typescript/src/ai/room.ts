@@ -1,5 +1,10 @@
 /** One chat: questions and Stops go to the application's server, and everything comes back through the chat's group. */
-import { type ChatRequestOptions, generateId, type UIMessage, type UIMessageChunk } from "ai";
+import {
+  type ChatRequestOptions,
+  generateId,
+  type UIMessage,
+  type UIMessageChunk,
+} from "ai";
 
 import { deferred, ignore, within } from "../async.js";
 import { ClosedError, type OncewireClient } from "../index.js";
@@ -7,7 +12,14 @@ import { type Entry, isFinal } from "../react/entries.js";
 import { Source } from "../react/timeline.js";
 import { abortError, Chunks } from "./chunks.js";
 import { AnswerError, ChatRequestError } from "./errors.js";
-import { type ChatMessage, isAwaited, type Question, toTurns, type Turn, type Turns } from "./turns.js";
+import {
+  type ChatMessage,
+  isAwaited,
+  type Question,
+  toTurns,
+  type Turn,
+  type Turns,
+} from "./turns.js";
 
 /** The questions and the Stops of this page that a room remembers. It needs them only until the group has them. */
 const SENT_MAX = 100;
@@ -63,8 +75,14 @@ export class Room {
   #lastQuestion: Promise<unknown> = Promise.resolve();
   #cache?: { entries: readonly Entry[]; turns: Turns };
 
-  constructor(client: OncewireClient | undefined, id: string, rewind: number, options: () => RoomOptions) {
-    if (rewind === 0) throw new TypeError("a chat needs a rewind, and a group with history");
+  constructor(
+    client: OncewireClient | undefined,
+    id: string,
+    rewind: number,
+    options: () => RoomOptions,
+  ) {
+    if (rewind === 0)
+      throw new TypeError("a chat needs a rewind, and a group with history");
     this.#client = client;
     this.#id = id;
     this.#source = new Source(client, id, rewind);
@@ -113,29 +131,43 @@ export class Room {
   unread(): Turn | undefined {
     const own = this.own();
     const isUnread = (turn: Turn) => {
-      if (this.#followed.has(turn.answerId) || turn.status === "failed") return false;
-      return this.#interrupted.includes(turn.answerId) || (turn === own.at(-1) && isAwaited(turn));
+      if (this.#followed.has(turn.answerId) || turn.status === "failed")
+        return false;
+      return (
+        this.#interrupted.includes(turn.answerId) ||
+        (turn === own.at(-1) && isAwaited(turn))
+      );
     };
     return own.filter(isUnread).at(-1);
   }
 
   /** Posts the last message as a question, and returns its answer. `signal` does not stop the job, because an unmount aborts it too. */
-  async ask(messages: UIMessage[], signal: AbortSignal | undefined, request: ChatRequestOptions): Promise<ReadableStream<UIMessageChunk>> {
+  async ask(
+    messages: UIMessage[],
+    signal: AbortSignal | undefined,
+    request: ChatRequestOptions,
+  ): Promise<ReadableStream<UIMessageChunk>> {
     if (!this.#client) throw new ClosedError("nobody is signed in");
     const message = messages.at(-1) as ChatMessage | undefined;
-    if (message?.role !== "user") throw new TypeError("the last message must be a user's question");
+    if (message?.role !== "user")
+      throw new TypeError("the last message must be a user's question");
     const context = messages.filter(({ parts }) => parts.length > 0);
     // The user is known only once the client has connected.
     return this.#whenLoaded(() => this.#ask(message, context, signal, request));
   }
 
   /** Returns the whole answer of the turn that `choose` returns once the chat has loaded, or `null` if there is none or it was stopped. */
-  async resume(signal: AbortSignal | undefined, choose: () => Turn | undefined): Promise<ReadableStream<UIMessageChunk> | null> {
+  async resume(
+    signal: AbortSignal | undefined,
+    choose: () => Turn | undefined,
+  ): Promise<ReadableStream<UIMessageChunk> | null> {
     return this.#whenLoaded(async () => {
       this.#throwIfFailed();
       const turn = choose();
       if (!turn || signal?.aborted) return null;
-      this.#interrupted = this.#interrupted.filter((id) => id !== turn.answerId);
+      this.#interrupted = this.#interrupted.filter(
+        (id) => id !== turn.answerId,
+      );
       if (turn.status !== "stopped") return this.#follow(turn.answerId, signal);
       this.#watchStop(turn.answerId);
       return null;
@@ -146,7 +178,9 @@ export class Room {
   async stop(): Promise<void> {
     if (!this.#client) return;
     await this.#whenLoaded(() => {
-      const open = this.#ownJobs().filter(({ status }) => status !== "complete" && status !== "stopped");
+      const open = this.#ownJobs().filter(
+        ({ status }) => status !== "complete" && status !== "stopped",
+      );
       return Promise.all(open.map((turn) => this.#stop(turn)));
     });
   }
@@ -155,10 +189,21 @@ export class Room {
     const { messages: entries, gapAfter } = this.#source.snapshot();
     if (this.#cache?.entries !== entries) {
       const { trustedUserIds = [] } = this.#options();
-      const trusted = entries.filter(({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId));
-      const published = new Set(trusted.map(({ data }) => data?.json?.type === "question" && data.json.answerId));
-      this.#asked = this.#asked.filter(({ answerId }) => !published.has(answerId));
-      this.#cache = { entries, turns: toTurns(trusted, gapAfter, this.#asked, this.#stopped) };
+      const trusted = entries.filter(
+        ({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId),
+      );
+      const published = new Set(
+        trusted.map(
+          ({ data }) => data?.json?.type === "question" && data.json.answerId,
+        ),
+      );
+      this.#asked = this.#asked.filter(
+        ({ answerId }) => !published.has(answerId),
+      );
+      this.#cache = {
+        entries,
+        turns: toTurns(trusted, gapAfter, this.#asked, this.#stopped),
+      };
     }
     return this.#cache.turns;
   }
@@ -207,7 +252,9 @@ export class Room {
     this.#followed.add(answerId);
     this.#changed();
     // Of two requests that are under way together, the server could publish either first.
-    const posted = within(QUESTION_ORDER_MS, this.#lastQuestion).then(() => this.#post("", { answerId, message, messages }, request));
+    const posted = within(QUESTION_ORDER_MS, this.#lastQuestion).then(() =>
+      this.#post("", { answerId, message, messages }, request),
+    );
     this.#lastQuestion = posted.catch(ignore);
     try {
       await posted;
@@ -244,7 +291,8 @@ export class Room {
   async #postStop(turn: Turn): Promise<void> {
     const { answerId } = turn;
     this.#stoppedAttempts.set(answerId, attemptOf(turn));
-    if (this.#stoppedAttempts.size > SENT_MAX) this.#stoppedAttempts.delete(this.#stoppedAttempts.keys().next().value!);
+    if (this.#stoppedAttempts.size > SENT_MAX)
+      this.#stoppedAttempts.delete(this.#stoppedAttempts.keys().next().value!);
     try {
       await this.#post("/stop", { answerId });
     } catch (error) {
@@ -260,7 +308,12 @@ export class Room {
   #repeatStops(): void {
     for (const turn of this.#ownJobs()) {
       const { answerId, status, stream } = turn;
-      if (status !== "stopped" || stream?.status !== "open" || this.#stoppedAttempts.get(answerId) === attemptOf(turn)) continue;
+      if (
+        status !== "stopped" ||
+        stream?.status !== "open" ||
+        this.#stoppedAttempts.get(answerId) === attemptOf(turn)
+      )
+        continue;
       // After a failure, the next part causes another try.
       this.#postStop(turn).catch(ignore);
     }
@@ -271,7 +324,8 @@ export class Room {
     const ended = deferred();
     const check = () => {
       const turn = this.#ownJobs().find((turn) => turn.answerId === answerId);
-      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) ended.resolve();
+      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure())
+        ended.resolve();
     };
     const unsubscribe = this.subscribe(check);
     check();
@@ -279,7 +333,10 @@ export class Room {
   }
 
   /** Returns an answer as the chunks of a response, from its beginning. */
-  #follow(answerId: string, signal: AbortSignal | undefined): ReadableStream<UIMessageChunk> {
+  #follow(
+    answerId: string,
+    signal: AbortSignal | undefined,
+  ): ReadableStream<UIMessageChunk> {
     this.#followed.add(answerId);
     let isReleased = false;
     let wake = () => {};
@@ -294,9 +351,14 @@ export class Room {
     };
     signal?.addEventListener("abort", release);
     if (signal?.aborted) release();
-    const chunks = new Chunks(answerId, this.#options().replacesAttempts ?? false);
+    const chunks = new Chunks(
+      answerId,
+      this.#options().replacesAttempts ?? false,
+    );
     // Chunks are made on demand, so an error can't discard any that are unread.
-    const pull = async (controller: ReadableStreamDefaultController<UIMessageChunk>) => {
+    const pull = async (
+      controller: ReadableStreamDefaultController<UIMessageChunk>,
+    ) => {
       for (;;) {
         if (isReleased) throw abortError();
         this.#throwIfFailed();
@@ -316,7 +378,13 @@ export class Room {
       release();
       throw error;
     };
-    return new ReadableStream({ pull: (controller) => pull(controller).catch(releaseAndThrow), cancel: release }, { highWaterMark: 0 });
+    return new ReadableStream(
+      {
+        pull: (controller) => pull(controller).catch(releaseAndThrow),
+        cancel: release,
+      },
+      { highWaterMark: 0 },
+    );
   }
 
   #throwIfFailed(): void {
@@ -324,16 +392,36 @@ export class Room {
     if (failure) throw failure instanceof ClosedError ? abortError() : failure;
   }
 
-  async #post(path: string, properties: object, request: ChatRequestOptions = {}): Promise<void> {
-    const { api = "/api/chat", fetch: send = fetch, ...options } = this.#options();
+  async #post(
+    path: string,
+    properties: object,
+    request: ChatRequestOptions = {},
+  ): Promise<void> {
+    const {
+      api = "/api/chat",
+      fetch: send = fetch,
+      ...options
+    } = this.#options();
     const headers = new Headers(options.headers);
-    new Headers(request.headers).forEach((value, name) => headers.set(name, value));
+    new Headers(request.headers).forEach((value, name) =>
+      headers.set(name, value),
+    );
     headers.set("content-type", "application/json");
-    const body = JSON.stringify({ ...options.body, ...request.body, chatId: this.#id, ...properties });
+    const body = JSON.stringify({
+      ...options.body,
+      ...request.body,
+      chatId: this.#id,
+      ...properties,
+    });
     // The path goes before a query.
     const url = path ? api.replace(/\/?(?=\?|$)/, path) : api;
     // A Stop must also arrive if the page is closed right after it.
-    const response = await send(url, { method: "POST", headers, body, keepalive: path !== "" });
+    const response = await send(url, {
+      method: "POST",
+      headers,
+      body,
+      keepalive: path !== "",
+    });
     if (!response.ok) throw new ChatRequestError(response.status);
   }
 

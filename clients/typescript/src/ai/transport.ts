@@ -20,25 +20,38 @@ export interface TransportOptions extends RequestOptions, TrustOptions {
  * Reads answers from the group whose name is the chat's id. A transport can't take text back, so a worker's retry ends the response
  * with an `AnswerError`. `useOncewireChat` replaces the text instead.
  */
-export class OncewireChatTransport<Message extends UIMessage = UIMessage> implements ChatTransport<Message> {
+export class OncewireChatTransport<
+  Message extends UIMessage = UIMessage,
+> implements ChatTransport<Message> {
   /** Tells `useChat` that a resumed answer starts again from its beginning. */
   readonly resumeStreamIsReplay = true;
   readonly #options: TransportOptions;
   readonly #rooms = new Map<string, Room>();
 
   constructor(options: TransportOptions) {
-    if (!options.client) throw new TypeError("the transport needs a client; render the chat once useConnection() has one");
+    if (!options.client)
+      throw new TypeError(
+        "the transport needs a client; render the chat once useConnection() has one",
+      );
     this.#options = options;
   }
 
   /** Posts the last message as a question, and returns its answer. Rejects with a `ChatRequestError`, or with the error of `fetch`. */
-  sendMessages(request: Parameters<ChatTransport<Message>["sendMessages"]>[0]): Promise<ReadableStream<UIMessageChunk>> {
+  sendMessages(
+    request: Parameters<ChatTransport<Message>["sendMessages"]>[0],
+  ): Promise<ReadableStream<UIMessageChunk>> {
     const { chatId, messages, abortSignal, headers, body } = request;
     return this.#room(chatId).ask(messages, abortSignal, { headers, body });
   }
 
   /** Gives the answer to the last question from its beginning, also if it was completed during the reload. */
-  reconnectToStream({ chatId, abortSignal }: { chatId: string; abortSignal?: AbortSignal }): Promise<ReadableStream<UIMessageChunk> | null> {
+  reconnectToStream({
+    chatId,
+    abortSignal,
+  }: {
+    chatId: string;
+    abortSignal?: AbortSignal;
+  }): Promise<ReadableStream<UIMessageChunk> | null> {
     const room = this.#room(chatId);
     return room.resume(abortSignal, () => room.own().at(-1));
   }
@@ -53,11 +66,14 @@ export class OncewireChatTransport<Message extends UIMessage = UIMessage> implem
 
   #room(chatId: string): Room {
     const { client, rewind = DEFAULT_REWIND } = this.#options;
-    const room = this.#rooms.get(chatId) ?? new Room(client, chatId, rewind, () => this.#options);
+    const room =
+      this.#rooms.get(chatId) ??
+      new Room(client, chatId, rewind, () => this.#options);
     // Moving it to the end makes the first room the least recently used.
     this.#rooms.delete(chatId);
     this.#rooms.set(chatId, room);
-    if (this.#rooms.size > ROOMS_MAX) this.#rooms.delete(this.#rooms.keys().next().value!);
+    if (this.#rooms.size > ROOMS_MAX)
+      this.#rooms.delete(this.#rooms.keys().next().value!);
     return room;
   }
 }

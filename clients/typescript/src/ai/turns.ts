@@ -5,10 +5,16 @@ import type { StreamText } from "../index.js";
 import type { Entry } from "../react/entries.js";
 
 /** An answer is `waiting` until a worker begins it, and between attempts. Another attempt can follow `failed`. */
-export type AnswerStatus = "waiting" | "streaming" | "complete" | "stopped" | "failed";
+export type AnswerStatus =
+  "waiting" | "streaming" | "complete" | "stopped" | "failed";
 
 /** A question has `userId`. An answer has `status`, and `truncated` if a part of its text is missing. */
-export type ChatMessage = UIMessage<{ userId?: string; status?: AnswerStatus; truncated?: boolean; [key: string]: unknown }>;
+export type ChatMessage = UIMessage<{
+  userId?: string;
+  status?: AnswerStatus;
+  truncated?: boolean;
+  [key: string]: unknown;
+}>;
 
 /** What the server publishes to the group for a question. */
 export interface Question {
@@ -38,7 +44,12 @@ export interface Turns {
  * `entries` must be those of trusted publishers, and `gapAfter` is that of their snapshot. `asked` and `stopped` are what this page
  * has sent, and the group may not have yet.
  */
-export function toTurns(entries: readonly Entry[], gapAfter: number, asked: Iterable<Question>, stopped: Iterable<string>): Turns {
+export function toTurns(
+  entries: readonly Entry[],
+  gapAfter: number,
+  asked: Iterable<Question>,
+  stopped: Iterable<string>,
+): Turns {
   const questions = new Map<string, Question>();
   const streams = new Map<string, StreamText>();
   const stops = new Set(stopped);
@@ -49,7 +60,10 @@ export function toTurns(entries: readonly Entry[], gapAfter: number, asked: Iter
     if (questions.has(question.answerId)) return;
     questions.set(question.answerId, question);
     places.delete(question.answerId);
-    places.set(JSON.stringify([question.userId, question.message.id]), question.answerId);
+    places.set(
+      JSON.stringify([question.userId, question.message.id]),
+      question.answerId,
+    );
   };
 
   for (const { data, stream, key } of entries) {
@@ -67,11 +81,17 @@ export function toTurns(entries: readonly Entry[], gapAfter: number, asked: Iter
 
   const toTurn = (answerId: string): Turn => {
     const stream = streams.get(answerId);
-    const status = statusOf(stream, stops.has(answerId), askedBeforeGap.has(answerId));
+    const status = statusOf(
+      stream,
+      stops.has(answerId),
+      askedBeforeGap.has(answerId),
+    );
     return { answerId, question: questions.get(answerId), stream, status };
   };
   const shown = new Set(places.values());
-  const replaced = [...questions.keys()].filter((answerId) => !shown.has(answerId));
+  const replaced = [...questions.keys()].filter(
+    (answerId) => !shown.has(answerId),
+  );
   return { shown: [...shown].map(toTurn), replaced: replaced.map(toTurn) };
 }
 
@@ -86,7 +106,10 @@ export function textOf({ stream }: Turn): string {
 }
 
 /** An unchanged message stays the same object, so that `memo` can skip it. `previous` is the last result. */
-export function toMessages(turns: readonly Turn[], previous: readonly ChatMessage[]): ChatMessage[] {
+export function toMessages(
+  turns: readonly Turn[],
+  previous: readonly ChatMessage[],
+): ChatMessage[] {
   const earlier = new Map(previous.map((message) => [message.id, message]));
   const messages: ChatMessage[] = [];
   const ids = new Set(turns.map(({ answerId }) => answerId));
@@ -98,8 +121,18 @@ export function toMessages(turns: readonly Turn[], previous: readonly ChatMessag
       while (ids.has(id)) id += "+";
       ids.add(id);
       const old = earlier.get(id);
-      const isSame = old?.parts === message.parts && old.metadata?.userId === userId;
-      messages.push(isSame ? old : { ...message, id, role: "user", metadata: { ...message.metadata, userId } });
+      const isSame =
+        old?.parts === message.parts && old.metadata?.userId === userId;
+      messages.push(
+        isSame
+          ? old
+          : {
+              ...message,
+              id,
+              role: "user",
+              metadata: { ...message.metadata, userId },
+            },
+      );
     }
     const old = earlier.get(turn.answerId);
     const answer = toAnswer(turn);
@@ -112,27 +145,52 @@ export function toMessages(turns: readonly Turn[], previous: readonly ChatMessag
 export function toAnswer(turn: Turn): ChatMessage {
   const { answerId, status, stream } = turn;
   const text = textOf(turn);
-  const parts: ChatMessage["parts"] = text ? [{ type: "text", text, state: status === "streaming" ? "streaming" : "done" }] : [];
-  return { id: answerId, role: "assistant", parts, metadata: { status, truncated: stream?.truncated ?? false } };
+  const parts: ChatMessage["parts"] = text
+    ? [
+        {
+          type: "text",
+          text,
+          state: status === "streaming" ? "streaming" : "done",
+        },
+      ]
+    : [];
+  return {
+    id: answerId,
+    role: "assistant",
+    parts,
+    metadata: { status, truncated: stream?.truncated ?? false },
+  };
 }
 
 function isSameAnswer(one: ChatMessage, other: ChatMessage): boolean {
-  const text = ({ parts: [part] }: ChatMessage) => (part?.type === "text" ? part.text : "");
+  const text = ({ parts: [part] }: ChatMessage) =>
+    part?.type === "text" ? part.text : "";
   if (one.metadata?.status !== other.metadata?.status) return false;
-  return one.metadata?.truncated === other.metadata?.truncated && text(one) === text(other);
+  return (
+    one.metadata?.truncated === other.metadata?.truncated &&
+    text(one) === text(other)
+  );
 }
 
 /** The server passes on what a user has sent, which must not break the other users' pages. */
 function isQuestion(json: any): json is Question {
-  if (json?.type !== "question" || typeof json.answerId !== "string") return false;
+  if (json?.type !== "question" || typeof json.answerId !== "string")
+    return false;
   const { id, parts } = json.message ?? {};
-  const isPart = (part: any) => typeof part?.type === "string" && (part.type !== "text" || typeof part.text === "string");
+  const isPart = (part: any) =>
+    typeof part?.type === "string" &&
+    (part.type !== "text" || typeof part.text === "string");
   return typeof id === "string" && Array.isArray(parts) && parts.every(isPart);
 }
 
-function statusOf(stream: StreamText | undefined, isStopped: boolean, isBeforeGap: boolean): AnswerStatus {
+function statusOf(
+  stream: StreamText | undefined,
+  isStopped: boolean,
+  isBeforeGap: boolean,
+): AnswerStatus {
   // A Stop can come too late. A worker that finds the Stop before it begins completes an empty answer.
-  if (stream?.status === "complete") return isStopped && stream.text === "" ? "stopped" : "complete";
+  if (stream?.status === "complete")
+    return isStopped && stream.text === "" ? "stopped" : "complete";
   if (isStopped || stream?.error?.name === "Cancelled") return "stopped";
   // The whole answer may have been in the gap.
   if (!stream) return isBeforeGap ? "failed" : "waiting";

@@ -2,7 +2,13 @@
  * The store for Node.js: one file to which each write appends a line. A line is a checksum, a space, and the changes as JSON.
  */
 import { createHash } from "node:crypto";
-import { type FileHandle, mkdir, open, readFile, rename } from "node:fs/promises";
+import {
+  type FileHandle,
+  mkdir,
+  open,
+  readFile,
+  rename,
+} from "node:fs/promises";
 import path from "node:path";
 
 import { StoreError } from "../errors.js";
@@ -38,8 +44,15 @@ class FileStore implements Store {
   }
 
   async open(): Promise<ReadonlyMap<string, string>> {
-    const created = await mkdir(this.#directory, { recursive: true, mode: 0o700 });
-    for (let child = this.#directory; created && child.length >= created.length; child = path.dirname(child)) {
+    const created = await mkdir(this.#directory, {
+      recursive: true,
+      mode: 0o700,
+    });
+    for (
+      let child = this.#directory;
+      created && child.length >= created.length;
+      child = path.dirname(child)
+    ) {
       await syncDirectory(path.dirname(child));
     }
     this.#unlock = await lockDirectory(this.#directory);
@@ -96,15 +109,19 @@ class FileStore implements Store {
 
 async function read(file: string): Promise<Map<string, string>> {
   const entries = new Map<string, string>();
-  const text = await readFile(file, "utf8").catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== "ENOENT") throw error;
-  });
+  const text = await readFile(file, "utf8").catch(
+    (error: NodeJS.ErrnoException) => {
+      if (error.code !== "ENOENT") throw error;
+    },
+  );
   const lines = text?.replace(/\n$/, "").split("\n") ?? [];
   for (const [index, line] of lines.entries()) {
     const json = line.slice(CHECKSUM_LENGTH + 1);
-    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json)) applyChanges(entries, JSON.parse(json));
+    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json))
+      applyChanges(entries, JSON.parse(json));
     // A crash can tear only the last append, which nobody has relied on. The first line was synced before the file got its name.
-    else if (index === 0 || index < lines.length - 1) throw new StoreError(`line ${index + 1} of ${file} is damaged`);
+    else if (index === 0 || index < lines.length - 1)
+      throw new StoreError(`line ${index + 1} of ${file} is damaged`);
   }
   return entries;
 }
@@ -115,7 +132,10 @@ function encodeLine(changes: Changes): Buffer {
 }
 
 function checksum(text: string): string {
-  return createHash("sha256").update(text).digest("hex").slice(0, CHECKSUM_LENGTH);
+  return createHash("sha256")
+    .update(text)
+    .digest("hex")
+    .slice(0, CHECKSUM_LENGTH);
 }
 
 async function syncDirectory(directory: string): Promise<void> {

@@ -7,7 +7,14 @@
  */
 import { createHash } from "node:crypto";
 import { once } from "node:events";
-import { mkdtemp, readdir, realpath, rename, rm, symlink } from "node:fs/promises";
+import {
+  mkdtemp,
+  readdir,
+  realpath,
+  rename,
+  rm,
+  symlink,
+} from "node:fs/promises";
 import net from "node:net";
 import { tmpdir } from "node:os";
 import path from "node:path";
@@ -28,7 +35,8 @@ export async function lockDirectory(directory: string): Promise<Unlock> {
   for (let attempts = 1; ; attempts++) {
     const unlock = await tryLock(await realpath(directory));
     if (unlock) return unlock;
-    if (attempts === ATTEMPTS_MAX) throw new StoreLockedError(`another client is using ${directory}`);
+    if (attempts === ATTEMPTS_MAX)
+      throw new StoreLockedError(`another client is using ${directory}`);
     await sleep(backoff(attempts));
   }
 }
@@ -48,7 +56,10 @@ async function trySocket(directory: string): Promise<Unlock | undefined> {
     await symlink(directory, link);
     // A socket refuses connections until it listens. Under its final name, it would be taken for that of a dead owner.
     server = await listen(path.join(link, `new-${name}`));
-    await rename(path.join(directory, `new-${name}`), path.join(directory, name));
+    await rename(
+      path.join(directory, `new-${name}`),
+      path.join(directory, name),
+    );
     for (const other of await readdir(directory)) {
       if (!other.startsWith(PREFIX) || other === name) continue;
       if (await isListening(path.join(link, other))) return undefined;
@@ -65,10 +76,13 @@ async function trySocket(directory: string): Promise<Unlock | undefined> {
 /** On Windows, only one process can listen on a named pipe. */
 async function tryPipe(directory: string): Promise<Unlock | undefined> {
   try {
-    const server = await listen(`\\\\.\\pipe\\oncewire-${createHash("sha256").update(directory).digest("hex")}`);
+    const server = await listen(
+      `\\\\.\\pipe\\oncewire-${createHash("sha256").update(directory).digest("hex")}`,
+    );
     return async () => void server.close();
   } catch (error) {
-    if ((error as NodeJS.ErrnoException).code === "EADDRINUSE") return undefined;
+    if ((error as NodeJS.ErrnoException).code === "EADDRINUSE")
+      return undefined;
     throw error;
   }
 }
@@ -85,7 +99,9 @@ async function isListening(path: string): Promise<boolean> {
     await once(socket, "connect");
     return true;
   } catch (error) {
-    return !["ECONNREFUSED", "ENOENT"].includes((error as NodeJS.ErrnoException).code ?? "");
+    return !["ECONNREFUSED", "ENOENT"].includes(
+      (error as NodeJS.ErrnoException).code ?? "",
+    );
   } finally {
     socket.destroy();
   }

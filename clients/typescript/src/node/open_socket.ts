@@ -18,18 +18,26 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
     // The gateway explains a refusal in plain text. The error page of a proxy may quote the URL, and so the access token.
-    if (!response.headers["content-type"]?.startsWith("text/plain")) return socket.terminate();
+    if (!response.headers["content-type"]?.startsWith("text/plain"))
+      return socket.terminate();
     response.once("data", (chunk: Buffer) => {
-      const explanation = chunk.toString().slice(0, EXPLANATION_LENGTH_MAX).trim();
+      const explanation = chunk
+        .toString()
+        .slice(0, EXPLANATION_LENGTH_MAX)
+        .trim();
       if (!explanation.includes("_token=")) failure += `: ${explanation}`;
       socket.terminate();
     });
     response.on("close", () => socket.terminate());
   });
   socket.on("open", () => listener.onOpen());
-  socket.on("message", (data: Buffer, isBinary) => listener.onMessage(isBinary ? data : data.toString()));
+  socket.on("message", (data: Buffer, isBinary) =>
+    listener.onMessage(isBinary ? data : data.toString()),
+  );
   socket.on("error", (error) => (failure ||= error.message));
-  socket.on("close", (code, reason) => listener.onClose(code, reason.toString() || failure, status));
+  socket.on("close", (code, reason) =>
+    listener.onClose(code, reason.toString() || failure, status),
+  );
   return {
     get receivedBytes() {
       return transport?.bytesRead ?? 0;

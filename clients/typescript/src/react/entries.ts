@@ -1,17 +1,31 @@
 /** A group's messages as a list to render, in which a stream is one entry. It does no I/O. */
-import { type GroupMessage, type Payload, StreamReader, type StreamText } from "../index.js";
+import {
+  type GroupMessage,
+  type Payload,
+  StreamReader,
+  type StreamText,
+} from "../index.js";
 
 /** Beyond this, each new entry pushes the oldest out, and scrolling back ends. */
 export const ENTRIES_MAX = 10_000;
 
 /** A message, which has `data`, or a whole stream. An entry that has not changed stays the same object. */
-export type Entry = Pick<GroupMessage, "metadata" | "fromUserId" | "revision" | "position"> & {
+export type Entry = Pick<
+  GroupMessage,
+  "metadata" | "fromUserId" | "revision" | "position"
+> & {
   /** For React's `key`. It stays the same while a stream grows, and when another attempt replaces it. */
   readonly key: number;
-} & ({ readonly data: Payload; readonly stream?: undefined } | { readonly data?: undefined; readonly stream: StreamText });
+} & (
+    | { readonly data: Payload; readonly stream?: undefined }
+    | { readonly data?: undefined; readonly stream: StreamText }
+  );
 
 /** The error of a stream whose further messages may have been in a gap. The gateway has no error of this name. */
-export const GAP = { name: "Gap", message: "the page was away for longer than history reaches back" };
+export const GAP = {
+  name: "Gap",
+  message: "the page was away for longer than history reaches back",
+};
 
 let lastKey = 0;
 
@@ -45,7 +59,15 @@ export class Entries {
   /** Returns true if the oldest entry had to go. */
   add(message: GroupMessage): boolean {
     const { data, metadata, fromUserId, revision, position } = message;
-    if (!message.stream) return this.#set({ key: ++lastKey, data, metadata, fromUserId, revision, position });
+    if (!message.stream)
+      return this.#set({
+        key: ++lastKey,
+        data,
+        metadata,
+        fromUserId,
+        revision,
+        position,
+      });
     const stream = this.#reader.read(message);
     if (!stream) return false;
 
@@ -72,7 +94,17 @@ export class Entries {
       if (!stream || isFinal(stream)) continue;
       // The next attempt starts anew, so the text of a stale one is no part of the answer.
       const text = stream.error?.name === "Stale" ? "" : stream.text;
-      this.#set({ ...entry, data: undefined, stream: { ...stream, text, status: "failed", error: GAP, truncated: true } });
+      this.#set({
+        ...entry,
+        data: undefined,
+        stream: {
+          ...stream,
+          text,
+          status: "failed",
+          error: GAP,
+          truncated: true,
+        },
+      });
     }
   }
 
@@ -95,20 +127,24 @@ export class Entries {
     const known = this.list();
     const edge = known[0]?.revision ?? Infinity;
     const knownStreams = new Set(known.map(({ stream }) => stream?.id));
-    const isAtEdge = ({ revision, stream }: Entry) => revision === edge && !stream;
+    const isAtEdge = ({ revision, stream }: Entry) =>
+      revision === edge && !stream;
     // The messages of a transaction share a revision, and the list may have only the last of them.
-    let missingAtEdge = page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
+    let missingAtEdge =
+      page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
 
     const older: Entry[] = [];
     for (const entry of page.list()) {
       const { revision = 0, stream } = entry;
       if (!stream) {
-        if (revision < edge || (revision === edge && missingAtEdge > 0)) older.push(entry);
+        if (revision < edge || (revision === edge && missingAtEdge > 0))
+          older.push(entry);
         if (revision === edge) missingAtEdge--;
         continue;
       }
       // A stream with a known id is the known stream or one of its failed attempts, unless it ended before the list begins.
-      if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge)) continue;
+      if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge))
+        continue;
       if (!isFinal(stream)) this.#setUnfinished(stream.id, entry.key, true);
       older.push(entry);
     }
@@ -119,12 +155,19 @@ export class Entries {
 
   /** Returns the entry of the same writer, or else a failed one, because another worker may make a job's next attempt. */
   #replacedBy({ id, fromUserId }: StreamText): Entry | undefined {
-    const entries = (this.#unfinished.get(id) ?? []).flatMap((key) => this.#entries.get(key) ?? []);
-    return entries.find((entry) => entry.fromUserId === fromUserId) ?? entries.find(({ stream }) => stream?.status === "failed");
+    const entries = (this.#unfinished.get(id) ?? []).flatMap(
+      (key) => this.#entries.get(key) ?? [],
+    );
+    return (
+      entries.find((entry) => entry.fromUserId === fromUserId) ??
+      entries.find(({ stream }) => stream?.status === "failed")
+    );
   }
 
   #setUnfinished(id: string, key: number, isUnfinished: boolean): void {
-    const keys = (this.#unfinished.get(id) ?? []).filter((other) => other !== key);
+    const keys = (this.#unfinished.get(id) ?? []).filter(
+      (other) => other !== key,
+    );
     if (isUnfinished) keys.push(key);
     if (keys.length > 0) this.#unfinished.set(id, keys);
     else this.#unfinished.delete(id);

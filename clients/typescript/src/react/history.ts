@@ -5,7 +5,12 @@ import { toPayload } from "../payload.js";
 
 /** The gateway's response to `GET …/messages?last=N&before=POSITION`, with the `value` of each `nextLink` appended. */
 export interface HistoryPage {
-  value: (Content & { revision: number; fromUserId?: string; metadata?: Metadata; stream?: StreamPosition })[];
+  value: (Content & {
+    revision: number;
+    fromUserId?: string;
+    metadata?: Metadata;
+    stream?: StreamPosition;
+  })[];
   end: string;
   before?: string;
   nextLink?: string | null;
@@ -26,19 +31,39 @@ export async function readPage(
   before: string,
 ): Promise<{ messages: GroupMessage[]; before?: string }> {
   const result = await fetchHistory(before);
-  if (result instanceof Response && !result.ok) throw new HistoryError(`the request for older messages got the status ${result.status}`);
-  const page: HistoryPage | undefined = result instanceof Response ? await result.json().catch(() => undefined) : result;
+  if (result instanceof Response && !result.ok)
+    throw new HistoryError(
+      `the request for older messages got the status ${result.status}`,
+    );
+  const page: HistoryPage | undefined =
+    result instanceof Response
+      ? await result.json().catch(() => undefined)
+      : result;
   if (!Array.isArray(page?.value) || typeof page.end !== "string") {
-    throw new HistoryError("fetchHistory must return the gateway's page, with `value` and `end`");
+    throw new HistoryError(
+      "fetchHistory must return the gateway's page, with `value` and `end`",
+    );
   }
-  if (page.nextLink) throw new HistoryError("the page has a `nextLink`, which the server must follow");
-  if (page.before === before) throw new HistoryError("the server must pass `before` on to the gateway");
+  if (page.nextLink)
+    throw new HistoryError(
+      "the page has a `nextLink`, which the server must follow",
+    );
+  if (page.before === before)
+    throw new HistoryError("the server must pass `before` on to the gateway");
 
   const [epoch] = page.end.split(".");
   const messages: GroupMessage[] = [];
   for (const message of page.value) {
     const { revision, fromUserId, metadata = {}, stream } = message;
-    messages.push({ group, data: toPayload(message), metadata, fromUserId, stream, revision, position: `${epoch}.${revision}` });
+    messages.push({
+      group,
+      data: toPayload(message),
+      metadata,
+      fromUserId,
+      stream,
+      revision,
+      position: `${epoch}.${revision}`,
+    });
   }
   return { messages, before: page.before ?? undefined };
 }

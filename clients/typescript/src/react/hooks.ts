@@ -1,5 +1,12 @@
 /** The hooks for a group's messages, a stream and presence. */
-import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
+import {
+  useCallback,
+  useEffect,
+  useMemo,
+  useRef,
+  useState,
+  useSyncExternalStore,
+} from "react";
 
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
@@ -16,7 +23,10 @@ export interface MessagesOptions {
 }
 
 /** The result of `useMessages`. */
-export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError" | "gapAfter"> {
+export interface MessagesResult extends Omit<
+  Snapshot,
+  "failure" | "historyError" | "gapAfter"
+> {
   /** A `RefusedError` if the gateway has refused the join, or why the last `loadOlder` has failed. */
   readonly error?: Error;
   /** Puts a page of older messages in front. It rejects only without `fetchHistory`; other failures set `error`. */
@@ -24,12 +34,21 @@ export interface MessagesResult extends Omit<Snapshot, "failure" | "historyError
 }
 
 /** Joins a group, and returns its last messages, up to 10,000, each once and in order. */
-export function useMessages(group: string, { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {}): MessagesResult {
+export function useMessages(
+  group: string,
+  { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {},
+): MessagesResult {
   const source = useSource(group, rewind);
-  const { failure, historyError, gapAfter: _, ...snapshot } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
+  const {
+    failure,
+    historyError,
+    gapAfter: _,
+    ...snapshot
+  } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
   const latest = useLatest(fetchHistory);
   const loadOlder = useCallback(async () => {
-    if (!latest.current) throw new TypeError("loadOlder needs the option fetchHistory");
+    if (!latest.current)
+      throw new TypeError("loadOlder needs the option fetchHistory");
     await source.loadOlder(latest.current);
   }, [source, latest]);
 
@@ -53,7 +72,9 @@ export function useStream(
   { rewind = DEFAULT_REWIND }: Pick<MessagesOptions, "rewind"> = {},
 ): { stream?: StreamText; isLoading: boolean; error?: Error } {
   const source = useSource(group, rewind);
-  const stream = useSelection(source, ({ messages }) => findStream(messages, streamId));
+  const stream = useSelection(source, ({ messages }) =>
+    findStream(messages, streamId),
+  );
   const isLoading = useSelection(source, ({ isLoading }) => isLoading);
   const error = useSelection(source, ({ failure }) => failure);
   return { stream, isLoading, error };
@@ -74,16 +95,30 @@ const NOBODY: PresenceResult = { members: [], suspended: false };
  * Watches who is in a group. With `metadata`, it also joins the group with that state, and sends each change of it. `suffix` is
  * that of the hub's presence rule, `!presence` by default.
  */
-export function usePresence(group: string, { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {}): PresenceResult {
+export function usePresence(
+  group: string,
+  { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {},
+): PresenceResult {
   const { client } = useConnection();
   // Results are tagged with this, so that those of an earlier client or group are never returned.
-  const target = useMemo(() => ({ client, group, suffix }), [client, group, suffix]);
-  const [list, setList] = useState<{ target: object; result: PresenceResult }>();
+  const target = useMemo(
+    () => ({ client, group, suffix }),
+    [client, group, suffix],
+  );
+  const [list, setList] = useState<{
+    target: object;
+    result: PresenceResult;
+  }>();
   useEffect(() => {
     if (!target.client) return;
     let isCurrent = true;
-    const show = (result: PresenceResult) => isCurrent && setList({ target, result });
-    const watching = target.client.watch(target.group, ({ members, suspended }) => show({ members, suspended }), { suffix: target.suffix });
+    const show = (result: PresenceResult) =>
+      isCurrent && setList({ target, result });
+    const watching = target.client.watch(
+      target.group,
+      ({ members, suspended }) => show({ members, suspended }),
+      { suffix: target.suffix },
+    );
     watching.catch((error) => show({ ...NOBODY, error }));
     return () => {
       isCurrent = false;
@@ -97,7 +132,10 @@ export function usePresence(group: string, { metadata, suffix }: { metadata?: Me
 }
 
 /** Keeps the session in the group while there is metadata. Returns the error of the latest join or change. */
-function useMembership(group: string, metadata: Metadata | undefined): Error | undefined {
+function useMembership(
+  group: string,
+  metadata: Metadata | undefined,
+): Error | undefined {
   const { client } = useConnection();
   const handle = useRef<Group | undefined>(undefined);
   const [error, setError] = useState<Error>();
@@ -136,7 +174,10 @@ function useMembership(group: string, metadata: Metadata | undefined): Error | u
 
 function useSource(group: string, rewind: number): Source {
   const { client } = useConnection();
-  return useMemo(() => new Source(client, group, rewind), [client, group, rewind]);
+  return useMemo(
+    () => new Source(client, group, rewind),
+    [client, group, rewind],
+  );
 }
 
 function useSelection<T>(source: Source, select: (snapshot: Snapshot) => T): T {
@@ -147,7 +188,10 @@ function useSelection<T>(source: Source, select: (snapshot: Snapshot) => T): T {
   );
 }
 
-function findStream(entries: readonly Entry[], id: string): StreamText | undefined {
+function findStream(
+  entries: readonly Entry[],
+  id: string,
+): StreamText | undefined {
   for (let index = entries.length - 1; index >= 0; index--) {
     const { stream } = entries[index]!;
     if (stream?.id === id) return stream;

@@ -1,10 +1,22 @@
 /** One client for a tree of components. */
-import { createContext, createElement, type ReactElement, type ReactNode, useContext, useEffect, useRef, useState } from "react";
+import {
+  createContext,
+  createElement,
+  type ReactElement,
+  type ReactNode,
+  useContext,
+  useEffect,
+  useRef,
+  useState,
+} from "react";
 
 import { type ClientOptions, OncewireClient, type Status } from "../index.js";
 
 /** The client's options are read when a client is made. Only `getUrl` is always the latest. */
-export interface ProviderProps extends Omit<ClientOptions, "acknowledge" | "watermark"> {
+export interface ProviderProps extends Omit<
+  ClientOptions,
+  "acknowledge" | "watermark"
+> {
   /** Who is signed in. Each value gets a client of its own, and `null` or `undefined` gets none. Without accounts, give any constant. */
   user: string | number | null | undefined;
   children?: ReactNode;
@@ -28,18 +40,31 @@ const Context = createContext<Connection | undefined>(undefined);
 
 /** Connects while it is mounted and has a user. Throws a `TypeError` without the prop `user`. */
 export function OncewireProvider(props: ProviderProps): ReactElement {
-  if (!("user" in props)) throw new TypeError("OncewireProvider needs the prop `user`, so that it notices when another user signs in");
+  if (!("user" in props))
+    throw new TypeError(
+      "OncewireProvider needs the prop `user`, so that it notices when another user signs in",
+    );
   const { user, children, ...options } = props;
   const latest = useLatest(options);
-  const [state, setState] = useState<{ user: typeof user; connection: Connection }>();
+  const [state, setState] = useState<{
+    user: typeof user;
+    connection: Connection;
+  }>();
 
   useEffect(() => {
     if (user === null || user === undefined) return;
-    const client = new OncewireClient({ ...latest.current, getUrl: () => latest.current.getUrl() });
+    const client = new OncewireClient({
+      ...latest.current,
+      getUrl: () => latest.current.getUrl(),
+    });
     let isCurrent = true;
     // StrictMode unmounts at once. Closing a client that had started would end the stored session, and drop its requests.
     queueMicrotask(() => {
-      if (isCurrent) start(client, (connection) => isCurrent && setState({ user, connection }));
+      if (isCurrent)
+        start(
+          client,
+          (connection) => isCurrent && setState({ user, connection }),
+        );
     });
     return () => {
       isCurrent = false;
@@ -55,7 +80,10 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
 }
 
 /** Starts a client, and reports each of its states. */
-function start(client: OncewireClient, onChange: (connection: Connection) => void): void {
+function start(
+  client: OncewireClient,
+  onChange: (connection: Connection) => void,
+): void {
   let connection: Connection = { status: "connecting", client };
   const update = (change: Partial<Connection>) => {
     connection = { ...connection, ...change };
@@ -71,7 +99,10 @@ function start(client: OncewireClient, onChange: (connection: Connection) => voi
 /** Returns the client and its state. Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
 export function useConnection(): Connection {
   const connection = useContext(Context);
-  if (!connection) throw new TypeError("the hooks of oncewire-client need an OncewireProvider above them");
+  if (!connection)
+    throw new TypeError(
+      "the hooks of oncewire-client need an OncewireProvider above them",
+    );
   return connection;
 }
 

@@ -27,7 +27,14 @@ export interface Snapshot {
   readonly historyError?: Error;
 }
 
-export const LOADING: Snapshot = { messages: [], isLoading: true, complete: true, gapAfter: 0, hasOlder: false, isLoadingOlder: false };
+export const LOADING: Snapshot = {
+  messages: [],
+  isLoading: true,
+  complete: true,
+  gapAfter: 0,
+  hasOlder: false,
+  isLoadingOlder: false,
+};
 
 const timelines = new WeakMap<OncewireClient, Map<string, Timeline>>();
 
@@ -38,8 +45,13 @@ export class Source {
   readonly #rewind: number;
   readonly #key: string;
 
-  constructor(client: OncewireClient | undefined, group: string, rewind: number) {
-    if (!Number.isInteger(rewind) || rewind < 0) throw new TypeError("rewind must be a number of messages");
+  constructor(
+    client: OncewireClient | undefined,
+    group: string,
+    rewind: number,
+  ) {
+    if (!Number.isInteger(rewind) || rewind < 0)
+      throw new TypeError("rewind must be a number of messages");
     this.#client = client;
     this.#group = group;
     this.#rewind = rewind;
@@ -50,11 +62,14 @@ export class Source {
     if (!this.#client) return () => {};
     const open = timelines.get(this.#client) ?? new Map<string, Timeline>();
     timelines.set(this.#client, open);
-    const timeline = open.get(this.#key) ?? new Timeline(this.#client, this.#group, this.#rewind);
+    const timeline =
+      open.get(this.#key) ??
+      new Timeline(this.#client, this.#group, this.#rewind);
     open.set(this.#key, timeline);
     timeline.listeners.add(listener);
     return () => {
-      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0) return;
+      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0)
+        return;
       open.delete(this.#key);
       timeline.close();
     };
@@ -91,7 +106,10 @@ class Timeline {
 
   constructor(client: OncewireClient, group: string, rewind: number) {
     // A group without history refuses every rewind.
-    this.#group = client.group(group, rewind > 0 ? { rewind: String(rewind) } : {});
+    this.#group = client.group(
+      group,
+      rewind > 0 ? { rewind: String(rewind) } : {},
+    );
     this.#stopListening = client.on("rejoined", (rejoined) => {
       if (rejoined.group !== group) return;
       // The rest of the rewind may now come in fewer messages, or not at all.
@@ -145,7 +163,8 @@ class Timeline {
   /** A page can consist of what the list has already, so this reads until there is something new. */
   async #readOlder(fetchHistory: FetchHistory): Promise<void> {
     while (this.#hasOlder() && !this.#failure) {
-      const before = this.#nextPage ?? this.#entries.before() ?? this.#joinPosition!;
+      const before =
+        this.#nextPage ?? this.#entries.before() ?? this.#joinPosition!;
       const page = await readPage(fetchHistory, this.#group.name, before);
       this.#nextPage = page.before;
       this.#isAtBeginning = page.before === undefined;
@@ -154,7 +173,12 @@ class Timeline {
   }
 
   #hasOlder(): boolean {
-    return !this.#isLoading && this.#joinPosition !== undefined && !this.#isAtBeginning && this.#entries.size < ENTRIES_MAX;
+    return (
+      !this.#isLoading &&
+      this.#joinPosition !== undefined &&
+      !this.#isAtBeginning &&
+      this.#entries.size < ENTRIES_MAX
+    );
   }
 
   #notifySoon(): void {

@@ -1,24 +1,59 @@
 /** What the chat looks like. These components only show their properties; main.tsx talks to the server and the gateway. */
 import type { Member, Status } from "oncewire-client";
 import type { useOncewireChat } from "oncewire-client/ai";
-import { type CSSProperties, type FormEvent, memo, type ReactNode, useState } from "react";
+import {
+  type CSSProperties,
+  type FormEvent,
+  memo,
+  type ReactNode,
+  useState,
+} from "react";
 import Markdown from "react-markdown";
 
 type Chat = ReturnType<typeof useOncewireChat>;
 
-const CONNECTION = { idle: "Connecting", connecting: "Connecting", connected: "Live", reconnecting: "Reconnecting", closed: "Offline" };
-const NOTES: Record<string, string> = { waiting: "Waiting for a worker", stopped: "Stopped", failed: "This attempt failed" };
+const CONNECTION = {
+  idle: "Connecting",
+  connecting: "Connecting",
+  connected: "Live",
+  reconnecting: "Reconnecting",
+  closed: "Offline",
+};
+const NOTES: Record<string, string> = {
+  waiting: "Waiting for a worker",
+  stopped: "Stopped",
+  failed: "This attempt failed",
+};
 const HUES = [25, 70, 150, 195, 245, 340];
 
-export function SignIn({ onName }: { onName: (name: string) => Promise<void> }) {
+export function SignIn({
+  onName,
+}: {
+  onName: (name: string) => Promise<void>;
+}) {
   const [error, setError] = useState<Error>();
   return (
     <main className="sign-in">
-      <form action={(form) => onName(String(form.get("name")).trim()).catch(setError)}>
+      <form
+        action={(form) =>
+          onName(String(form.get("name")).trim()).catch(setError)
+        }
+      >
         <Spark />
         <h1>AI chat</h1>
-        <p>One room and one assistant. Everybody sees each answer as it is written.</p>
-        <input name="name" aria-label="Your name" placeholder="Your name" pattern="[^#]*[^#\s][^#]*" maxLength={24} required autoFocus />
+        <p>
+          One room and one assistant. Everybody sees each answer as it is
+          written.
+        </p>
+        <input
+          name="name"
+          aria-label="Your name"
+          placeholder="Your name"
+          pattern="[^#]*[^#\s][^#]*"
+          maxLength={24}
+          required
+          autoFocus
+        />
         <button className="primary">Join</button>
         {error && <p role="alert">{error.message}</p>}
       </form>
@@ -26,18 +61,41 @@ export function SignIn({ onName }: { onName: (name: string) => Promise<void> }) 
   );
 }
 
-export function Room({ user, members, status, children }: { user: string; members: readonly Member[]; status: Status; children: ReactNode }) {
+export function Room({
+  user,
+  members,
+  status,
+  children,
+}: {
+  user: string;
+  members: readonly Member[];
+  status: Status;
+  children: ReactNode;
+}) {
   // Each tab is a member.
-  const people = [...new Set(members.map((member) => member.userId ?? ""))].sort();
+  const people = [
+    ...new Set(members.map((member) => member.userId ?? "")),
+  ].sort();
   return (
     <div className="room">
       <aside>
-        <h1><Spark /> AI chat</h1>
+        <h1>
+          <Spark /> AI chat
+        </h1>
         <h2>In the room</h2>
         <ul aria-label="In the room">
-          {people.map((id) => <Person key={id} id={id} isYou={id === user} tabs={members.filter((tab) => tab.userId === id)} />)}
+          {people.map((id) => (
+            <Person
+              key={id}
+              id={id}
+              isYou={id === user}
+              tabs={members.filter((tab) => tab.userId === id)}
+            />
+          ))}
         </ul>
-        <p role="status" data-status={status}>{CONNECTION[status]}</p>
+        <p role="status" data-status={status}>
+          {CONNECTION[status]}
+        </p>
       </aside>
       <main>{children}</main>
     </div>
@@ -48,12 +106,25 @@ export function Messages({ chat }: { chat: Chat }) {
   return (
     <div className="scroller" tabIndex={0}>
       <div className="messages" role="log" aria-label="Messages">
-        {chat.hasOlder && <button onClick={chat.loadOlder} disabled={chat.isLoadingOlder}>Show earlier messages</button>}
-        {!chat.isLoading && chat.messages.length === 0 && <p className="empty">Nobody has asked anything yet.</p>}
+        {chat.hasOlder && (
+          <button onClick={chat.loadOlder} disabled={chat.isLoadingOlder}>
+            Show earlier messages
+          </button>
+        )}
+        {!chat.isLoading && chat.messages.length === 0 && (
+          <p className="empty">Nobody has asked anything yet.</p>
+        )}
         {chat.messages.map(({ id, role, parts, metadata }) => {
-          const text = parts.map((part) => (part.type === "text" ? part.text : "")).join("");
-          if (role === "user") return <Question key={id} userId={metadata?.userId ?? ""} text={text} />;
-          return <Answer key={id} status={metadata?.status ?? ""} text={text} />;
+          const text = parts
+            .map((part) => (part.type === "text" ? part.text : ""))
+            .join("");
+          if (role === "user")
+            return (
+              <Question key={id} userId={metadata?.userId ?? ""} text={text} />
+            );
+          return (
+            <Answer key={id} status={metadata?.status ?? ""} text={text} />
+          );
         })}
       </div>
     </div>
@@ -87,22 +158,49 @@ export function Composer({ chat, onSend, onStop, onTyping }: ComposerProps) {
     <form className="composer" onSubmit={submit}>
       {chat.error && <p role="alert">{chat.error.message}</p>}
       <div>
-        <input value={text} onChange={(event) => change(event.target.value)} aria-label="Your question" placeholder="Ask anything" maxLength={4000} autoFocus />
-        {isBusy && <button type="button" className="stop" onClick={() => onStop()}>Stop</button>}
-        {!isBusy && <button className="primary" disabled={text.trim() === ""}>Send</button>}
+        <input
+          value={text}
+          onChange={(event) => change(event.target.value)}
+          aria-label="Your question"
+          placeholder="Ask anything"
+          maxLength={4000}
+          autoFocus
+        />
+        {isBusy && (
+          <button type="button" className="stop" onClick={() => onStop()}>
+            Stop
+          </button>
+        )}
+        {!isBusy && (
+          <button className="primary" disabled={text.trim() === ""}>
+            Send
+          </button>
+        )}
       </div>
     </form>
   );
 }
 
-function Person({ id, isYou, tabs }: { id: string; isYou: boolean; tabs: Member[] }) {
+function Person({
+  id,
+  isYou,
+  tabs,
+}: {
+  id: string;
+  isYou: boolean;
+  tabs: Member[];
+}) {
   const isAway = tabs.every((tab) => tab.away);
-  const isTyping = tabs.some((tab) => !tab.away && tab.metadata.typing === "true");
+  const isTyping = tabs.some(
+    (tab) => !tab.away && tab.metadata.typing === "true",
+  );
   return (
     <li data-away={isAway}>
       <Avatar userId={id} />
       <Name userId={id} />
-      <small>{isYou ? "you" : isAway ? "away" : isTyping ? "typing…" : ""}</small>
+      <small>
+        {isYou ? "you" : isAway ? "away" : isTyping ? "typing…" : ""}
+      </small>
     </li>
   );
 }
@@ -111,18 +209,29 @@ function Question({ userId, text }: { userId: string; text: string }) {
   return (
     <article className="question">
       <Avatar userId={userId} />
-      <header><Name userId={userId} /> <small>#{userId.split("#")[1]?.slice(0, 6)}</small></header>
+      <header>
+        <Name userId={userId} />{" "}
+        <small>#{userId.split("#")[1]?.slice(0, 6)}</small>
+      </header>
       <div className="text">{text}</div>
     </article>
   );
 }
 
 const Answer = memo(({ status, text }: { status: string; text: string }) => (
-  <article className="answer" data-status={status} aria-busy={status === "streaming"}>
+  <article
+    className="answer"
+    data-status={status}
+    aria-busy={status === "streaming"}
+  >
     <Spark />
-    <header><b>Assistant</b> <small>{NOTES[status]}</small></header>
+    <header>
+      <b>Assistant</b> <small>{NOTES[status]}</small>
+    </header>
     {/* A prompt can make the model write an image, which every page in the room would load from a stranger's server. */}
-    <div className="text"><Markdown disallowedElements={["img"]}>{text}</Markdown></div>
+    <div className="text">
+      <Markdown disallowedElements={["img"]}>{text}</Markdown>
+    </div>
   </article>
 ));
 
@@ -133,8 +242,19 @@ function Name({ userId }: { userId: string }) {
 
 function Avatar({ userId }: { userId: string }) {
   const letters = [...userId.split("#")[0]];
-  const sum = letters.reduce((total, letter) => total + letter.charCodeAt(0), 0);
-  return <span className="avatar" style={{ "--hue": HUES[sum % HUES.length] } as CSSProperties} aria-hidden>{letters[0]}</span>;
+  const sum = letters.reduce(
+    (total, letter) => total + letter.charCodeAt(0),
+    0,
+  );
+  return (
+    <span
+      className="avatar"
+      style={{ "--hue": HUES[sum % HUES.length] } as CSSProperties}
+      aria-hidden
+    >
+      {letters[0]}
+    </span>
+  );
 }
 
 function Spark() {

@@ -547,7 +547,7 @@ test("the guide to the outbox shows the command and the code of its example", as
   // The step `outbox` of tests/run runs both.
   assert.equal(guide.block("sh"), "examples/postgres-outbox/run\n");
   const demo = await readFile(repositoryFile("examples/postgres-outbox/demo.py"), "utf8");
-  assert.ok(demo.replace(/^ +/gm, "").includes(guide.block("python")));
+  assert.ok(demo.replace(/^ {4}/gm, "").includes(guide.block("python")));
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
