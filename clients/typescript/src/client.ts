@@ -41,7 +41,7 @@ import type {
   Upstream,
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
-import { Groups, type JoinOptions } from "./groups.js";
+import { Groups } from "./groups.js";
 import {
   type Envelope,
   type GroupMessage,
@@ -51,6 +51,7 @@ import {
   ORPHANS_KEY,
 } from "./inbox.js";
 import { Journal, Stored } from "./journal.js";
+import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import { type Payload, toContent, toPayload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
@@ -202,9 +203,9 @@ export class OncewireClient {
       onBacklog: (backlog) => this.#emit("backlog", backlog),
     });
     this.#groups = new Groups(journal, requests, {
-      onRejoined: (rejoined, isInternal) => {
-        if (rejoined.error || !isInternal) this.#emit("rejoined", rejoined);
-      },
+      onMessage: (frame, bytes) =>
+        this.#inbox.push(frame, bytes, this.#groupMessage(frame)),
+      onRejoined: (rejoined) => this.#emit("rejoined", rejoined),
       storedId: () => this.#inbox.storedId,
     });
     this.#watchers = new Watchers(this.#groups);
@@ -844,13 +845,11 @@ export class OncewireClient {
 
   #onMessage(frame: MessageFrame, bytes: number): void {
     if (frame.delivery) {
-      this.#inbox.skip(frame, bytes);
+      this.#inbox.onRouted(frame, bytes);
       this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
     } else {
-      const { frame: news, onPassed } = this.#groups.route(frame, bytes);
-      if (news)
-        this.#inbox.push(news, bytes, this.#groupMessage(news), onPassed);
-      else this.#inbox.skip(frame, bytes, onPassed);
+      const storeCursor = this.#groups.route(frame, bytes);
+      this.#inbox.onRouted(frame, bytes, storeCursor);
     }
     this.#inbox.passUnread();
   }

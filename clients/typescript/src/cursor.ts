@@ -9,8 +9,11 @@ import { toPayload } from "./payload.js";
 
 const EMPTY_CHECKSUM = 0x811c9dc5;
 
-/** The point up to which a reader has received a group. A place is never changed, so an old one can be stored when its message is processed. */
-export interface Place {
+/**
+ * What a reader has received of a group. It is never changed, so an old one can
+ * be stored when its message is processed.
+ */
+export interface Progress {
   /** The revision from which the reader has had everything. */
   readonly first: number;
   /** The revision after which a rewind continues. It never lies within a joined message, whose parts can't be told apart. */
@@ -27,10 +30,10 @@ export interface Place {
   readonly texts: { number: number; length: number; checksum: number }[];
 }
 
-/** The place at which a session was lost, and which messages of the current session have been found to repeat it. */
+/** The progress when a session was lost, and which messages of the current session have been found to repeat it. */
 export interface Overlap {
-  readonly place: Place;
-  /** For each of the place's checksums, the sequence id of its repeat. A redelivery after a restart is thus dropped again. */
+  readonly progress: Progress;
+  /** For each checksum in `progress`, the sequence id of its repeat. A redelivery after a restart is thus dropped again. */
   readonly repeats: (number | null)[];
   /** The first message with a later revision. No later one can overlap. */
   lastId?: number;
@@ -39,14 +42,14 @@ export interface Overlap {
 export class Cursor {
   /** The log in which the revisions count. */
   epoch: string | undefined;
-  place: Place | undefined;
+  progress: Progress | undefined;
   overlap: Overlap | undefined;
 
   /** Takes everything up to `revision` as read. */
   advanceTo(revision: number): void {
-    if (this.place && this.place.revision > revision) return;
-    this.place = {
-      ...(this.place ?? placeAt(revision)),
+    if (this.progress && this.progress.revision > revision) return;
+    this.progress = {
+      ...(this.progress ?? progressAt(revision)),
       first: 0,
       base: revision,
       revision,
@@ -59,18 +62,36 @@ export class Cursor {
   isContinuedAt(position: string): boolean {
     return (
       epochOf(position) === (this.epoch ?? epochOf(position)) &&
-      revisionOf(position) > (this.place?.revision ?? 0)
+      revisionOf(position) > (this.progress?.revision ?? 0)
     );
   }
 
+  /**
+   * Whether `position` is later in the same log. A log with another epoch, or
+   * with fewer records, may be a restored copy, whose messages the reader has had.
+   */
+  precedes(position: string): boolean {
+    if (!this.progress || epochOf(position) !== this.epoch) return false;
+    return revisionOf(position) > this.progress.base;
+  }
+
+  /** Whether accepting this message has changed `overlap`. */
+  hasNoted(sequenceId: number): boolean {
+    if (!this.overlap) return false;
+    const { lastId, repeats } = this.overlap;
+    return lastId === sequenceId || repeats.includes(sequenceId);
+  }
+
   reset(): void {
-    this.epoch = this.place = this.overlap = undefined;
+    this.epoch = undefined;
+    this.progress = undefined;
+    this.overlap = undefined;
   }
 
   onSessionLost(): void {
-    this.overlap = this.place && {
-      place: this.place,
-      repeats: this.place.checksums.map(() => null),
+    this.overlap = this.progress && {
+      progress: this.progress,
+      repeats: this.progress.checksums.map(() => null),
     };
   }
 
@@ -79,7 +100,7 @@ export class Cursor {
     const news = this.overlap
       ? withoutOverlap(this.overlap, frame, revision)
       : frame;
-    if (news) this.place = placeAfter(this.place, news, revision);
+    if (news) this.progress = progressAfter(this.progress, news, revision);
     return news;
   }
 }
@@ -97,7 +118,7 @@ export function rewindAfter(epoch: string, revision: number): string {
   return `${epoch}.${revision}.${2 ** 32 - 1}`;
 }
 
-function placeAt(revision: number): Place {
+function progressAt(revision: number): Progress {
   return {
     first: revision,
     base: revision,
@@ -109,53 +130,33 @@ function placeAt(revision: number): Place {
   };
 }
 
-/** Returns the place that follows `last` once the reader has received `frame`. */
-function placeAfter(
-  last: Place | undefined,
+/** Returns the progress that follows `previous` once the reader has received `frame`. */
+function progressAfter(
+  previous: Progress | undefined,
   frame: MessageFrame,
   revision: number,
-): Place {
-  const { stream, dataType } = frame;
-  if (!last || revision < last.revision)
-    last = {
-      ...placeAt(revision),
-      first: Math.min(revision, last?.first ?? revision),
-    };
+): Progress {
+  let last = previous ?? progressAt(revision);
+  if (revision < last.revision) {
+    last = { ...progressAt(revision), first: Math.min(revision, last.first) };
+  }
+  const { stream } = frame;
   const parts = stream?.parts ?? 1;
-  const continues =
+  const continuesStream =
     stream?.streamId === last.streamId &&
     stream?.streamSequenceId === last.nextNumber;
   const isNewRevision = revision !== last.revision;
-  let { base, texts, checksums } = last;
+
+  let { base, texts } = last;
   if (isNewRevision && parts === 1) {
     base = revision - 1;
     texts = texts.slice(0, 1);
-  } else if (isNewRevision && !continues) {
+  } else if (isNewRevision && !continuesStream) {
     base = last.revision;
   }
-  if (isNewRevision) checksums = [];
-  if (!isPart(frame)) checksums = [...checksums, checksumOf(frame)];
+  const checksums = isNewRevision ? [] : [...last.checksums];
+  if (!isPart(frame)) checksums.push(checksumOf(frame));
 
-  const isText = stream && isPart(frame) && dataType === "text";
-  if (!continues || !isText) texts = [];
-  if (isText) {
-    const data = frame.data as string;
-    if (isNewRevision || texts.length === 0)
-      texts = [
-        ...texts,
-        {
-          number: stream.streamSequenceId,
-          length: 0,
-          checksum: EMPTY_CHECKSUM,
-        },
-      ];
-    texts = texts.map(({ number, length, checksum }) => ({
-      number,
-      length: length + data.length,
-      checksum: textChecksum(data, checksum),
-    }));
-  }
-  const nextNumber = stream ? stream.streamSequenceId + parts : 0;
   return {
     first: last.first,
     base,
@@ -163,9 +164,28 @@ function placeAfter(
     isExact: last.isExact || isNewRevision,
     checksums,
     streamId: stream?.streamId,
-    nextNumber,
-    texts,
+    nextNumber: stream ? stream.streamSequenceId + parts : 0,
+    texts: textsAfter(continuesStream ? texts : [], frame, isNewRevision),
   };
+}
+
+/** Appends a part to each of its stream's texts. The first part of a revision also begins a text. */
+function textsAfter(
+  texts: Progress["texts"],
+  frame: MessageFrame,
+  isNewRevision: boolean,
+): Progress["texts"] {
+  if (!frame.stream || !isPart(frame) || frame.dataType !== "text") return [];
+  const data = frame.data as string;
+  if (isNewRevision || texts.length === 0) {
+    const number = frame.stream.streamSequenceId;
+    texts = [...texts, { number, length: 0, checksum: EMPTY_CHECKSUM }];
+  }
+  return texts.map(({ number, length, checksum }) => ({
+    number,
+    length: length + data.length,
+    checksum: textChecksum(data, checksum),
+  }));
 }
 
 /** Returns what the lost session had not delivered of a message, if anything. */
@@ -174,23 +194,24 @@ function withoutOverlap(
   frame: MessageFrame,
   revision: number,
 ): MessageFrame | undefined {
-  const { place, repeats } = overlap;
+  const { progress, repeats } = overlap;
   const { sequenceId } = frame;
-  if (revision > place.revision) {
+  if (revision > progress.revision) {
     overlap.lastId ??= sequenceId;
-    return overlap.lastId === sequenceId ? trim(place, frame) : frame;
+    return overlap.lastId === sequenceId ? trim(progress, frame) : frame;
   }
-  if (revision < place.first) return frame;
-  if (revision <= place.base || revision < place.revision) return undefined;
+  if (revision < progress.first) return frame;
+  if (revision <= progress.base || revision < progress.revision)
+    return undefined;
   if (isPart(frame)) {
     const { streamId, streamSequenceId, parts = 1 } = frame.stream!;
-    return streamId === place.streamId &&
-      streamSequenceId + parts <= place.nextNumber
+    return streamId === progress.streamId &&
+      streamSequenceId + parts <= progress.nextNumber
       ? undefined
-      : trim(place, frame);
+      : trim(progress, frame);
   }
   const checksum = checksumOf(frame);
-  const index = place.checksums.findIndex(
+  const index = progress.checksums.findIndex(
     (one, index) =>
       one === checksum && (repeats[index] ?? sequenceId) === sequenceId,
   );
@@ -201,7 +222,7 @@ function withoutOverlap(
 
 /** Cuts off the parts that history has joined with new ones, and that the reader has had. */
 function trim(
-  { streamId, nextNumber, texts }: Place,
+  { streamId, nextNumber, texts }: Progress,
   frame: MessageFrame,
 ): MessageFrame {
   const { stream } = frame;

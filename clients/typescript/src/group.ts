@@ -3,8 +3,9 @@ import { cancellable, deferred } from "./async.js";
 import { ClosedError } from "./errors.js";
 import { Feed } from "./feed.js";
 import type { MessageFrame, Metadata } from "./frames.js";
-import type { Groups, JoinOptions } from "./groups.js";
+import type { Groups } from "./groups.js";
 import type { GroupMessage } from "./inbox.js";
+import type { JoinOptions } from "./membership.js";
 import type { JoinResult } from "./options.js";
 import { StreamReader, type StreamText } from "./stream_reader.js";
 
@@ -44,7 +45,7 @@ export function openGroup(
     ready.reject(error ?? new ClosedError("the handle is closed"));
     feed.end(error);
   };
-  const hold = groups.hold(name, options, {
+  const handle = groups.open(name, "handle", options, {
     onJoined({ position, rewound, complete }) {
       isComplete &&= complete !== false;
       ready.resolve({ position, rewound, complete });
@@ -52,11 +53,13 @@ export function openGroup(
     onMessage(frame, bytes) {
       if (!feed.push(toMessage(frame), bytes)) isComplete = false;
     },
-    onGap: () => void (isComplete = false),
+    onGap() {
+      isComplete = false;
+    },
     onEnd: end,
   });
   const close = () => {
-    hold.release();
+    handle.close();
     end();
   };
 
@@ -70,7 +73,9 @@ export function openGroup(
     isIterated = true;
     return cancellable(async function* () {
       try {
-        for (let message; (message = await feed.take());) {
+        for (;;) {
+          const message = await feed.take();
+          if (!message) return;
           const item = convert(message);
           if (item) yield item;
         }
@@ -91,7 +96,7 @@ export function openGroup(
       const reader = new StreamReader();
       return iterate((message) => reader.read(message));
     },
-    setMetadata: hold.setMetadata,
+    setMetadata: handle.setMetadata,
     close,
   };
 }

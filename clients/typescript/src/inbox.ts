@@ -194,13 +194,8 @@ export class Inbox {
   }
 
   /** Queues a message for the application. */
-  push(
-    frame: MessageFrame,
-    bytes: number,
-    fields: GroupMessage,
-    onPassed?: () => void,
-  ): void {
-    const entry = this.#track(frame, bytes, onPassed);
+  push(frame: MessageFrame, bytes: number, fields: GroupMessage): void {
+    const entry = this.#track(frame, bytes);
     const processed = ({ state }: { state?: unknown } = {}) => {
       if (entry.isInTransaction)
         throw new TypeError("a transaction is acknowledging this message");
@@ -217,9 +212,20 @@ export class Inbox {
     this.#wake();
   }
 
-  /** Accounts for a message that the client has handled itself. */
-  skip(frame: MessageFrame, bytes: number, onPassed?: () => void): void {
-    void this.#markProcessed(this.#track(frame, bytes, onPassed), undefined);
+  /**
+   * Call it for each message, after `push` if there is one. A message that was
+   * not pushed is for others, and counts as processed. `onPassed` is called in
+   * the same step as the watermark passes the message.
+   */
+  onRouted(frame: MessageFrame, bytes: number, onPassed?: () => void): void {
+    const pushed = this.#window.at(-1);
+    if (pushed?.sequenceId === frame.sequenceId) {
+      pushed.onPassed = onPassed;
+      return;
+    }
+    const entry = this.#track(frame, bytes);
+    entry.onPassed = onPassed;
+    void this.#markProcessed(entry, undefined);
   }
 
   /** Gives out the messages until the client stops or `signal` is aborted. Each of several readers gets all of them. */
@@ -322,17 +328,12 @@ export class Inbox {
     return dropped.length;
   }
 
-  #track(
-    { sequenceId }: MessageFrame,
-    bytes: number,
-    onPassed: Entry["onPassed"],
-  ): Entry {
+  #track({ sequenceId }: MessageFrame, bytes: number): Entry {
     const entry = {
       connectionId: this.#connectionId,
       sequenceId,
       bytes,
       isProcessed: false,
-      onPassed,
     };
     this.#ids.received = sequenceId;
     this.#window.push(entry);

@@ -1,10 +1,26 @@
-/** The state of one group and its readers, and its stored form. `groups.ts` changes it. */
-import { Cursor, type Overlap } from "./cursor.js";
-import type { MessageFrame, Metadata, Response } from "./frames.js";
-import type { Request } from "./requests.js";
+/**
+ * The session's membership in one group, which all readers of that group share.
+ *
+ * Each reader joins for itself, with its own rewind. In a new session, it joins
+ * again from its cursor. Only a group of the token, which the session may lack
+ * the right to join, is rewound by the new session's URL instead.
+ */
+import { epochOf, type Progress, revisionOf, rewindAfter } from "./cursor.js";
+import { ClosedError, RefusedError } from "./errors.js";
+import type { MessageFrame, Metadata, Response, Upstream } from "./frames.js";
+import type { Journal, Stored } from "./journal.js";
+import {
+  type Listener,
+  type MessageNumbers,
+  Reader,
+  type ReaderKind,
+  type Rewind,
+  type StoredReader,
+} from "./reader.js";
+import type { Request, Requests } from "./requests.js";
 
-/** The start of a handle whose join has no ack yet. It gets no message that history keeps. */
-export const NOT_STARTED = Infinity;
+export const MEMBERSHIP_KEY_PREFIX = "membership/";
+const PROGRESS_KEY_PREFIX = "progress/";
 
 export interface Rejoined {
   group: string;
@@ -14,155 +30,622 @@ export interface Rejoined {
   error?: Error;
 }
 
-/** Where a handle's messages go. */
-export interface Sink {
-  /** Set for the companion group of a presence, which is no concern of the application's. */
-  readonly isInternal?: boolean;
-  onJoined(response: Response): void;
-  onMessage(frame: MessageFrame, bytes: number): void;
-  /** Messages may be missing. */
-  onGap(): void;
-  /** The gateway has refused a join, or without an error, the client has stopped. */
-  onEnd(error?: Error): void;
+/** What the memberships of a client share. */
+export interface Context {
+  readonly journal: Journal;
+  readonly requests: Requests;
+  /** The listener of `messages()`. */
+  readonly messages: Listener;
+  /** The highest sequence id that can't come again after a restart. */
+  storedId(): number;
+  onRejoined(rejoined: Rejoined): void;
+  onHandleClosed(): void;
+  /** Nobody has a use for this group any more. */
+  onUnused(name: string): void;
 }
 
-/** One consumer of a group: a handle, or the inbox. */
-export interface Reader {
-  /** Absent if the reader is the inbox. */
-  readonly sink?: Sink;
-  readonly cursor: Cursor;
-  /** True once a join has succeeded. Otherwise the reader is in the group by the token or the server, or its join is under way. */
-  isJoined: boolean;
-  /** The rewind that the application has asked for. */
-  rewind?: string;
-  /** The revision of its first join. */
-  joinedAt?: number;
-  /** Of the messages that history keeps, it gets only those after this sequence id and revision. */
-  start: { sequenceId: number; revision: number };
-  /** The number of messages that its last rewind has yet to bring. */
-  awaited: number;
+export interface LostSession {
+  epoch: string | undefined;
+  /** Its last message that history keeps. */
+  latest: MessageNumbers;
+  /** True if the rewind of the token's groups had not all arrived. */
+  wasRewinding: boolean;
+  /** True if `messages()` has dropped some, so that its cursors are ahead of the application. */
+  hasDropped: boolean;
 }
 
-/** The messages of one reader's rewind: those after a sequence id that precede the revision of the join. */
-export interface Rewind {
-  after: number;
-  revision: number;
-  reader?: Reader;
-}
-
-/** What the session has to do with one group. */
-export interface Membership {
-  readonly name: string;
-  readonly handles: Set<Reader>;
-  inbox?: Reader;
-  isInToken: boolean;
-  /** True if the session may be in the group on behalf of handles, also those of an earlier page. */
-  isHeld: boolean;
-  hasHistory?: boolean;
-  metadata?: Metadata;
-  /** Oldest first. */
-  rewinds: Rewind[];
-  /** The joins that have no outcome. */
-  readonly joins: Map<Request, Reader>;
-  /** Set from a new session's start until all readers have continued. */
-  rejoined?: Rejoined;
-}
-
-export interface StoredMembership extends Pick<
-  Membership,
-  "isInToken" | "isHeld" | "hasHistory" | "metadata"
-> {
-  inbox?: Pick<Reader, "isJoined" | "start"> & {
-    epoch?: string;
-    overlap?: Overlap;
-  };
-  rewinds: { after: number; revision: number; isForInbox: boolean }[];
-}
-
-export function newMembership(name: string): Membership {
-  return {
-    name,
-    handles: new Set(),
-    isInToken: false,
-    isHeld: false,
-    rewinds: [],
-    joins: new Map(),
-  };
-}
-
-export function newReader(sink?: Sink, rewind?: string): Reader {
-  const start = { sequenceId: sink ? NOT_STARTED : 0, revision: 0 };
-  return {
-    sink,
-    rewind,
-    cursor: new Cursor(),
-    isJoined: false,
-    start,
-    awaited: 0,
-  };
-}
-
-export function hasStarted({ start }: Reader): boolean {
-  return start.sequenceId !== NOT_STARTED;
-}
-
-export function readersOf({ inbox, handles }: Membership): Reader[] {
-  return inbox ? [inbox, ...handles] : [...handles];
-}
-
-/** True if a join of the reader has no outcome yet. */
-export function isJoining({ joins }: Membership, reader: Reader): boolean {
-  return [...joins.values()].includes(reader);
-}
-
-/** True if the group is read for a presence. */
-export function isInternal({ handles }: Membership): boolean {
-  return [...handles].some(({ sink }) => sink?.isInternal);
-}
-
-/** True if the session must stay in the group after its last handle has closed. */
-export function isKeptByInbox(membership: Membership): boolean {
-  const { inbox, isInToken } = membership;
-  return (
-    inbox !== undefined &&
-    (isInToken || inbox.isJoined || isJoining(membership, inbox))
-  );
-}
-
-/** Returns the rewind that a message is part of, or nothing if it is live. */
-export function rewindOf(
-  { rewinds }: Membership,
-  sequenceId: number,
-  revision: number,
-): Rewind | undefined {
-  const latest = rewinds.filter(({ after }) => after < sequenceId).pop();
-  return latest && revision <= latest.revision ? latest : undefined;
+export interface NewSession {
+  epoch: string | undefined;
+  /** Absent if no group of the token has history. */
+  position: string | undefined;
+  tokenGroups: Set<string>;
+  /** The token's groups for which the URL's rewind brings the whole gap. */
+  filledGroups: Set<string>;
+  /** True if the URL has asked for all that history keeps. */
+  rewindsAll: boolean;
 }
 
 /** Handles are left out, because they end with their client. */
-export function toStored({
-  inbox,
-  isInToken,
-  isHeld,
-  hasHistory,
-  metadata,
-  rewinds,
-}: Membership): StoredMembership {
+export interface StoredMembership {
+  messages?: StoredReader;
+  isInToken: boolean;
+  isForHandles: boolean;
+  hasHistory?: boolean;
+  metadata?: Metadata;
+  rewinds: { after: number; revision: number; isForMessages: boolean }[];
+}
+
+export interface JoinOptions {
+  /** Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. Default: the group's `rewind_on_join`. */
+  rewind?: string;
+  /** The member's state for watchers, up to 1 KiB. A session has one for each group, and keeps it if a join has none. */
+  metadata?: Metadata;
+}
+
+/** A join that has no outcome yet. */
+interface Join {
+  reader: Reader;
+  /** True if the previous client has sent it. */
+  isRestored: boolean;
+}
+
+export class Membership {
+  readonly name: string;
+  readonly #context: Context;
+  /** `messages()` comes first. The array is replaced, never changed, because a listener may open or close a handle. */
+  #readers: readonly Reader[] = [];
+  readonly #joins = new Map<Request, Join>();
+  /** Oldest first. */
+  #rewinds: Rewind[] = [];
+  #isInToken = false;
+  /** True if the session may be in the group on behalf of handles, also those of an earlier page. */
+  #isForHandles = false;
+  #hasHistory: boolean | undefined;
+  #metadata: Metadata | undefined;
+  /** Set from a new session's start until all readers have continued. */
+  #rejoined: Rejoined | undefined;
+
+  constructor(name: string, context: Context) {
+    this.name = name;
+    this.#context = context;
+  }
+
+  get isInToken(): boolean {
+    return this.#isInToken;
+  }
+
+  get hasHandles(): boolean {
+    return this.#readers.some(({ isHandle }) => isHandle);
+  }
+
+  /** True if a new session would continue the group for the application. */
+  get isContinued(): boolean {
+    return this.#isForMessages || this.#has("handle");
+  }
+
+  /** True if a join that has no ack yet may have taken effect. */
+  get awaitsAck(): boolean {
+    const requests = [...this.#joins.keys()];
+    return requests.some(({ isRejoin, copies }) => isRejoin || copies > 0);
+  }
+
+  /** The readers that only the token keeps in the group. */
+  get tokenReaders(): Reader[] {
+    if (!this.#isInToken) return [];
+    return this.#readers.filter(({ state }) => state !== "joined");
+  }
+
+  get #messages(): Reader | undefined {
+    return this.#readers.find(({ isHandle }) => !isHandle);
+  }
+
+  get #isForMessages(): boolean {
+    return this.#isInToken || this.#messages?.state === "joined";
+  }
+
+  // What the application asks for
+
+  /** Notes a join that was submitted for `messages()`. */
+  joinMessages(request: Request): void {
+    const reader = this.#openMessages();
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Adds a handle, which waits until `joinHandle` is called. */
+  addHandle(reader: Reader): void {
+    this.#readers = [...this.#readers, reader];
+  }
+
+  joinHandle(reader: Reader, frame: Upstream): void {
+    if (reader.state === "closed") return;
+    const isPresence = reader.kind === "presence";
+    // Only a new member gets the list of a presence, or `rewind_on_join`.
+    const wantsRewindOnJoin =
+      !reader.asksForRewind && this.#hasHistory !== false;
+    const mustBeNew = isPresence || (this.#isForHandles && wantsRewindOnJoin);
+    this.#isForHandles = true;
+    if (isPresence) this.closeMessages();
+
+    const isFirst = this.#readers.find(({ isHandle }) => isHandle) === reader;
+    if (mustBeNew && isFirst && !this.#isNeededByMessages()) this.#leave();
+    this.#store();
+    const request = this.#context.requests.submit(frame, { scope: "process" });
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Closes a handle, and withdraws its join if that has not been sent. */
+  closeHandle(reader: Reader): void {
+    if (reader.state === "closed") return;
+    this.#remove(reader);
+    for (const [request, join] of this.#joins) {
+      if (join.reader !== reader) continue;
+      if (request.copies > 0 || request.isRejoin) continue;
+      this.#joins.delete(request);
+      const error = new ClosedError("the handle is closed");
+      this.#context.requests.fail(request, error);
+    }
+    this.#context.onHandleClosed();
+  }
+
+  /** Stops reading for `messages()`, without leaving the group. */
+  closeMessages(): void {
+    const reader = this.#messages;
+    if (reader) this.#remove(reader);
+    this.#isInToken = false;
+    this.#storeProgress();
+    this.#store();
+  }
+
+  /** Leaves the group if the session is in it only for handles that are closed. */
+  leaveIfUnread(): void {
+    if (!this.#isForHandles || this.hasHandles) return;
+    if (this.#isNeededByMessages() || this.#isLeaving()) return;
+    this.#leave();
+  }
+
+  // Messages
+
+  /** Offers a message to every reader. */
+  deliver(frame: MessageFrame, bytes: number): void {
+    // The server has added the session to the group.
+    if (!this.#isForHandles && !this.#messages) {
+      this.#openMessages();
+      this.#store();
+    }
+    if (frame.revision !== undefined && !this.#hasHistory) {
+      this.#hasHistory = true;
+      this.#store();
+    }
+    const rewind = this.#rewindOf(frame);
+    for (const reader of this.#readers) reader.read(frame, bytes, rewind);
+    if (this.#messages?.cursor.hasNoted(frame.sequenceId)) this.#store();
+  }
+
+  /** Returns a function that stores the cursor of `messages()` as it is now. */
+  cursorWriter(): (() => void) | undefined {
+    const reader = this.#messages;
+    const progress = reader?.cursor.progress;
+    if (!reader || !progress) return undefined;
+    return () => {
+      if (reader.state === "closed") return;
+      this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
+    };
+  }
+
+  /** The rewind of the token's groups has arrived, up to `revision`. With `isEmpty`, the session has had no message. */
+  onTokenRewound(revision: number, isEmpty: boolean): void {
+    if (!this.#isInToken) return;
+    // Any other progress is stored only when its messages are processed.
+    const hasNoMessages =
+      isEmpty || this.#messages?.cursor.progress?.revision === 0;
+    for (const { cursor } of this.tokenReaders) {
+      if (cursor.progress) cursor.advanceTo(revision);
+    }
+    if (hasNoMessages) this.#storeProgress();
+  }
+
+  /** Returns the rewind that a message is part of, or nothing if it is live. */
+  #rewindOf({ sequenceId, revision }: MessageFrame): Rewind | undefined {
+    if (revision === undefined) return undefined;
+    const latest = this.#rewinds
+      .filter(({ after }) => after < sequenceId)
+      .pop();
+    return latest && revision <= latest.revision ? latest : undefined;
+  }
+
+  #addRewind(rewind: Rewind): void {
+    const rewinds = [...this.#rewinds, rewind];
+    rewinds.sort((one, other) => one.revision - other.revision);
+    const storedId = this.#context.storedId();
+    while (rewinds[1] && rewinds[1].after <= storedId) rewinds.shift();
+    this.#rewinds = rewinds;
+  }
+
+  // The gateway's responses
+
+  /** `receivedId` is the sequence id of the last message that has preceded the response. */
+  onJoinOutcome(
+    request: Request,
+    response: Response,
+    receivedId: number,
+  ): void {
+    const join = this.#joins.get(request);
+    this.#joins.delete(request);
+    if (!response.error) {
+      this.#metadata = optionsOf(request).metadata ?? this.#metadata;
+      if (join) this.#onAccepted(request, join, response, receivedId);
+    } else if (join && join.reader.state !== "closed") {
+      const { name, message } = response.error;
+      const error = new RefusedError(name, message ?? "", response.position);
+      if (request.isRejoin) this.#onRejoinRefused(request, join.reader, error);
+      else this.#onJoinRefused(request, join.reader, error);
+    }
+    this.#store();
+    this.#reportRejoin();
+  }
+
+  onLeaveOutcome(request: Request, { error }: Response): void {
+    const wasForHandles = request.scope !== undefined;
+    if (!error) {
+      if (!wasForHandles) this.#resetMessages();
+      this.#metadata = undefined;
+    }
+    const isIdle = !this.hasHandles && this.#joins.size === 0;
+    if (isIdle && (!error || wasForHandles)) this.#isForHandles = false;
+    this.#store();
+  }
+
+  #onAccepted(
+    request: Request,
+    { reader, isRestored }: Join,
+    response: Response,
+    receivedId: number,
+  ): void {
+    const { position, rewound, rewoundAfter, duplicate, complete } = response;
+    this.#isForHandles ||= reader.isHandle;
+    this.#hasHistory = position !== undefined;
+
+    // An ack precedes its rewind, unless it is the answer to a repeated request.
+    const after = rewoundAfter ?? (duplicate ? 0 : receivedId);
+    const { rewind } = optionsOf(request);
+    const join = { rewind, response, after, isRestored };
+    const before = reader.cursor.progress;
+    if (request.isRejoin) {
+      if (!complete) this.#noteGap(reader);
+      reader.onRejoined(join);
+    } else {
+      reader.onJoined(join);
+    }
+
+    if (position === undefined) return;
+    if (rewound) {
+      this.#addRewind({ after, revision: revisionOf(position), reader });
+    } else if (!reader.isHandle && reader.cursor.progress !== before) {
+      this.#storeProgress();
+    }
+  }
+
+  #onJoinRefused(request: Request, reader: Reader, error: RefusedError): void {
+    if (!reader.isHandle) {
+      const wasMember = this.#isForMessages || reader.cursor.progress;
+      if (!wasMember) this.#resetMessages();
+      return;
+    }
+    const { rewind, metadata } = optionsOf(request);
+    const asksNothing = rewind === undefined && metadata === undefined;
+    // The session needs no right to join a group of its token.
+    if (error.code === "Forbidden" && this.#isInToken && asksNothing) {
+      reader.follow(this.#messages);
+      reader.listener.onJoined?.({});
+      return;
+    }
+    this.#end(reader, error);
+  }
+
+  /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
+  #onRejoinRefused(
+    request: Request,
+    reader: Reader,
+    error: RefusedError,
+  ): void {
+    if (!reader.isHandle && this.#isLeaving()) return;
+    this.#noteGap(reader);
+
+    const { rewind } = optionsOf(request);
+    const { code, position } = error;
+    const isAboutRewind = code === "Compacted" || code === "BadRequest";
+    if (rewind === undefined || !isAboutRewind) {
+      if (this.#rejoined) this.#rejoined.error = error;
+      this.#end(reader, error);
+    } else if (position && reader.cursor.precedes(position)) {
+      const kept = rewindAfter(epochOf(position), revisionOf(position));
+      this.#submitRejoin(reader, kept);
+    } else {
+      if (code === "Compacted") reader.cursor.reset();
+      this.#submitRejoin(reader, rewind === "0" ? undefined : "0");
+    }
+  }
+
+  // From one session to the next
+
+  onSessionLost(session: LostSession): void {
+    const { latest } = session;
+    // Messages arrive in the order of the log, so a later one shows that
+    // nothing before it is missing.
+    const isCaughtUp =
+      !session.wasRewinding &&
+      !this.#rejoined &&
+      this.#joins.size === 0 &&
+      this.#rewinds.every(({ after }) => after < latest.sequenceId);
+    if (session.hasDropped) this.#messages?.cursor.reset();
+    for (const reader of this.#readers) {
+      const wasMember = reader.state === "joined" || this.#isInToken;
+      if (isCaughtUp && wasMember && reader.cursor.progress) {
+        reader.cursor.advanceTo(latest.revision - 1);
+      }
+      reader.onSessionLost(session.epoch);
+    }
+    for (const request of this.#joins.keys()) {
+      if (request.isRejoin) this.#joins.delete(request);
+    }
+    this.#rewinds = [];
+    this.#store();
+    this.#storeProgress();
+  }
+
+  onNewSession(session: NewSession): void {
+    const wasInToken = this.#isInToken;
+    this.#isInToken =
+      session.tokenGroups.has(this.name) && !this.#has("presence");
+    if (this.#isInToken) this.#openMessages();
+    const hasLostToken = wasInToken && !this.#isInToken;
+
+    for (const reader of this.#readers) {
+      // A handle that asks for no rewind gets that of the token's group.
+      if (this.#isInToken && !reader.asksForRewind) reader.follow();
+      if (reader.state === "joined") {
+        this.#rejoin(reader);
+      } else if (reader.state === "following") {
+        if (hasLostToken && reader.isHandle) this.#rejoin(reader);
+        else this.#followOn(reader, session, wasInToken);
+      }
+    }
+    this.#isForHandles = this.hasHandles;
+    this.#store();
+    this.#storeProgress();
+  }
+
+  /** With `hasGap`, the previous client has ended with unprocessed messages. */
+  onAttached(hasGap: boolean): void {
+    if (hasGap && this.#isForMessages) {
+      this.#rejoined = { group: this.name, complete: false };
+    }
+    this.#reportRejoin();
+  }
+
+  #rejoin(reader: Reader): void {
+    this.#rejoined ??= { group: this.name, complete: true };
+    const continuation = reader.continuation();
+    if (!continuation?.isExact) this.#noteGap(reader);
+    // Without a rewind, the group's `rewind_on_join` could repeat messages.
+    const nothing = this.#hasHistory ? "0" : undefined;
+    this.#submitRejoin(reader, continuation?.rewind ?? nothing);
+  }
+
+  #submitRejoin(reader: Reader, rewind: string | undefined): void {
+    const frame = joinFrame(this.name, { rewind, metadata: this.#metadata });
+    const request = this.#context.requests.submit(frame, {
+      isRejoin: true,
+      isUrgent: true,
+      scope: reader.isHandle ? "process" : undefined,
+    });
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Continues a reader that is in its group by the token or the server. */
+  #followOn(reader: Reader, session: NewSession, wasInToken: boolean): void {
+    const { cursor } = reader;
+    const { position } = session;
+    const isSameLog =
+      position !== undefined &&
+      cursor.epoch !== undefined &&
+      cursor.isContinuedAt(position);
+    // A handle that was opened since the last session has nothing to continue.
+    const isNew =
+      reader.isHandle && this.#isJoining(reader) && !cursor.progress;
+    if (wasInToken && this.#isInToken && !isNew) {
+      this.#rejoined ??= { group: this.name, complete: true };
+      const isFilled = isSameLog && session.filledGroups.has(this.name);
+      if (!isFilled || !cursor.progress?.isExact) this.#noteGap(reader);
+    }
+
+    if (!isSameLog) {
+      cursor.reset();
+      // The rewind that the URL has asked for may be that of a restored copy.
+      if (wasInToken && session.rewindsAll && position) {
+        reader.skipTo(revisionOf(position));
+      }
+    }
+    cursor.epoch = session.epoch;
+    if (cursor.progress) return;
+    if (this.#isInToken && position !== undefined) cursor.advanceTo(0);
+    if (!this.#isInToken && !reader.isHandle) this.#resetMessages();
+  }
+
+  #noteGap(reader: Reader): void {
+    if (this.#rejoined) this.#rejoined.complete = false;
+    reader.listener.onGap?.();
+  }
+
+  /** Reports the outcome for the group, once no reader waits for its own. */
+  #reportRejoin(): void {
+    const rejoined = this.#rejoined;
+    if (!rejoined) return;
+    if ([...this.#joins.keys()].some(({ isRejoin }) => isRejoin)) return;
+    this.#rejoined = undefined;
+    // A companion group concerns the application only if it is lost.
+    if (rejoined.error || !this.#has("presence")) {
+      this.#context.onRejoined(rejoined);
+    }
+  }
+
+  // From one client to the next
+
+  /** With `isBehind`, the application has processed messages that the stored cursor does not know of. */
+  restore(record: StoredMembership, stored: Stored, isBehind: boolean): void {
+    this.#isInToken = record.isInToken;
+    this.#isForHandles = record.isForHandles;
+    this.#hasHistory = record.hasHistory;
+    this.#metadata = record.metadata;
+    if (record.messages) {
+      const progress = stored.get<Progress>(PROGRESS_KEY_PREFIX + this.name);
+      this.#openMessages().restore(
+        record.messages,
+        isBehind ? undefined : progress,
+      );
+    }
+    this.#rewinds = record.rewinds.map(({ after, revision, isForMessages }) => {
+      const reader = isForMessages ? this.#messages : undefined;
+      return { after, revision, reader };
+    });
+    if (isBehind) this.#storeProgress();
+  }
+
+  /** Takes over a join that the previous client has left without an outcome. */
+  restoreJoin(request: Request): void {
+    this.#joins.set(request, {
+      reader: this.#openMessages(),
+      isRestored: true,
+    });
+    if (request.isRejoin)
+      this.#rejoined = { group: this.name, complete: false };
+  }
+
+  /** Forgets the membership of the previous client. Joins that are under way stay. */
+  clear(): void {
+    this.#resetMessages();
+    this.#isForHandles = this.hasHandles;
+    this.#metadata = undefined;
+    this.#rejoined = undefined;
+    this.#store();
+  }
+
+  /** Ends all handles, because the client has stopped. */
+  endHandles(): void {
+    for (const reader of this.#readers) {
+      if (!reader.isHandle) continue;
+      this.#remove(reader);
+      reader.listener.onEnd?.();
+    }
+    this.#joins.clear();
+  }
+
+  /** Stores the membership, or forgets it if nobody has a use for it. */
+  #store(): void {
+    const key = MEMBERSHIP_KEY_PREFIX + this.name;
+    const isUsed =
+      this.#isForHandles || this.#readers.length > 0 || this.#joins.size > 0;
+    if (!isUsed) {
+      this.#context.onUnused(this.name);
+      this.#context.journal.set(key, undefined);
+      return;
+    }
+    const messages = this.#messages;
+    const record: StoredMembership = {
+      messages: messages?.toStored(),
+      isInToken: this.#isInToken,
+      isForHandles: this.#isForHandles,
+      hasHistory: this.#hasHistory,
+      metadata: this.#metadata,
+      rewinds: this.#rewinds.map(({ after, revision, reader }) => ({
+        after,
+        revision,
+        isForMessages: reader === messages,
+      })),
+    };
+    this.#context.journal.set(key, record);
+  }
+
+  #storeProgress(): void {
+    const progress = this.#messages?.cursor.progress;
+    this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
+  }
+
+  // Readers and their requests
+
+  #has(kind: ReaderKind): boolean {
+    return this.#readers.some((reader) => reader.kind === kind);
+  }
+
+  /** Returns the reader of `messages()`, which it adds if there is none. */
+  #openMessages(): Reader {
+    const existing = this.#messages;
+    if (existing) return existing;
+    const reader = new Reader("messages", this.#context.messages);
+    this.#readers = [reader, ...this.#readers];
+    return reader;
+  }
+
+  /** Takes `messages()` out of the group. If it is about to join, its reader stays, and starts anew. */
+  #resetMessages(): void {
+    const reader = this.#messages;
+    if (!reader || !this.#isJoining(reader)) return this.closeMessages();
+    reader.reset();
+    this.#isInToken = false;
+    this.#storeProgress();
+  }
+
+  /** Ends a reader whose join was refused. */
+  #end(reader: Reader, error: RefusedError): void {
+    if (reader.isHandle) this.closeHandle(reader);
+    else this.closeMessages();
+    reader.listener.onEnd?.(error);
+  }
+
+  #remove(reader: Reader): void {
+    reader.close();
+    this.#readers = this.#readers.filter((other) => other !== reader);
+  }
+
+  /** True if the session must stay in the group after its last handle has closed. */
+  #isNeededByMessages(): boolean {
+    const reader = this.#messages;
+    if (!reader) return false;
+    return this.#isForMessages || this.#isJoining(reader);
+  }
+
+  #isJoining(reader: Reader): boolean {
+    return [...this.#joins.values()].some((join) => join.reader === reader);
+  }
+
+  #isLeaving(): boolean {
+    const leaves = this.#context.requests.filter(
+      (frame) => frame.type === "leaveGroup" && frame.group === this.name,
+    );
+    return leaves.length > 0;
+  }
+
+  /** Leaves on behalf of handles. */
+  #leave(): void {
+    const frame: Upstream = { type: "leaveGroup", group: this.name };
+    this.#context.requests.submit(frame, { scope: "process" });
+  }
+}
+
+/** Copies the metadata, which the application may change later. */
+export function joinFrame(
+  group: string,
+  { rewind, metadata }: JoinOptions,
+): Upstream {
   return {
-    inbox: inbox && {
-      isJoined: inbox.isJoined,
-      start: inbox.start,
-      epoch: inbox.cursor.epoch,
-      overlap: inbox.cursor.overlap,
-    },
-    isInToken,
-    isHeld,
-    hasHistory,
-    metadata,
-    rewinds: rewinds.map(({ after, revision, reader }) => ({
-      after,
-      revision,
-      isForInbox: reader === inbox,
-    })),
+    type: "joinGroup",
+    group,
+    rewind,
+    metadata: metadata && { ...metadata },
   };
+}
+
+/** Returns what a join has asked for. */
+function optionsOf({ frame }: Request): JoinOptions {
+  return frame.type === "joinGroup" ? frame : {};
 }

@@ -2,7 +2,7 @@
 import { deferred } from "./async.js";
 import { ClosedError } from "./errors.js";
 import type { Metadata } from "./frames.js";
-import type { Groups, Hold } from "./groups.js";
+import type { Groups, Handle } from "./groups.js";
 
 /** A session in a group. A user with two tabs is two members. */
 export interface Member {
@@ -119,7 +119,7 @@ interface Watch {
   hasList: boolean;
   readonly listeners: Set<() => void>;
   readonly joined: Promise<void>;
-  readonly hold: Hold;
+  readonly handle: Handle;
 }
 
 export class Watchers {
@@ -147,7 +147,7 @@ export class Watchers {
       close: async () => {
         if (!watch.listeners.delete(listener) || watch.listeners.size > 0)
           return;
-        watch.hold.release();
+        watch.handle.close();
         if (this.#watches.get(group) === watch) this.#watches.delete(group);
       },
     };
@@ -168,17 +168,17 @@ export class Watchers {
 
   #open(group: string): Watch {
     const joined = deferred();
-    const hold = this.#groups.hold(
+    const handle = this.#groups.open(
       group,
+      "presence",
       {},
       {
-        isInternal: true,
         onJoined: () => joined.resolve(),
         onMessage({ dataType, data }) {
           if (dataType === "json" && watch.list.apply(data as PresenceMessage))
             notify(watch);
         },
-        onGap() {},
+
         onEnd: (error) => {
           this.#watches.delete(group);
           joined.reject(error ?? new ClosedError("the client has stopped"));
@@ -191,7 +191,7 @@ export class Watchers {
       hasList: false,
       listeners: new Set(),
       joined: joined.promise,
-      hold,
+      handle,
     };
     this.#watches.set(group, watch);
     return watch;
