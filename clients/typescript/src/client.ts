@@ -1,6 +1,5 @@
-/** The client: it owns the session, and routes frames between the connection and the features. */
+/** The client: its public methods, its start and stop, and the routing of frames to its parts. */
 import {
-  backoff,
   cancellable,
   deferred,
   ignore,
@@ -8,21 +7,13 @@ import {
   randomId,
   within,
 } from "./async.js";
-import {
-  type ClientUrl,
-  isPage,
-  parseClientUrl,
-  urlTextOf,
-} from "./client_url.js";
+import { type ClientUrl, isPage } from "./client_url.js";
 import {
   CLOSE_NORMAL,
   CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
-  CODECS,
   Connection,
   type SocketEnd,
-  type Target,
-  URL_IS_LATE,
 } from "./connection.js";
 import {
   ClosedError,
@@ -30,40 +21,37 @@ import {
   OutstandingLimitError,
   SessionLostError,
 } from "./errors.js";
+import { Events } from "./events.js";
 import type {
   ConnectedFrame,
-  Content,
   Downstream,
   MessageFrame,
   Metadata,
-  Publish,
   Response,
   Upstream,
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups } from "./groups.js";
 import {
-  type Envelope,
   type GroupMessage,
   Inbox,
   isWatermark,
   type Message,
   ORPHANS_KEY,
 } from "./inbox.js";
-import { Journal, Stored } from "./journal.js";
+import { Journal } from "./journal.js";
 import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
-import { type Payload, toContent, toPayload } from "./payload.js";
+import type { Payload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
 import {
-  OUTSTANDING_MAX,
   type Request,
   Requests,
   STATE_KEY,
-  streamIdOf,
   type SubmitOptions,
 } from "./requests.js";
-import { memoryStore } from "./store.js";
+import { Session } from "./session.js";
+import { type Settings, settingsOf } from "./settings.js";
 import { Streams, type StreamWriter } from "./streams.js";
 import {
   type AbandonOptions,
@@ -73,43 +61,13 @@ import {
   type Subscription,
   Subscriptions,
 } from "./subscriptions.js";
-import { check } from "./validation.js";
-
-const SESSION_KEY = "session";
-const OWNER_KEY = "owner";
-/** An owner that no URL names. */
-const NOBODY = "";
-
-/** How long `start` waits for `getUrl` before it asks again, as a multiple of `responseTimeoutMs`. */
-const URL_TIMEOUTS = 6;
-
-/** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
-const RESUMES_PER_URL = 5;
-
-/** A listener for any other name would never be called. */
-const EVENT_NAMES: (keyof Api.ClientEvents)[] = [
-  "status",
-  "connected",
-  "disconnected",
-  "sessionLost",
-  "rejoined",
-  "backlog",
-  "error",
-  "frame",
-];
-
-/** What it takes to resume a session. */
-interface Session {
-  connectionId: string;
-  reconnectionToken: string;
-  userId?: string;
-  /** The client URL without its access token. */
-  endpoint: string;
-  protocol: keyof typeof CODECS;
-}
-
-type Settings = Api.ClientOptions &
-  Required<Omit<Api.ClientOptions, "watermark">>;
+import {
+  contentOf,
+  invokeResult,
+  publishResult,
+  Translator,
+} from "./translator.js";
+import { Urls } from "./urls.js";
 
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and, with a store, restarts of the application.
@@ -119,12 +77,12 @@ type Settings = Api.ClientOptions &
  */
 export class OncewireClient {
   readonly #settings: Settings;
-  readonly #listeners = new Map<
-    keyof Api.ClientEvents,
-    Set<(event: any) => void>
-  >();
+  readonly #events = new Events();
+  readonly #translator: Translator;
   readonly #journal: Journal;
   readonly #connection: Connection;
+  readonly #session: Session;
+  readonly #urls: Urls;
   readonly #requests: Requests;
   readonly #inbox: Inbox;
   readonly #groups: Groups;
@@ -140,24 +98,13 @@ export class OncewireClient {
   /** True once a stopping client has no more use for its socket. */
   #isOver = false;
   #status: Api.Status = "idle";
-  #session: Session | undefined;
-  /** Set while a new session is being written to the store. */
-  #sessionStored: Promise<void> | undefined;
   #userId: string | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
-  /** The latest result of `getUrl`. */
-  #url: ClientUrl | undefined;
-  /** True if `start` has called `getUrl`, and no attempt has used the result. */
-  #isUrlUnused = false;
-  /** The rewind that the current attempt has added to its URL, and the number of attempts since the session was lost. */
-  #tokenRewind: { rewind?: string; attempts: number } = { attempts: 0 };
   /** True until the application has been told that the previous client has ended with the only copies of messages. */
   #hasLostOrphans = false;
   /** The messages from the first one that waits for a join's ack. They are unacknowledged, so the gateway's outbox limits them. */
   #waiting: { frame: MessageFrame; bytes: number }[] = [];
-  /** True if the current attempt has called `getUrl`. */
-  #isUrlFresh = false;
   /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
   #socketCount = 0;
   #isAttached = false;
@@ -166,53 +113,61 @@ export class OncewireClient {
 
   /** Throws a `TypeError` if an option is invalid. */
   constructor(options: Api.ClientOptions) {
-    const settings = (this.#settings = withDefaults(options));
-    const journal = (this.#journal = new Journal(settings.store, (error) =>
-      this.#emit("error", error),
-    ));
+    const settings = settingsOf(options);
+    const onError = (error: Error) => this.#events.emit("error", error);
+    const journal = new Journal(settings.store, onError);
+    this.#settings = settings;
+    this.#translator = new Translator(settings.messageIdKey);
+    this.#journal = journal;
     this.#connection = new Connection(
       {
-        target: (failures) => this.#target(failures),
+        target: (failures) => this.#urls.target(failures),
         onResumed: () => this.#attach(),
         onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
         onSent: (frame, repeat) =>
-          this.#emit("frame", { direction: "sent", frame, repeat }),
+          this.#events.emit("frame", { direction: "sent", frame, repeat }),
         onEnd: (end) => this.#onSocketEnd(end),
-        onError: (error) => this.#emit("error", error),
+        onError,
         ageRequests: () => this.#requests.age(),
       },
       settings.responseTimeoutMs,
     );
-    const requests = (this.#requests = new Requests(
+    this.#session = new Session(journal, this.#connection, settings.protocol);
+    this.#urls = new Urls(settings, this.#session, {
+      hasStarted: () => this.#hasStarted,
+      sequenceIds: () => this.#inbox,
+      rewindOfToken: (groups, attempt) =>
+        this.#groups.rewindOfToken(groups, attempt),
+      onInvalid: (error) => this.#started.reject(error),
+      onError,
+    });
+    this.#requests = new Requests(
       journal,
       {
         send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
-        measure: (frame) =>
-          byteLength(
-            CODECS[this.#session?.protocol ?? settings.protocol].encode(frame),
-          ),
+        measure: (frame) => byteLength(this.#session.codec.encode(frame)),
         onOutcome: (request, response) => this.#onOutcome(request, response),
       },
       {
         outstanding: settings.maxOutstanding,
         messageBytes: settings.messageBytesMax,
       },
-    ));
+    );
     this.#inbox = new Inbox(journal, {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
-      onBacklog: (backlog) => this.#emit("backlog", backlog),
+      onBacklog: (backlog) => this.#events.emit("backlog", backlog),
     });
-    this.#groups = new Groups(journal, requests, {
+    this.#groups = new Groups(journal, this.#requests, {
       onMessage: (frame, bytes) =>
         this.#inbox.push(frame, bytes, this.#groupMessage(frame)),
-      onRejoined: (rejoined) => this.#emit("rejoined", rejoined),
+      onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
       storedId: () => this.#inbox.storedId,
     });
     this.#watchers = new Watchers(this.#groups);
-    this.#streams = new Streams(journal, requests, (frame) =>
+    this.#streams = new Streams(journal, this.#requests, (frame) =>
       this.#sendOnce(frame),
     );
-    this.#subscriptions = new Subscriptions(journal, requests);
+    this.#subscriptions = new Subscriptions(journal, this.#requests);
   }
 
   get status(): Api.Status {
@@ -221,7 +176,7 @@ export class OncewireClient {
 
   /** The session's id, also while it has no socket. */
   get connectionId(): string | undefined {
-    return this.#session?.connectionId;
+    return this.#session.current?.connectionId;
   }
 
   /** The user of the session, or of the last one while there is none. Absent before the client has connected, and if it is anonymous. */
@@ -239,13 +194,7 @@ export class OncewireClient {
     name: Name,
     listener: (event: Api.ClientEvents[Name]) => void,
   ): () => void {
-    if (!EVENT_NAMES.includes(name))
-      throw new TypeError(
-        `the events are ${EVENT_NAMES.join(", ")}; messages come from group() or messages()`,
-      );
-    const listeners = this.#listeners.get(name) ?? new Set();
-    this.#listeners.set(name, listeners.add(listener));
-    return () => void listeners.delete(listener);
+    return this.#events.on(name, listener);
   }
 
   /**
@@ -330,11 +279,8 @@ export class OncewireClient {
     data: Payload,
     options: Api.PublishOptions = {},
   ): Promise<Api.PublishResult> {
-    return publishResult(
-      await this.#request(this.#publishFrame(group, data, options), {
-        state: options.state,
-      }),
-    );
+    const frame = this.#publishFrame(group, data, options);
+    return publishResult(await this.#request(frame, { state: options.state }));
   }
 
   /** Like `publish`, but rejects with an `OutstandingLimitError` instead of waiting for a place. */
@@ -345,8 +291,8 @@ export class OncewireClient {
   ): Promise<Api.PublishResult> {
     this.#checkRunning();
     const frame = this.#publishFrame(group, data, options);
-    if (!this.#requests.hasCapacity(this.#requests.check(frame)))
-      throw new OutstandingLimitError();
+    const bytes = this.#requests.check(frame);
+    if (!this.#requests.hasCapacity(bytes)) throw new OutstandingLimitError();
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
@@ -375,7 +321,7 @@ export class OncewireClient {
     const frame: Upstream = {
       type: "event",
       event,
-      ...content(data, options.metadata),
+      ...contentOf(data, options.metadata),
     };
     return publishResult(await this.#request(frame, { state: options.state }));
   }
@@ -394,7 +340,7 @@ export class OncewireClient {
         target: "event",
         event,
         invocationId: id,
-        ...content(data, metadata),
+        ...contentOf(data, metadata),
       },
       { state },
     );
@@ -404,11 +350,11 @@ export class OncewireClient {
       this.#requests.fail(request, signal?.reason);
     };
     signal?.addEventListener("abort", cancel);
-    return invokeResult(
-      await request.result.promise.finally(() =>
-        signal?.removeEventListener("abort", cancel),
-      ),
-    );
+    try {
+      return invokeResult(await request.result.promise);
+    } finally {
+      signal?.removeEventListener("abort", cancel);
+    }
   }
 
   /** Publishes messages, settles jobs and acknowledges an input in one step: all of it or nothing. */
@@ -433,8 +379,9 @@ export class OncewireClient {
       frame.settle.push(lease.settlement(outcome, options));
     };
     const building = build({
-      publish: (group, data, options = {}) =>
-        void frame.messages.push(this.#message(group, data, options)),
+      publish: (group, data, options = {}) => {
+        frame.messages.push(this.#translator.toPublish(group, data, options));
+      },
       processed(input) {
         if (message) throw new TypeError("a transaction has at most one input");
         message = input;
@@ -518,7 +465,7 @@ export class OncewireClient {
     if (this.#stopped) throw new ClosedError("the client has stopped");
     this.#allowUnread();
     return this.#watchers.watch(group + suffix, (presence) =>
-      this.#call(() => onChange?.(presence)),
+      this.#events.call(() => onChange?.(presence)),
     );
   }
 
@@ -566,50 +513,31 @@ export class OncewireClient {
     data: Payload,
     options: Api.PublishOptions,
   ): Upstream {
-    return { type: "sendToGroup", ...this.#message(group, data, options) };
-  }
-
-  #message(
-    group: string,
-    data: Payload,
-    { id, ...options }: Api.PublishOptions,
-  ): Publish {
-    if (id !== undefined) {
-      check(id !== "", "a message id must not be empty");
-      // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
-      const others = Object.entries(options.metadata ?? {}).filter(
-        ([key]) => !this.#isIdKey(key),
-      );
-      options.metadata = Object.fromEntries([
-        ...others,
-        [this.#settings.messageIdKey, id],
-      ]);
-    }
-    return publish(group, data, options);
-  }
-
-  #isIdKey(key: string): boolean {
-    return key.toLowerCase() === this.#settings.messageIdKey.toLowerCase();
+    const message = this.#translator.toPublish(group, data, options);
+    return { type: "sendToGroup", ...message };
   }
 
   async #restore(): Promise<Omit<Api.StartResult, "resumed">> {
-    const stored = await this.#keepIfOwn(await this.#journal.open());
-    // It is read only now, because until the store was locked, another process could have advanced it.
+    const content = await this.#journal.open();
+    const stored = await this.#session.keepIfOwn(content, () =>
+      this.#firstUrl(),
+    );
+    // It is read only now, because until the store was locked, another process
+    // could have advanced it.
     const watermark = await this.#settings.watermark?.();
-    // If it were ignored, as that of another session is, messages would be processed twice.
+    // If it were ignored, as that of another session is, messages would be
+    // processed twice.
     if (watermark && !isWatermark(watermark))
       throw new TypeError(
         "watermark must return a message's watermark, or nothing",
       );
-    this.#session = stored.get<Session>(SESSION_KEY);
-    if (this.#session && this.#url) this.#moveSession(this.#session, this.#url);
+
+    this.#session.restore(stored, this.#urls.latest);
+    const session = this.#session.current;
     const isAhead =
-      this.#session !== undefined &&
-      this.#inbox.restore(this.#session.connectionId, stored, watermark);
-    const requests = this.#requests.restore(
-      stored,
-      this.#session !== undefined,
-    );
+      session !== undefined &&
+      this.#inbox.restore(session.connectionId, stored, watermark);
+    const requests = this.#requests.restore(stored, session !== undefined);
     const withInput = requests.find(
       ({ frame }) =>
         frame.type === "transaction" && frame.sequenceId !== undefined,
@@ -619,55 +547,30 @@ export class OncewireClient {
     this.#subscriptions.restore(stored);
     this.#hasLostOrphans = stored.get(ORPHANS_KEY) === true;
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
-    const pending = requests.map(({ frame, result }) => ({
-      ...this.#describe(frame),
-      result: optional(
-        result.promise.then((response) => ({
-          ...publishResult(response),
-          ...invokeResult(response),
-        })),
-      ),
-    }));
+
+    const pending = requests.map(({ frame, result }) => {
+      const outcome = result.promise.then((response) => ({
+        ...publishResult(response),
+        ...invokeResult(response),
+      }));
+      return {
+        ...this.#translator.toRequestInfo(frame),
+        result: optional(outcome),
+      };
+    });
     return { state: stored.get(STATE_KEY), pending, streams };
   }
 
-  /** Returns the store's content if it is of the hub and user that `getUrl` names. Otherwise it drops it, and ends its session. */
-  async #keepIfOwn(stored: Stored): Promise<Stored> {
-    const owner = stored.get<string>(OWNER_KEY);
-    // Requests can be stored before `getUrl` has said whose they are.
-    if (stored.keys.length === 0) this.#journal.set(OWNER_KEY, NOBODY);
-    if (owner === undefined) return stored;
+  /** Rejects as `start` does if the URL is invalid. */
+  async #firstUrl(): Promise<ClientUrl | undefined> {
     try {
-      await this.#awaitUrl();
+      if (!this.#stopped) await this.#urls.prefetch(this.#started.promise);
     } catch (error) {
-      // A client that is stopping gives out nothing, and still has to end the session or keep it.
+      // A client that is stopping gives out nothing, and still has to end the
+      // session or keep it.
       if (!this.#stopped) throw error;
     }
-    this.#isUrlUnused = true;
-    if (!this.#url || this.#url.owner === owner) return stored;
-    const session = stored.get<Session>(SESSION_KEY);
-    if (session) void this.#endSession(session);
-    for (const key of stored.keys) this.#journal.set(key, undefined);
-    this.#journal.set(OWNER_KEY, this.#url.owner);
-    return new Stored();
-  }
-
-  /** Calls `getUrl` until it answers. Rejects as `start` does, if the client is stopped or the URL is invalid. */
-  async #awaitUrl(): Promise<void> {
-    const failed = this.#started.promise;
-    for (let failures = 0; !this.#stopped; failures++) {
-      const asked = this.#freshUrl().catch((error: Error) => error);
-      const outcome = await within(
-        URL_TIMEOUTS * this.#settings.responseTimeoutMs,
-        Promise.race([asked, failed]),
-      );
-      if (this.#url) return;
-      this.#emit(
-        "error",
-        (outcome as Error | undefined) ?? new Error(URL_IS_LATE),
-      );
-      await within(backoff(failures), failed);
-    }
+    return this.#urls.latest;
   }
 
   #stop(keep: boolean): Promise<void> {
@@ -695,7 +598,7 @@ export class OncewireClient {
       this.#requests.close(error, keep);
       this.#streams.closeAll(error, keep);
       this.#groups.close(keep);
-      if (!keep) this.#journal.set(SESSION_KEY, (this.#session = undefined));
+      if (!keep) this.#session.forget();
       ready.resolve();
       await disconnected;
       await closed;
@@ -706,11 +609,7 @@ export class OncewireClient {
   }
 
   async #disconnect(keep: boolean): Promise<void> {
-    const ended =
-      !keep &&
-      !this.#isAttached &&
-      this.#session &&
-      this.#endSession(this.#session);
+    const ended = keep || this.#isAttached ? undefined : this.#session.end();
     this.#acknowledge(this.#inbox.storedId);
     this.#isOver = true;
     this.#isAttached = false;
@@ -720,95 +619,18 @@ export class OncewireClient {
     ]);
   }
 
-  #endSession(session: Session): Promise<void> {
-    return this.#connection
-      .endSession(resumeUrlOf(session).href, CODECS[session.protocol])
-      .catch(ignore);
-  }
-
   /** Nobody can resume a session whose store ends with the page, and it would stay in its groups until it expires. */
   readonly #onPageHide = (): void => {
     if (this.#settings.store.isVolatile) this.#connection.hangUp();
   };
 
-  #target(failures: number): Target {
-    const session = this.#session;
-    this.#isUrlFresh =
-      !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
-    const url = session ? this.#resumeUrl(session) : this.#openingUrl(failures);
-    this.#isUrlUnused = false;
-    return {
-      url,
-      codec: CODECS[session?.protocol ?? this.#settings.protocol],
-      isResume: session !== undefined,
-    };
-  }
-
-  async #openingUrl(failures: number): Promise<string> {
-    const attempt = this.#tokenRewind;
-    attempt.rewind = undefined;
-    const { url, groups, owner, isExpired } =
-      this.#isUrlUnused && this.#url ? this.#url : await this.#freshUrl();
-    // A browser hides the gateway's refusal. The token is tried all the same, because the clock may be wrong.
-    if (isExpired && failures > 0 && isPage())
-      this.#emit(
-        "error",
-        new Error("getUrl has returned a token that has expired"),
-      );
-    if (!this.#session) this.#journal.set(OWNER_KEY, owner);
-    attempt.rewind = this.#groups.rewindOfToken(
-      this.#hasStarted ? groups : [],
-      attempt.attempts,
-    );
-    if (this.#hasStarted) attempt.attempts++;
-    if (attempt.rewind) url.searchParams.set("oncewire_rewind", attempt.rewind);
-    return url.href;
-  }
-
-  async #resumeUrl(session: Session): Promise<string> {
-    if (this.#isUrlFresh) {
-      // A resume needs no token, so the session must not expire while the application's server hangs.
-      const moved = this.#freshUrl().then((url) =>
-        this.#moveSession(session, url),
-      );
-      await within(this.#settings.responseTimeoutMs, moved);
-    }
-    const url = resumeUrlOf(session);
-    url.searchParams.set("oncewire_sequence", String(this.#inbox.storedId));
-    // It lets the gateway notice that its log was rolled back. New messages would otherwise be dropped here as redeliveries.
-    url.searchParams.set("oncewire_received", String(this.#inbox.receivedId));
-    // This client keeps its ack ids, so the retry guard could only mistake a new message for a retry.
-    url.searchParams.set("oncewire_guard", "off");
-    return url.href;
-  }
-
-  /** Follows a gateway to a new address. */
-  #moveSession(session: Session, { endpoint }: ClientUrl): void {
-    if (this.#session !== session || session.endpoint === endpoint) return;
-    session.endpoint = endpoint;
-    this.#journal.set(SESSION_KEY, session);
-  }
-
-  async #freshUrl(): Promise<ClientUrl> {
-    const text = await urlTextOf(await this.#settings.getUrl());
-    try {
-      return (this.#url = parseClientUrl(text));
-    } catch (error) {
-      this.#started.reject(error);
-      throw error;
-    }
-  }
-
   #onFrame(frame: Downstream, bytes: number): void {
     const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
-    this.#emit("frame", {
-      direction: "received",
-      frame:
-        "reconnectionToken" in frame
-          ? { ...frame, reconnectionToken: "" }
-          : frame,
-      repeat,
-    });
+    const shown =
+      "reconnectionToken" in frame
+        ? { ...frame, reconnectionToken: "" }
+        : frame;
+    this.#events.emit("frame", { direction: "received", frame: shown, repeat });
     if (this.#isOver) return;
     switch (frame.type) {
       case "message":
@@ -833,11 +655,8 @@ export class OncewireClient {
   }
 
   #routeWaiting(): void {
-    while (
-      this.#waiting[0] &&
-      !this.#isOver &&
-      !this.#groups.awaitsAck(this.#waiting[0].frame)
-    ) {
+    while (this.#waiting[0] && !this.#isOver) {
+      if (this.#groups.awaitsAck(this.#waiting[0].frame)) return;
       const { frame, bytes } = this.#waiting.shift()!;
       if (!this.#inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
     }
@@ -846,7 +665,8 @@ export class OncewireClient {
   #onMessage(frame: MessageFrame, bytes: number): void {
     if (frame.delivery) {
       this.#inbox.onRouted(frame, bytes);
-      this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
+      const envelope = this.#translator.toEnvelope(frame);
+      this.#subscriptions.onDelivery(envelope, frame.delivery);
     } else {
       const storeCursor = this.#groups.route(frame, bytes);
       this.#inbox.onRouted(frame, bytes, storeCursor);
@@ -861,9 +681,8 @@ export class OncewireClient {
       .filter(({ phase }) => phase === "sent");
     const differs = ({ frame }: Request) =>
       JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
-    const call =
-      (response.error?.name === "PayloadMismatch" && calls.find(differs)) ||
-      calls[0];
+    const isMismatch = response.error?.name === "PayloadMismatch";
+    const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
     if (call) this.#requests.finish(call, response);
   }
 
@@ -874,52 +693,38 @@ export class OncewireClient {
       if (frame.type === "transaction" && frame.sequenceId !== undefined)
         this.#inbox.onCommitted(frame.sequenceId);
     }
-    this.#groups.onOutcome(
-      request,
-      response,
-      this.#waiting.at(-1)?.frame.sequenceId ?? this.#inbox.receivedId,
-    );
+    const lastWaiting = this.#waiting.at(-1)?.frame;
+    const receivedId = lastWaiting?.sequenceId ?? this.#inbox.receivedId;
+    this.#groups.onOutcome(request, response, receivedId);
     this.#streams.onOutcome(request, response);
   }
 
   #onConnected(frame: ConnectedFrame): void {
     // A resumed session that publishes streams is greeted again.
-    if (this.#session) return;
-    const { connectionId, reconnectionToken, position, rewound, complete } =
-      frame;
-    const [url, userId] = [this.#url!, frame.userId || undefined];
-    this.#session = {
-      connectionId,
-      reconnectionToken,
-      userId,
-      endpoint: url.endpoint,
-      protocol: this.#settings.protocol,
-    };
-    this.#journal.set(SESSION_KEY, this.#session);
-    // If a `connect` handler has chosen the user, such as by a cookie, the next page can't tell whether that is still the same.
-    if (isPage() && userId !== url.userId) this.#journal.set(OWNER_KEY, NOBODY);
+    if (this.#session.current) return;
+    const { connectionId, position, rewound, complete } = frame;
+    const { url, rewind } = this.#urls.onOpened();
+    this.#session.begin(frame, url);
     this.#inbox.onSession(connectionId);
     // After `start`, the application joins its groups itself.
     if (!this.#hasStarted) this.#groups.clear();
-    this.#groups.onNewSession(frame, url.groups, this.#tokenRewind.rewind);
-    this.#tokenRewind = { attempts: 0 };
+    this.#groups.onNewSession(frame, url.groups, rewind);
     this.#greeting = { position, rewound, complete };
-    this.#sessionStored = this.#journal.flush();
     this.#attach();
   }
 
   /** Starts using a socket that has the session. A request may be sent only in a session that a restart would resume. */
   #attach(): void {
-    const [socketCount, stored] = [this.#socketCount, this.#sessionStored];
-    if (stored) {
-      const retry = () => {
-        if (this.#sessionStored === stored) this.#sessionStored = undefined;
+    const { current, writing } = this.#session;
+    if (writing) {
+      const socketCount = this.#socketCount;
+      writing.then(() => {
         if (socketCount === this.#socketCount) this.#attach();
-      };
-      return void stored.then(retry, ignore);
+      }, ignore);
+      return;
     }
-    if (this.#isOver || !this.#session) return;
-    const { connectionId, userId } = this.#session;
+    if (this.#isOver || !current) return;
+    const { connectionId, userId } = current;
     this.#userId = userId;
     const event = {
       ...this.#greeting,
@@ -928,11 +733,12 @@ export class OncewireClient {
       resumed: !this.#greeting,
     };
     this.#greeting = undefined;
-    this.#isAttached = this.#hasStarted = true;
+    this.#isAttached = true;
+    this.#hasStarted = true;
     this.#started.resolve(event.resumed);
     this.#subscriptions.attach();
     this.#setStatus("connected");
-    this.#emit("connected", event);
+    this.#events.emit("connected", event);
     this.#groups.onAttached(this.#hasLostOrphans && event.resumed);
     if (this.#hasLostOrphans) this.#journal.set(ORPHANS_KEY, undefined);
     this.#hasLostOrphans = false;
@@ -950,46 +756,47 @@ export class OncewireClient {
     this.#requests.detach();
     this.#subscriptions.detach();
     if (this.#hasStarted) this.#setStatus("reconnecting");
-    this.#emit("disconnected", { code, reason });
+    this.#events.emit("disconnected", { code, reason });
     if (this.#stopped) return;
-    if (code === CLOSE_SESSION_ENDED && this.#session)
-      this.#onSessionLost(this.#session, reason);
-    const isOwnUrl = this.#isUrlFresh && this.#tokenRewind.rewind === undefined;
-    const isFinal =
-      isOwnUrl &&
-      status !== undefined &&
-      status >= 400 &&
-      status < 500 &&
-      status !== 408 &&
-      status !== 429;
-    if (isFinal && this.#hasStarted)
-      this.#emit("error", new HandshakeError(status, reason));
-    else if (isFinal) this.#started.reject(new HandshakeError(status, reason));
-    else if (
-      !this.#hasStarted &&
-      this.#socketCount === 1 &&
-      code !== CLOSE_SESSION_ENDED &&
-      !this.#listeners.get("disconnected")?.size
-    ) {
-      // With a wrong address, `start` would otherwise wait in silence.
-      console.warn(
-        `oncewire-client: can't connect, and keeps trying: ${reason || `close code ${code}`}`,
-      );
-    }
+    if (code === CLOSE_SESSION_ENDED) this.#onSessionLost(reason);
+    this.#reportFailure({ code, reason, status });
   }
 
-  #onSessionLost({ connectionId }: Session, reason: string): void {
-    this.#journal.set(SESSION_KEY, (this.#session = undefined));
+  /** Tells the application of a failure that more attempts may not mend. */
+  #reportFailure({ code, reason, status }: SocketEnd): void {
+    if (
+      status !== undefined &&
+      isRefusal(status) &&
+      this.#urls.isRefusalFinal
+    ) {
+      const error = new HandshakeError(status, reason);
+      if (this.#hasStarted) this.#events.emit("error", error);
+      else this.#started.reject(error);
+      return;
+    }
+    const isFirstAttempt = !this.#hasStarted && this.#socketCount === 1;
+    if (!isFirstAttempt || code === CLOSE_SESSION_ENDED) return;
+    if (this.#events.hasListener("disconnected")) return;
+    // With a wrong address, `start` would otherwise wait in silence.
+    const cause = reason || `close code ${code}`;
+    console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);
+  }
+
+  #onSessionLost(reason: string): void {
+    const { connectionId } = this;
+    if (connectionId === undefined) return;
+    this.#session.forget();
     const unknown = this.#requests
       .onSessionLost()
-      .map(({ frame }) => this.#describe(frame));
+      .map(({ frame }) => this.#translator.toRequestInfo(frame));
     const dropped = this.#inbox.onSessionLost();
     const groups = this.#groups.names;
     this.#groups.onSessionLost(dropped > 0);
     this.#streams.closeAll(new SessionLostError());
     this.#watchers.onSessionLost();
-    // The store is written only after this function, so a crash can repeat the event but can't suppress it.
-    this.#emit("sessionLost", {
+    // The store is written only after this function, so a crash can repeat the
+    // event but can't suppress it.
+    this.#events.emit("sessionLost", {
       connectionId,
       reason,
       unknown,
@@ -1000,197 +807,26 @@ export class OncewireClient {
 
   #groupMessage(frame: MessageFrame): GroupMessage {
     return {
-      ...this.#envelope(frame),
+      ...this.#translator.toEnvelope(frame),
       revision: frame.revision,
       stream: frame.stream,
       position: this.#groups.positionOf(frame),
     };
   }
 
-  #envelope(
-    frame: Content & { group?: string; fromUserId?: string | null },
-  ): Envelope {
-    const { group, fromUserId, metadata = {} } = frame;
-    const id = Object.entries(metadata).find(([key]) =>
-      this.#isIdKey(key),
-    )?.[1];
-    return {
-      group,
-      data: toPayload(frame),
-      metadata,
-      id,
-      fromUserId: fromUserId ?? undefined,
-    };
-  }
-
-  #describe(frame: Upstream): Api.RequestInfo {
-    const message = (content: Content & { group?: string }) => {
-      const { group, data, metadata, id } = this.#envelope(content);
-      return { group, data, metadata, id };
-    };
-    const streamId = streamIdOf(frame);
-    if (streamId !== undefined)
-      return {
-        type: "stream",
-        id: streamId,
-        data: frame.type === "streamData" ? toPayload(frame) : undefined,
-      };
-    switch (frame.type) {
-      case "sendToGroup":
-        return { type: "publish", ...message(frame) };
-      case "transaction":
-        return {
-          type: "transaction",
-          messages: frame.messages.map((item) => ({
-            type: "publish",
-            ...message(item),
-          })),
-        };
-      case "event":
-        return { type: "event", event: frame.event, ...message(frame) };
-      case "invoke":
-        return {
-          type: "invoke",
-          event: frame.event,
-          ...message(frame),
-          id: frame.invocationId,
-        };
-      case "joinGroup":
-      case "leaveGroup":
-        return {
-          type: frame.type === "joinGroup" ? "join" : "leave",
-          group: frame.group,
-        };
-      default:
-        return {
-          type: "settle",
-          id: "delivery" in frame ? frame.delivery : undefined,
-        };
-    }
-  }
-
   #setStatus(status: Api.Status): void {
-    if (this.#status !== status && this.#status !== "closed")
-      this.#emit("status", (this.#status = status));
-  }
-
-  #emit<Name extends keyof Api.ClientEvents>(
-    name: Name,
-    event: Api.ClientEvents[Name],
-  ): void {
-    const listeners = this.#listeners.get(name);
-    if (name === "error" && !listeners?.size)
-      console.error("oncewire-client:", event);
-    for (const listener of listeners ?? [])
-      this.#call(() => listener(event), name === "error");
-  }
-
-  /** Calls the application. Its exception must not leave a frame half handled. */
-  #call(callback: () => void, isErrorListener = false): void {
-    try {
-      callback();
-    } catch (error) {
-      if (isErrorListener) console.error("oncewire-client:", error);
-      else this.#emit("error", error as Error);
-    }
+    if (this.#status === status || this.#status === "closed") return;
+    this.#status = status;
+    this.#events.emit("status", status);
   }
 }
 
-function withDefaults(options: Api.ClientOptions): Settings {
-  const {
-    store = memoryStore(),
-    acknowledge = "received",
-    maxOutstanding = 100,
-    protocol = "json",
-    messageIdKey = "oncewire-message-id",
-    messageBytesMax = 1024 * 1024,
-    responseTimeoutMs = 5_000,
-  } = options;
-  const rules: [boolean, string][] = [
-    [typeof options.getUrl === "function", "getUrl must be a function"],
-    [
-      ["received", "processed"].includes(acknowledge),
-      'acknowledge must be "received" or "processed"',
-    ],
-    [
-      !options.watermark || typeof options.watermark === "function",
-      "watermark must be a function",
-    ],
-    [
-      !options.watermark || acknowledge === "processed",
-      'watermark needs acknowledge: "processed"',
-    ],
-    [
-      Number.isInteger(maxOutstanding) &&
-        maxOutstanding >= 1 &&
-        maxOutstanding <= OUTSTANDING_MAX,
-      `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`,
-    ],
-    [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],
-    [
-      messageBytesMax > 0 &&
-        responseTimeoutMs > 0 &&
-        responseTimeoutMs < 2 ** 31,
-      "messageBytesMax and responseTimeoutMs must be positive",
-    ],
-  ];
-  for (const [holds, rule] of rules) if (!holds) throw new TypeError(rule);
-  return {
-    ...options,
-    store,
-    acknowledge,
-    maxOutstanding,
-    protocol,
-    messageIdKey,
-    messageBytesMax,
-    responseTimeoutMs,
-  };
-}
-
-function resumeUrlOf({
-  endpoint,
-  connectionId,
-  reconnectionToken,
-}: Session): URL {
-  const url = new URL(endpoint);
-  url.searchParams.set("awps_connection_id", connectionId);
-  url.searchParams.set("awps_reconnection_token", reconnectionToken);
-  return url;
-}
-
-function content(data: Payload, metadata: Metadata | undefined): Content {
-  return {
-    ...toContent(data),
-    metadata: metadata ? { ...metadata } : undefined,
-  };
-}
-
-function publish(
-  group: string,
-  data: Payload,
-  { metadata, noEcho, ttlSeconds }: Api.MessageOptions,
-): Publish {
-  return { group, ...content(data, metadata), noEcho, ttlSeconds };
-}
-
-function publishResult({
-  duplicate = false,
-  position,
-}: Response): Api.PublishResult {
-  return position === undefined ? { duplicate } : { duplicate, position };
-}
-
-function invokeResult(response: Response): Api.InvokeResult {
-  const { data, metadata = {}, duplicate = false } = response;
-  return {
-    data: data === undefined ? undefined : toPayload(response),
-    metadata,
-    duplicate,
-  };
+/** Whether the HTTP status of a handshake says that the same URL would fail again. */
+function isRefusal(status: number): boolean {
+  return status >= 400 && status < 500 && status !== 408 && status !== 429;
 }
 
 function byteLength(encoded: string | Uint8Array): number {
-  return (
-    typeof encoded === "string" ? new TextEncoder().encode(encoded) : encoded
-  ).length;
+  if (typeof encoded !== "string") return encoded.length;
+  return new TextEncoder().encode(encoded).length;
 }

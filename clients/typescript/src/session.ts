@@ -1,0 +1,142 @@
+/** The client's session as the store keeps it, and whose that store is. */
+import { ignore } from "./async.js";
+import { type ClientUrl, isPage } from "./client_url.js";
+import { CODECS, type Connection } from "./connection.js";
+import type { Codec, ConnectedFrame } from "./frames.js";
+import { type Journal, Stored } from "./journal.js";
+
+const SESSION_KEY = "session";
+const OWNER_KEY = "owner";
+/** An owner that no URL names. */
+const NOBODY = "";
+
+type Protocol = keyof typeof CODECS;
+
+/** What it takes to resume a session. */
+export interface StoredSession {
+  readonly connectionId: string;
+  readonly reconnectionToken: string;
+  readonly userId?: string;
+  /** The client URL without its access token. */
+  endpoint: string;
+  readonly protocol: Protocol;
+}
+
+export class Session {
+  readonly #journal: Journal;
+  readonly #connection: Connection;
+  /** The protocol of a new session. */
+  readonly #protocol: Protocol;
+  #current: StoredSession | undefined;
+  #writing: Promise<void> | undefined;
+
+  constructor(journal: Journal, connection: Connection, protocol: Protocol) {
+    this.#journal = journal;
+    this.#connection = connection;
+    this.#protocol = protocol;
+  }
+
+  /** Absent before the first session, and between two. */
+  get current(): StoredSession | undefined {
+    return this.#current;
+  }
+
+  /** A session keeps its protocol, even if the next client prefers another. */
+  get codec(): Codec {
+    return CODECS[this.#current?.protocol ?? this.#protocol];
+  }
+
+  /** Set while a new session is being written to the store. */
+  get writing(): Promise<void> | undefined {
+    return this.#writing;
+  }
+
+  /**
+   * Returns the store's content if it is of the hub and user that the client URL
+   * names, or if there is no URL. Otherwise it drops it, and ends its session.
+   */
+  async keepIfOwn(
+    stored: Stored,
+    fetchUrl: () => Promise<ClientUrl | undefined>,
+  ): Promise<Stored> {
+    // Requests can be stored before `getUrl` has said whose they are.
+    if (stored.keys.length === 0) this.#journal.set(OWNER_KEY, NOBODY);
+    const owner = stored.get<string>(OWNER_KEY);
+    if (owner === undefined) return stored;
+    const url = await fetchUrl();
+    if (!url || url.owner === owner) return stored;
+
+    void this.#end(stored.get(SESSION_KEY));
+    for (const key of stored.keys) this.#journal.set(key, undefined);
+    this.#journal.set(OWNER_KEY, url.owner);
+    return new Stored();
+  }
+
+  /** Takes over the stored session, if there is one, at the address of `url`. */
+  restore(stored: Stored, url: ClientUrl | undefined): void {
+    this.#current = stored.get(SESSION_KEY);
+    if (this.#current && url) this.move(this.#current, url);
+  }
+
+  /** Marks the store as that of the URL's hub and user, unless it has a session. */
+  claim(url: ClientUrl): void {
+    if (!this.#current) this.#journal.set(OWNER_KEY, url.owner);
+  }
+
+  /** Takes the session that `url` has opened. Changes that are made in the same step are stored with it. */
+  begin(frame: ConnectedFrame, url: ClientUrl): void {
+    const userId = frame.userId || undefined;
+    this.#set({
+      connectionId: frame.connectionId,
+      reconnectionToken: frame.reconnectionToken,
+      userId,
+      endpoint: url.endpoint,
+      protocol: this.#protocol,
+    });
+    // If a `connect` handler has chosen the user, such as by a cookie, the next
+    // page can't tell whether that is still the same.
+    if (isPage() && userId !== url.userId) this.#journal.set(OWNER_KEY, NOBODY);
+
+    const writing = this.#journal.flush();
+    this.#writing = writing;
+    writing.then(() => {
+      if (this.#writing === writing) this.#writing = undefined;
+    }, ignore);
+  }
+
+  /** Follows a gateway to a new address, unless `session` has ended meanwhile. */
+  move(session: StoredSession, { endpoint }: ClientUrl): void {
+    if (this.#current !== session || session.endpoint === endpoint) return;
+    session.endpoint = endpoint;
+    this.#set(session);
+  }
+
+  /** Tries once to end the session at the gateway, on a socket of its own. */
+  end(): Promise<void> {
+    return this.#end(this.#current);
+  }
+
+  forget(): void {
+    this.#set(undefined);
+  }
+
+  async #end(session: StoredSession | undefined): Promise<void> {
+    if (!session) return;
+    const url = resumeUrlOf(session).href;
+    await this.#connection
+      .endSession(url, CODECS[session.protocol])
+      .catch(ignore);
+  }
+
+  #set(session: StoredSession | undefined): void {
+    this.#current = session;
+    this.#journal.set(SESSION_KEY, session);
+  }
+}
+
+export function resumeUrlOf(session: StoredSession): URL {
+  const url = new URL(session.endpoint);
+  url.searchParams.set("awps_connection_id", session.connectionId);
+  url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
+  return url;
+}

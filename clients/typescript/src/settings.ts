@@ -1,0 +1,63 @@
+/** The client's options, checked and with their defaults. */
+import { CODECS } from "./connection.js";
+import type { ClientOptions } from "./options.js";
+import { OUTSTANDING_MAX } from "./requests.js";
+import { memoryStore } from "./store.js";
+
+export type Settings = ClientOptions &
+  Required<Omit<ClientOptions, "watermark">>;
+
+/** Throws a `TypeError` if an option is invalid. */
+export function settingsOf(options: ClientOptions): Settings {
+  const {
+    getUrl,
+    watermark,
+    store = memoryStore(),
+    acknowledge = "received",
+    maxOutstanding = 100,
+    protocol = "json",
+    messageIdKey = "oncewire-message-id",
+    messageBytesMax = 1024 * 1024,
+    responseTimeoutMs = 5_000,
+  } = options;
+  expect(typeof getUrl === "function", "getUrl must be a function");
+  expect(
+    ["received", "processed"].includes(acknowledge),
+    'acknowledge must be "received" or "processed"',
+  );
+  if (watermark) {
+    expect(typeof watermark === "function", "watermark must be a function");
+    expect(
+      acknowledge === "processed",
+      'watermark needs acknowledge: "processed"',
+    );
+  }
+  expect(
+    Number.isInteger(maxOutstanding) &&
+      maxOutstanding >= 1 &&
+      maxOutstanding <= OUTSTANDING_MAX,
+    `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`,
+  );
+  expect(
+    Object.hasOwn(CODECS, protocol),
+    'protocol must be "json" or "protobuf"',
+  );
+  expect(
+    messageBytesMax > 0 && responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31,
+    "messageBytesMax and responseTimeoutMs must be positive",
+  );
+  return {
+    ...options,
+    store,
+    acknowledge,
+    maxOutstanding,
+    protocol,
+    messageIdKey,
+    messageBytesMax,
+    responseTimeoutMs,
+  };
+}
+
+function expect(isValid: boolean, rule: string): void {
+  if (!isValid) throw new TypeError(rule);
+}
