@@ -29,56 +29,18 @@ export function sessionStore(name: string): Store {
 }
 
 function newSessionStore(name: string): Store {
-  const lockKey = `oncewire-client/${encodeURIComponent(name)}`;
-  const prefix = `${lockKey}/`;
-  const keys = () =>
-    Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
-  const ticket = new Ticket(`${lockKey}#ticket`);
-  let release: (() => void) | undefined;
+  const storage = new TabStorage(name);
   let fallback: Store | undefined;
   let isOpen = false;
 
-  async function openStorage(): Promise<Map<string, string>> {
-    const inherited = sessionStorage.getItem(lockKey);
-    const lockName = `oncewire-client/${randomId()}`;
-    if (navigator.locks)
-      release = inherited === null ? undefined : await acquire(inherited);
-    const isFree = navigator.locks
-      ? release !== undefined
-      : inherited === RELEASED;
-    if (!isFree || ticket.isSpent()) {
-      release?.();
-      release = undefined;
-      for (const key of keys()) sessionStorage.removeItem(key);
-      // Another tab may have this ticket, and go on with it.
-      sessionStorage.removeItem(ticket.key);
-    }
-    if (!release) {
-      sessionStorage.setItem(lockKey, lockName);
-      if (navigator.locks) release = await acquire(lockName);
-    }
-    ticket.renew();
-    addEventListener("pagehide", leave);
-    return new Map(
-      keys().map((key) => [
-        key.slice(prefix.length),
-        sessionStorage.getItem(key)!,
-      ]),
-    );
-  }
-
   /** Outdates the copies that were made while this page used the store. */
   function leave(event?: PageTransitionEvent): void {
-    if (fallback || !ticket.isHeld()) return;
-    ticket.renew();
-    // Without locks, a copy that is made while this page lives lacks the mark. A page in the back/forward cache may come back.
-    if (!navigator.locks && !event?.persisted)
-      sessionStorage.setItem(lockKey, RELEASED);
+    if (!fallback) storage.leave(event?.persisted ?? false);
   }
 
   return {
     get isVolatile() {
-      return fallback !== undefined || !ticket.isHeld();
+      return fallback !== undefined || !storage.isHeld();
     },
     async open(warn) {
       if (isOpen)
@@ -88,31 +50,101 @@ function newSessionStore(name: string): Store {
       isOpen = true;
       if (fallback) return fallback.open();
       try {
-        return await openStorage();
+        await storage.take();
+        addEventListener("pagehide", leave);
+        return storage.read();
       } catch (cause) {
-        warn?.(
-          new StoreError(
-            `sessionStorage can't be used, so the session won't survive a reload: ${cause}`,
-            { cause },
-          ),
-        );
+        const message = `sessionStorage can't be used, so the session won't survive a reload: ${cause}`;
+        warn?.(new StoreError(message, { cause }));
         fallback = memoryStore();
         return fallback.open();
       }
     },
     async write(changes) {
       if (fallback) return fallback.write(changes);
-      if (ticket.isHeld()) write(prefix, changes);
+      storage.write(changes);
     },
     async close() {
       isOpen = false;
       removeEventListener("pagehide", leave);
       leave();
-      release?.();
-      release = undefined;
+      storage.unlock();
       await fallback?.close();
     },
   };
+}
+
+/** One store's part of `sessionStorage`. The methods throw if the browser denies the storage. */
+class TabStorage {
+  /** The key that has the name of the lock which the store's page holds. */
+  readonly #lockKey: string;
+  readonly #prefix: string;
+  readonly #ticket: Ticket;
+  #release: (() => void) | undefined;
+
+  constructor(name: string) {
+    this.#lockKey = `oncewire-client/${encodeURIComponent(name)}`;
+    this.#prefix = `${this.#lockKey}/`;
+    this.#ticket = new Ticket(`${this.#lockKey}#ticket`);
+  }
+
+  isHeld(): boolean {
+    return this.#ticket.isHeld();
+  }
+
+  /** Takes the storage for this page. It discards the content if another page is using that, or has used it since. */
+  async take(): Promise<void> {
+    const inherited = sessionStorage.getItem(this.#lockKey);
+    let isFree = inherited === RELEASED;
+    if (navigator.locks) {
+      this.#release = inherited === null ? undefined : await acquire(inherited);
+      isFree = this.#release !== undefined;
+    }
+    if (!isFree || this.#ticket.isSpent()) {
+      this.unlock();
+      for (const key of this.#keys()) sessionStorage.removeItem(key);
+      // Another tab may have this ticket, and go on with it.
+      sessionStorage.removeItem(this.#ticket.key);
+    }
+    if (!this.#release) {
+      const lockName = `oncewire-client/${randomId()}`;
+      sessionStorage.setItem(this.#lockKey, lockName);
+      if (navigator.locks) this.#release = await acquire(lockName);
+    }
+    this.#ticket.renew();
+  }
+
+  read(): Map<string, string> {
+    const entries = new Map<string, string>();
+    for (const key of this.#keys()) {
+      entries.set(key.slice(this.#prefix.length), sessionStorage.getItem(key)!);
+    }
+    return entries;
+  }
+
+  write(changes: Changes): void {
+    if (this.isHeld()) write(this.#prefix, changes);
+  }
+
+  /** With `mayReturn`, the page goes into the back/forward cache. */
+  leave(mayReturn: boolean): void {
+    if (!this.isHeld()) return;
+    this.#ticket.renew();
+    // Without locks, a copy that is made while this page lives lacks the mark.
+    if (!navigator.locks && !mayReturn)
+      sessionStorage.setItem(this.#lockKey, RELEASED);
+  }
+
+  unlock(): void {
+    this.#release?.();
+    this.#release = undefined;
+  }
+
+  #keys(): string[] {
+    return Object.keys(sessionStorage).filter((key) =>
+      key.startsWith(this.#prefix),
+    );
+  }
 }
 
 /**

@@ -228,16 +228,132 @@ function reasonText(reason: unknown): string | undefined {
   return new TextDecoder().decode(bytes.subarray(0, written));
 }
 
-interface Worker {
-  readonly renewForSeconds: number;
-  readonly jobs: Queue<Lease>;
+interface WorkerOwner {
+  isAttached(): boolean;
+  /** The gateway has refused a `subscribe` that it accepted before. */
+  onRevoked(error: RefusedError): void;
+  onEnd(): void;
+}
+
+/** This client's part in one subscription, across sockets. */
+class Worker {
+  readonly #frame: Upstream & { type: "subscribe" };
+  readonly #renewForSeconds: number;
+  readonly #requests: Requests;
+  readonly #owner: WorkerOwner;
+  readonly #ready = deferred();
+  readonly #leases = new Queue<Lease>();
   /** True once this socket's `subscribe` is acknowledged. Deliveries before that are from an earlier socket. */
-  isSubscribed: boolean;
-  subscribe(): void;
-  unsubscribe(): Promise<void>;
-  end(error?: unknown): void;
+  #isSubscribed = false;
+  #wasAccepted = false;
+  #hasEnded = false;
+  #failure: RefusedError | undefined;
+  #closing: Promise<void> | undefined;
+
+  constructor(
+    frame: Upstream & { type: "subscribe" },
+    renewForSeconds: number,
+    requests: Requests,
+    owner: WorkerOwner,
+  ) {
+    this.#frame = frame;
+    this.#renewForSeconds = renewForSeconds;
+    this.#requests = requests;
+    this.#owner = owner;
+  }
+
+  get ready(): Promise<void> {
+    return this.#ready.promise;
+  }
+
+  subscribe(): void {
+    this.#isSubscribed = false;
+    if (this.#closing) return;
+    const onAccepted = () => {
+      this.#isSubscribed = true;
+      this.#wasAccepted = true;
+      this.#ready.resolve();
+    };
+    this.#request({ ...this.#frame }, onAccepted).catch((error) => {
+      if (!(error instanceof RefusedError)) return;
+      // The same request succeeded before, so the subscription, the role or the producer epoch is gone, and the leases with it.
+      if (this.#wasAccepted) this.#owner.onRevoked(error);
+      this.#fail(error);
+    });
+  }
+
+  detach(): void {
+    this.#isSubscribed = false;
+  }
+
+  take(lease: Lease): void {
+    lease.keep(this.#isSubscribed, this.#renewForSeconds);
+    this.#leases.push(lease);
+  }
+
+  async *jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
+    let lease: Lease | undefined;
+    try {
+      for (;;) {
+        lease = await this.#leases.take(signal);
+        if (!lease) break;
+        await lease.checked;
+        if (!lease.job.signal.aborted) yield lease.job;
+      }
+      if (this.#failure) throw this.#failure;
+    } finally {
+      lease?.letRunOut();
+      await this.close();
+      const left = this.#leases.clear();
+      await Promise.allSettled(
+        left.map(({ job }) => job.abandon({ delaySeconds: 0 })),
+      );
+    }
+  }
+
+  onUnsubscribed(error: RefusedError): void {
+    // A notice that precedes the ack of this `subscribe` is about an earlier one.
+    if (this.#isSubscribed) this.#fail(error);
+  }
+
+  /** Unsubscribes, and then ends. */
+  close(): Promise<void> {
+    this.#closing ??= this.#unsubscribe();
+    return this.#closing;
+  }
+
+  end(error?: Error): void {
+    if (this.#hasEnded) return;
+    this.#hasEnded = true;
+    this.#owner.onEnd();
+    if (error) this.#ready.reject(error);
+    else this.#ready.resolve();
+    this.#leases.end();
+  }
+
   /** Ends the worker, and makes its iteration throw. */
-  fail(error: RefusedError): void;
+  #fail(error: RefusedError): void {
+    this.#failure = error;
+    this.end(error);
+  }
+
+  async #unsubscribe(): Promise<void> {
+    if (this.#owner.isAttached() && !this.#hasEnded) {
+      const { subscription } = this.#frame;
+      // A worker also ends with its socket, so no failure of this request matters.
+      await this.#request({ type: "unsubscribe", subscription }).catch(ignore);
+    }
+    this.end();
+  }
+
+  #request(frame: Upstream, onSuccess?: () => void): Promise<Response> {
+    const request = this.#requests.submit(frame, {
+      isUrgent: true,
+      scope: "socket",
+      onSuccess,
+    });
+    return request.result.promise;
+  }
 }
 
 export class Subscriptions {
@@ -272,99 +388,31 @@ export class Subscriptions {
     }
   }
 
-  subscribe(
-    name: string,
-    {
-      credit = 1,
-      renewForSeconds = Infinity,
-      worker: workerName,
-    }: SubscribeOptions,
-  ): Subscription {
+  subscribe(name: string, options: SubscribeOptions): Subscription {
     if (this.#workers.has(name))
       throw new TypeError(`this client is already subscribed to ${name}`);
-    const subscribe: Upstream = {
-      type: "subscribe",
+    const { credit = 1, renewForSeconds = Infinity } = options;
+    const frame = {
+      type: "subscribe" as const,
       subscription: name,
       credit,
-      worker: workerName,
+      worker: options.worker,
     };
-    this.#requests.check(subscribe);
-    const ready = deferred();
-    let wasAccepted = false;
-    let failure: unknown;
-    let closing: Promise<void> | undefined;
-    const request = (frame: Upstream, onSuccess?: () => void) =>
-      this.#requests.submit(frame, {
-        isUrgent: true,
-        scope: "socket",
-        onSuccess,
-      }).result.promise;
-    const worker: Worker = {
-      renewForSeconds,
-      jobs: new Queue(),
-      isSubscribed: false,
-      subscribe: () => {
-        worker.isSubscribed = false;
-        if (closing) return;
-        const onAccepted = () => {
-          worker.isSubscribed = true;
-          wasAccepted = true;
-          ready.resolve();
-        };
-        request({ ...subscribe }, onAccepted).catch((error) => {
-          if (!(error instanceof RefusedError)) return;
-          // The same request succeeded before, so the subscription, the role or the producer epoch is gone, and the leases with it.
-          if (wasAccepted) this.#cancelJobs(name, error);
-          worker.fail(error);
-        });
-      },
-      unsubscribe: () => close(),
-      fail(error) {
-        failure = error;
-        worker.end(error);
-      },
-      end: (error) => {
-        if (this.#workers.get(name) === worker) this.#workers.delete(name);
-        if (error) ready.reject(error);
-        else ready.resolve();
-        worker.jobs.end();
-      },
-    };
-    const unsubscribe = async () => {
-      // A worker also ends with its socket, so no failure of this request matters.
-      if (this.#isAttached && this.#workers.get(name) === worker)
-        await request({ type: "unsubscribe", subscription: name }).catch(
-          ignore,
-        );
-      worker.end();
-    };
-    const close = () => (closing ??= unsubscribe());
-    async function* jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
-      let lease: Lease | undefined;
-      try {
-        while ((lease = await worker.jobs.take(signal))) {
-          await lease.checked;
-          if (!lease.job.signal.aborted) yield lease.job;
-        }
-        if (failure) throw failure;
-      } finally {
-        lease?.letRunOut();
-        await close();
-        await Promise.allSettled(
-          worker.jobs
-            .clear()
-            .map(({ job }) => job.abandon({ delaySeconds: 0 })),
-        );
-      }
-    }
+    this.#requests.check(frame);
+    const worker = new Worker(frame, renewForSeconds, this.#requests, {
+      isAttached: () => this.#isAttached,
+      onRevoked: (error) => this.#cancelJobs(name, error),
+      onEnd: () => this.#workers.delete(name),
+    });
 
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
     if (this.#isAttached) worker.subscribe();
     return {
-      ready: ready.promise,
-      close,
-      [Symbol.asyncIterator]: () => cancellable(jobs),
+      ready: worker.ready,
+      close: () => worker.close(),
+      [Symbol.asyncIterator]: () =>
+        cancellable((signal) => worker.jobs(signal)),
     };
   }
 
@@ -393,9 +441,7 @@ export class Subscriptions {
   onUnsubscribed(name: string, detail: ErrorDetail): void {
     const error = new RefusedError(detail.name, detail.message ?? "");
     this.#cancelJobs(name, error);
-    // A notice that precedes the ack of a worker's `subscribe` is about an earlier `subscribe`.
-    const worker = this.#workers.get(name);
-    if (worker?.isSubscribed) worker.fail(error);
+    this.#workers.get(name)?.onUnsubscribed(error);
   }
 
   leaseOf(job: Job): Lease {
@@ -412,7 +458,7 @@ export class Subscriptions {
 
   detach(): void {
     this.#isAttached = false;
-    for (const worker of this.#workers.values()) worker.isSubscribed = false;
+    for (const worker of this.#workers.values()) worker.detach();
   }
 
   get isWorking(): boolean {
@@ -423,7 +469,7 @@ export class Subscriptions {
   async abandonAll(error: Error): Promise<void> {
     this.#closingBy = error;
     const unsubscribed = [...this.#workers.values()].map((worker) =>
-      worker.unsubscribe(),
+      worker.close(),
     );
     for (const lease of this.#leases) lease.cancel(error);
     await Promise.all(unsubscribed);
@@ -452,8 +498,7 @@ export class Subscriptions {
 
   #route(lease: Lease): void {
     const worker = this.#workers.get(lease.job.subscription);
-    if (!worker) return void this.#unclaimed.push(lease);
-    lease.keep(worker.isSubscribed, worker.renewForSeconds);
-    worker.jobs.push(lease);
+    if (worker) worker.take(lease);
+    else this.#unclaimed.push(lease);
   }
 }

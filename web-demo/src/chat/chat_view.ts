@@ -101,6 +101,37 @@ export class ChatView {
     const names = shuffled(NAMES);
     this.#user.value = stored.user ?? names[0] ?? "";
     this.#room.value = stored.room ?? "lobby";
+    this.#joinForm = this.#buildJoinForm();
+    this.#roomPanel = this.#buildRoomPanel();
+    addEventListener("pagehide", () => this.#currentRoom?.leave());
+    // The browser's back button can bring this page back without loading it again.
+    addEventListener(
+      "pageshow",
+      ({ persisted }) => persisted && this.#currentRoom && void this.#enter(),
+    );
+    const lead = h(
+      "h1",
+      {},
+      "A chat that ",
+      h("em", {}, "misses nothing"),
+      ", even in a tunnel.",
+    );
+    this.element = h(
+      "div",
+      { class: "chat" },
+      lead,
+      this.#joinForm,
+      this.#roomPanel,
+    );
+    this.#user.addEventListener("input", () => (this.#isNameEdited = true));
+    void this.#restore(stored.user, names, stored.room !== null);
+  }
+
+  show(): void {
+    this.#scroll();
+  }
+
+  #buildJoinForm(): HTMLElement {
     const rooms = h(
       "datalist",
       { id: "chat-rooms" },
@@ -108,7 +139,7 @@ export class ChatView {
         h("option", { value }),
       ),
     );
-    this.#joinForm = h(
+    const form = h(
       "form",
       { class: "enter panel" },
       field("chat-user", "Your name", this.#user),
@@ -120,6 +151,14 @@ export class ChatView {
         "Enter the room",
       ),
     );
+    form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      void this.#enter();
+    });
+    return form;
+  }
+
+  #buildMessageForm(): HTMLElement {
     const say = h(
       "form",
       { class: "say" },
@@ -127,14 +166,14 @@ export class ChatView {
       this.#text,
       this.#send,
     );
-    this.#joinForm.addEventListener("submit", (event) => {
-      event.preventDefault();
-      void this.#enter();
-    });
     say.addEventListener("submit", (event) => {
       event.preventDefault();
       this.#sendMessage();
     });
+    return say;
+  }
+
+  #buildRoomPanel(): HTMLElement {
     const invite = h(
       "button",
       { type: "button", id: "chat-invite" },
@@ -169,19 +208,13 @@ export class ChatView {
         this.#isFollowing =
           scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
     });
-    addEventListener("pagehide", () => this.#currentRoom?.leave());
-    // The browser's back button can bring this page back without loading it again.
-    addEventListener(
-      "pageshow",
-      ({ persisted }) => persisted && this.#currentRoom && void this.#enter(),
-    );
-    this.#roomPanel = h(
+    return h(
       "section",
       { class: "panel talk", "aria-label": "Room", hidden: true },
       h("div", { class: "panel-head" }, this.#state, leave),
       this.#members,
       this.#log,
-      say,
+      this.#buildMessageForm(),
       h("div", { class: "tries" }, this.#ask, invite),
       h(
         "div",
@@ -192,26 +225,6 @@ export class ChatView {
         this.#kill,
       ),
     );
-    const lead = h(
-      "h1",
-      {},
-      "A chat that ",
-      h("em", {}, "misses nothing"),
-      ", even in a tunnel.",
-    );
-    this.element = h(
-      "div",
-      { class: "chat" },
-      lead,
-      this.#joinForm,
-      this.#roomPanel,
-    );
-    this.#user.addEventListener("input", () => (this.#isNameEdited = true));
-    void this.#restore(stored.user, names, stored.room !== null);
-  }
-
-  show(): void {
-    this.#scroll();
   }
 
   /** Picks a name that no other tab uses, not even a duplicate of this one, and rejoins the room after a reload. */

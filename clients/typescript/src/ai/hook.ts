@@ -1,6 +1,6 @@
 /** `useChat` runs this user's requests. The messages come from the group, so that all pages agree and text can be replaced. */
 import { Chat, useChat, type UseChatHelpers } from "@ai-sdk/react";
-import type { ChatInit } from "ai";
+import type { ChatInit, ChatStatus } from "ai";
 import {
   useCallback,
   useEffect,
@@ -10,6 +10,7 @@ import {
   useSyncExternalStore,
 } from "react";
 
+import type { OncewireClient } from "../index.js";
 import {
   type MessagesOptions,
   type MessagesResult,
@@ -84,11 +85,8 @@ export function useOncewireChat({
       onFinish(event) {
         const turn = room.turn(event.message.id);
         const messages = toMessages(room.turns(), previous.current);
-        callbacks.current.onFinish?.({
-          ...event,
-          message: turn ? toAnswer(turn) : event.message,
-          messages,
-        });
+        const message = turn ? toAnswer(turn) : event.message;
+        callbacks.current.onFinish?.({ ...event, message, messages });
       },
     });
     return { room, responses, instance };
@@ -113,23 +111,66 @@ export function useOncewireChat({
     if (unreadId !== undefined) void instance.resumeStream();
   }, [unreadId, instance]);
 
+  const { isWaiting, stopError, ...actions } = useActions(
+    { chat, room, responses, client, id },
+    previous,
+    !group.isLoading,
+  );
+  const error = chat.error ?? stopError ?? groupError;
+  const status = statusOf(room, isWaiting ? "submitted" : chat.status);
+  return { ...group, ...actions, id, messages, status, error };
+}
+
+/** Between attempts `useChat` still streams, and after a reload it has not resumed yet. So the room knows better. */
+function statusOf(room: Room, ofChat: ChatStatus): ChatStatus {
+  const last = room.own().at(-1);
+  if (!last || !isAwaited(last) || room.failure()) return ofChat;
+  return last.status === "waiting" ? "submitted" : "streaming";
+}
+
+/** A chat as one render sees it. */
+interface ChatState {
+  id: string;
+  client: OncewireClient | undefined;
+  chat: UseChatHelpers<ChatMessage>;
+  room: Room;
+  responses: Responses;
+}
+
+interface Actions extends Pick<
+  ChatResult,
+  "sendMessage" | "regenerate" | "clearError" | "stop"
+> {
+  /** True while a question waits for the room to load. */
+  isWaiting: boolean;
+  stopError: Error | undefined;
+}
+
+/** What the user can do in a chat. `previous` has the messages of the last render. */
+function useActions(
+  state: ChatState,
+  previous: { readonly current: ChatMessage[] },
+  isLoaded: boolean,
+): Actions {
+  const { id, client, room, responses } = state;
+  const latest = useLatest(state);
   const [stopFailure, setStopFailure] = useState<{
     room: Room;
     error: Error;
   }>();
-  const latest = useLatest({ chat, room, responses, client, id });
-  const { isWaiting, wait, cancel } = useGate(!group.isLoading);
+  const { isWaiting, wait, cancel } = useGate(isLoaded);
+
   const actions = useMemo((): Pick<
-    ChatResult,
+    Actions,
     "sendMessage" | "regenerate" | "clearError"
   > => {
     const current = () =>
       toMessages(latest.current.room.turns(), previous.current);
     // A question that has waited must not go to another chat, or in another user's name.
-    const waitForChat = async () =>
-      (await wait()) &&
-      latest.current.id === id &&
-      (!client || latest.current.client === client);
+    const waitForChat = async () => {
+      if (!(await wait()) || latest.current.id !== id) return false;
+      return !client || latest.current.client === client;
+    };
     return {
       async sendMessage(message, requestOptions) {
         setStopFailure(undefined);
@@ -145,14 +186,9 @@ export function useOncewireChat({
       regenerate({ messageId, ...requestOptions } = {}) {
         const known = current();
         const { chat, room, responses } = latest.current;
-        const newest = chat.messages.at(-1);
-        // A question whose request has failed is known only to `useChat`.
-        const unsent =
-          newest?.role === "user" && !known.some(({ id }) => id === newest.id)
-            ? [newest]
-            : [];
-        chat.setMessages([...known, ...unsent]);
-        const lastId = unsent[0]?.id ?? room.own().at(-1)?.answerId;
+        const unsent = unsentQuestion(chat.messages, known);
+        chat.setMessages(unsent ? [...known, unsent] : known);
+        const lastId = unsent?.id ?? room.own().at(-1)?.answerId;
         return chat.regenerate({
           ...requestOptions,
           messageId: messageId ?? lastId,
@@ -164,7 +200,8 @@ export function useOncewireChat({
         latest.current.chat.clearError();
       },
     };
-  }, [room, client, id, latest, wait]);
+  }, [room, client, id, latest, previous, wait]);
+
   const stop = useCallback(async () => {
     setStopFailure(undefined);
     cancel();
@@ -172,12 +209,16 @@ export function useOncewireChat({
     await room.stop().catch((error) => setStopFailure({ room, error }));
   }, [room, responses, cancel]);
 
-  const error =
-    chat.error ?? (stopFailure?.room === room ? stopFailure.error : groupError);
-  // Between attempts `useChat` still streams, and after a reload it has not resumed yet.
-  let status = isWaiting ? "submitted" : chat.status;
-  const last = room.own().at(-1);
-  if (last && isAwaited(last) && !room.failure())
-    status = last.status === "waiting" ? "submitted" : "streaming";
-  return { ...group, ...actions, id, messages, status, error, stop };
+  const stopError = stopFailure?.room === room ? stopFailure.error : undefined;
+  return { ...actions, stop, isWaiting, stopError };
+}
+
+/** A question whose request has failed is known only to `useChat`. */
+function unsentQuestion(
+  ofChat: ChatMessage[],
+  known: ChatMessage[],
+): ChatMessage | undefined {
+  const newest = ofChat.at(-1);
+  if (newest?.role !== "user") return undefined;
+  return known.some(({ id }) => id === newest.id) ? undefined : newest;
 }
