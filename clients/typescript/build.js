@@ -62,9 +62,9 @@ await build({
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
-  // This keeps the build within its size limit, together with `ws`. Names stay, and lines are short.
+  // This keeps the build within its size limit, together with `ws`. Names stay, for stack traces.
   minifyWhitespace: true,
-  lineLimit: 80,
+  lineLimit: 200,
   plugins: [
     {
       name: "ws",
