@@ -56,12 +56,9 @@ class Gateway {
     this.#process = child;
     // A failed write is reported when the process has ended.
     child.stdin.on("error", () => {});
-    child.stderr
-      .setEncoding("utf8")
-      .on(
-        "data",
-        (text) => (this.#log = (this.#log + text).slice(-LOG_CHARACTERS_MAX)),
-      );
+    child.stderr.setEncoding("utf8").on("data", (text) => {
+      this.#log = (this.#log + text).slice(-LOG_CHARACTERS_MAX);
+    });
     readline
       .createInterface({ input: child.stdout })
       .on("line", (line) => this.#waiting.shift()?.(parseAnswer(line)));

@@ -21,8 +21,9 @@ export function setTheme(chosen: Theme): void {
 
 export function applyTheme(): void {
   const chosen = theme();
+  const preferred = dark.matches ? "dark" : "light";
   document.documentElement.dataset.theme =
-    chosen === "auto" ? (dark.matches ? "dark" : "light") : chosen;
+    chosen === "auto" ? preferred : chosen;
   for (const listener of listeners) listener();
 }
 

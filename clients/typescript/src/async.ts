@@ -16,11 +16,11 @@ export function optional<T>(promise: Promise<T>): Promise<T> {
 
 export function deferred<T = void>(): Deferred<T> {
   const result = {} as Deferred<T>;
-  result.promise = optional(
-    new Promise<T>((resolve, reject) =>
-      Object.assign(result, { resolve, reject }),
-    ),
-  );
+  const promise = new Promise<T>((resolve, reject) => {
+    result.resolve = resolve;
+    result.reject = reject;
+  });
+  result.promise = optional(promise);
   return result;
 }
 
@@ -34,13 +34,10 @@ export function within<T>(
   promise: Promise<T>,
 ): Promise<T | undefined> {
   let timer: ReturnType<typeof setTimeout>;
-  const timeout = new Promise<undefined>(
-    (resolve) =>
-      (timer = setTimeout(
-        () => resolve(undefined),
-        Math.min(milliseconds, 2 ** 31 - 1),
-      )),
-  );
+  const timeout = new Promise<undefined>((resolve) => {
+    const delay = Math.min(milliseconds, 2 ** 31 - 1);
+    timer = setTimeout(() => resolve(undefined), delay);
+  });
   return Promise.race([promise, timeout]).finally(() => clearTimeout(timer));
 }
 
@@ -69,11 +66,8 @@ const BACKOFF_MAX_MS = 2_000;
 
 /** The delay before the next attempt, in milliseconds. It is random, so that clients don't all return at once. */
 export function backoff(failures: number): number {
-  return (
-    (Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS) *
-      (1 + Math.random())) /
-    2
-  );
+  const longest = Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS);
+  return (longest * (1 + Math.random())) / 2;
 }
 
 /** A queue whose readers wait for items. Its owner limits its length. */
@@ -119,7 +113,7 @@ export class Queue<T> {
 
 /** Returns 128 random bits as text. `crypto.randomUUID` is missing on pages without TLS. */
 export function randomId(): string {
-  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) =>
-    byte.toString(16).padStart(2, "0"),
-  ).join("");
+  const bytes = crypto.getRandomValues(new Uint8Array(16));
+  const digits = [...bytes].map((byte) => byte.toString(16).padStart(2, "0"));
+  return digits.join("");
 }

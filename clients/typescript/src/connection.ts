@@ -246,11 +246,9 @@ export class Connection {
       isUploading || attempt.isReceiving
         ? { any: 0, prompt: 0 }
         : this.#owner.ageRequests();
-    Object.assign(attempt, {
-      receivedBytes,
-      bufferedBytes,
-      isReceiving: false,
-    });
+    attempt.receivedBytes = receivedBytes;
+    attempt.bufferedBytes = bufferedBytes;
+    attempt.isReceiving = false;
     attempt.silentTicks = hasMoved ? 0 : attempt.silentTicks + 1;
     if (hasMoved) attempt.pingedAt = undefined;
 

@@ -36,7 +36,10 @@ export class Feed<T> {
 
   /** Returns `undefined` after the end, or throws its error. */
   async take(): Promise<T | undefined> {
-    while (this.isIdle) await (this.#arrival = deferred()).promise;
+    while (this.isIdle) {
+      this.#arrival = deferred();
+      await this.#arrival.promise;
+    }
     const next = this.#items.shift();
     if (!next && this.#end?.error) throw this.#end.error;
     this.#bytes -= next?.bytes ?? 0;

@@ -92,11 +92,11 @@ export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;
   readonly #entries = new WeakMap<Message, Entry>();
-  /** The messages that no reader has taken yet, including those of lost sessions. */
+  /** The messages that no iteration has taken yet, including those of lost sessions. */
   readonly #unread: Message[] = [];
   /** For each running iteration, the messages that another has taken first. */
-  readonly #readers = new Set<Feed<Message>>();
-  /** Wakes the readers. */
+  readonly #iterations = new Set<Feed<Message>>();
+  /** Wakes the iterations. */
   #change: Deferred<void> | undefined;
   /** The current session's messages from the oldest unprocessed one on. */
   #window: Entry[] = [];
@@ -136,16 +136,16 @@ export class Inbox {
     watermark: string | null | undefined,
   ): boolean {
     const prefix = `${connectionId}:`;
-    const sequenceIdOf = (text?: string | null) =>
-      (text?.startsWith(prefix) && Number(text.slice(prefix.length))) || 0;
-    const id = Math.max(
-      sequenceIdOf(stored.get(WATERMARK_KEY)),
-      sequenceIdOf(watermark),
-    );
+    const sequenceIdOf = (text?: string | null) => {
+      if (!text?.startsWith(prefix)) return 0;
+      return Number(text.slice(prefix.length)) || 0;
+    };
+    const storedId = sequenceIdOf(stored.get(WATERMARK_KEY));
+    const id = Math.max(storedId, sequenceIdOf(watermark));
     this.#connectionId = connectionId;
     this.#ids = { received: id, processed: id, stored: id };
     this.#hasDropped = stored.get(PASSED_KEY) === true;
-    return id > sequenceIdOf(stored.get(WATERMARK_KEY));
+    return id > storedId;
   }
 
   /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
@@ -176,13 +176,8 @@ export class Inbox {
 
   /** Acknowledges the messages of an application that is not reading, before they fill the outbox. They stay in memory. */
   passUnread(): void {
-    if (
-      !this.#allowsUnread ||
-      this.#readers.size > 0 ||
-      this.#window.length === 0 ||
-      !this.#isAbove(UNREAD_SHARE_MAX)
-    )
-      return;
+    if (!this.#allowsUnread || this.#iterations.size > 0) return;
+    if (this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
     this.#orphanWindow();
     if (this.#dropIfFull() > 0) this.#hasDropped = true;
     this.#journal.set(PASSED_KEY, true);
@@ -228,7 +223,7 @@ export class Inbox {
     void this.#markProcessed(entry, undefined);
   }
 
-  /** Gives out the messages until the client stops or `signal` is aborted. Each of several readers gets all of them. */
+  /** Gives out the messages until the client stops or `signal` is aborted. Each of several iterations gets all of them. */
   async *read(signal: AbortSignal): AsyncGenerator<Message, void> {
     if (this.#hasDropped) {
       this.#hasDropped = false;
@@ -236,19 +231,21 @@ export class Inbox {
       throw new MessagesDroppedError();
     }
     const feed = new Feed<Message>();
-    this.#readers.add(feed);
+    this.#iterations.add(feed);
     signal.addEventListener("abort", () => this.#wake());
     try {
       for (;;) {
         await this.#hold;
         if (this.#isClosed || signal.aborted) return;
-        if (!feed.isIdle) yield (await feed.take())!;
-        else if (this.#unread.length === 0)
-          await (this.#change ??= deferred()).promise;
-        else if (this.#shareNext()) yield (await feed.take())!;
+        if (feed.isIdle && this.#unread.length === 0) {
+          this.#change ??= deferred();
+          await this.#change.promise;
+        } else if (!feed.isIdle || this.#shareNext()) {
+          yield (await feed.take())!;
+        }
       }
     } finally {
-      this.#readers.delete(feed);
+      this.#iterations.delete(feed);
     }
   }
 
@@ -269,7 +266,8 @@ export class Inbox {
   waitForTurn(entry: Entry): Promise<void> | undefined {
     if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed)
       return undefined;
-    return (entry.turn ??= deferred()).promise;
+    entry.turn ??= deferred();
+    return entry.turn.promise;
   }
 
   /** Returns false if the entry's session was lost, or it was acknowledged unread. */
@@ -295,12 +293,12 @@ export class Inbox {
     this.#wake();
   }
 
-  /** Moves the oldest unread message to all readers. Returns false if a transaction has acknowledged it meanwhile. */
+  /** Moves the oldest unread message to all iterations. Returns false if a transaction has acknowledged it meanwhile. */
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
     const { isProcessed, bytes } = this.#entries.get(message)!;
     if (!isProcessed)
-      for (const feed of this.#readers) feed.push(message, bytes);
+      for (const feed of this.#iterations) feed.push(message, bytes);
     return !isProcessed;
   }
 
@@ -361,9 +359,11 @@ export class Inbox {
     entry.isProcessed = true;
     entry.state = state;
     if (this.isCurrent(entry)) return this.#advance(0);
-    if (--this.#orphans === 0)
-      for (const key of [ORPHANS_KEY, PASSED_KEY])
-        this.#journal.set(key, undefined);
+    this.#orphans--;
+    if (this.#orphans === 0) {
+      this.#journal.set(ORPHANS_KEY, undefined);
+      this.#journal.set(PASSED_KEY, undefined);
+    }
     this.#release(entry);
     return this.#journal.flush();
   }

@@ -288,7 +288,9 @@ function decode(schema: Schema, bytes: Uint8Array): Properties {
   const readBytes = (length: number) => {
     if (offset + length > bytes.length)
       throw new Error("a truncated protobuf message");
-    return bytes.subarray(offset, (offset += length));
+    const start = offset;
+    offset += length;
+    return bytes.subarray(start, offset);
   };
   const readVarint = () => {
     for (let value = 0, scale = 1; offset < bytes.length; scale *= 128) {
@@ -326,7 +328,8 @@ function decodeField(
   if (type === "string") {
     message[name] = decoder.decode(bytes);
   } else if (type === "strings") {
-    (message[name] ??= []).push(decoder.decode(bytes));
+    message[name] ??= [];
+    message[name].push(decoder.decode(bytes));
   } else if (type === "bytes") {
     message[name] = new Uint8Array(bytes);
   } else if (type === "map") {
@@ -334,10 +337,8 @@ function decodeField(
     message[name] = { ...message[name], [key]: value };
   } else if (type === "data") {
     const [dataType, data] = oneOf(decode(MESSAGE_DATA, bytes));
-    Object.assign(message, {
-      dataType,
-      data: dataType === "json" ? JSON.parse(data) : data,
-    });
+    message.dataType = dataType;
+    message.data = dataType === "json" ? JSON.parse(data) : data;
   } else {
     message[name] = decode(type as Schema, bytes);
   }

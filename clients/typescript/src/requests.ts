@@ -139,8 +139,12 @@ export class Requests {
       copies: 0,
       age: 0,
     };
-    if (request.isUrgent && this.#nextId > 0) this.#admit(request);
-    else if (this.#waiting.push(request) === 1) this.#admitWaiting();
+    if (request.isUrgent && this.#nextId > 0) {
+      this.#admit(request);
+    } else {
+      this.#waiting.push(request);
+      if (this.#waiting.length === 1) this.#admitWaiting();
+    }
     return request;
   }
 
@@ -261,10 +265,8 @@ export class Requests {
 
   /** Ends the outstanding and the waiting requests that match, and returns the outstanding ones. */
   failAll(matches: (request: Request) => boolean, error: unknown): Request[] {
-    const [outstanding, waiting] = [
-      this.#outstanding.filter(matches),
-      this.#waiting.filter(matches),
-    ];
+    const outstanding = this.#outstanding.filter(matches);
+    const waiting = this.#waiting.filter(matches);
     this.#waiting = this.#waiting.filter((request) => !matches(request));
     for (const request of outstanding) this.#remove(request);
     for (const request of [...outstanding, ...waiting])
@@ -331,12 +333,11 @@ export class Requests {
   }
 
   #fits(bytes: number): boolean {
+    if (this.#nextId === 0) return false;
     const { count, bytes: used } = this.#used;
+    if (count === 0) return true;
     return (
-      this.#nextId > 0 &&
-      (count === 0 ||
-        (count < this.#limits.outstanding &&
-          used + bytes <= OUTSTANDING_BYTES_MAX))
+      count < this.#limits.outstanding && used + bytes <= OUTSTANDING_BYTES_MAX
     );
   }
 
@@ -428,7 +429,9 @@ export class Requests {
   #send(request: Request): void {
     request.phase = "sent";
     request.age = 0;
-    this.#owner.send(request.frame, request.copies++ > 0);
+    const isRepeat = request.copies > 0;
+    request.copies++;
+    this.#owner.send(request.frame, isRepeat);
   }
 }
 

@@ -240,7 +240,10 @@ async function acquire(lockName: string): Promise<(() => void) | undefined> {
   const timer = setTimeout(() => granted.resolve(false), FROZEN_OWNER_MS);
   const isGranted = await granted.promise;
   clearTimeout(timer);
-  if (!isGranted) return void release();
+  if (!isGranted) {
+    release();
+    return undefined;
+  }
   channel.onmessage = ({ data }) =>
     data === "held?" && channel.postMessage("held");
   // Another page may have asked before the lock was granted.

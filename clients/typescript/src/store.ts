@@ -48,6 +48,8 @@ export function memoryStore(): Store {
       return entries;
     },
     write: async (changes) => applyChanges(entries, changes),
-    close: async () => void (isOpen = false),
+    async close() {
+      isOpen = false;
+    },
   };
 }

@@ -152,7 +152,8 @@ export class Streams {
         state,
         onAdmit: () => this.#journal.set(KEY_PREFIX + id, after),
       });
-      ({ nextPart, isEnding } = after);
+      nextPart = after.nextPart;
+      isEnding = after.isEnding;
       return result.promise;
     };
     const end = async (error?: {
@@ -195,8 +196,9 @@ export class Streams {
       },
       closed: closed.promise,
       write: (data, { state } = {}) => optional(write(data, state)),
-      keepAlive: () =>
-        void (isWritable() && this.#send({ type: "streamData", streamId: id })),
+      keepAlive: () => {
+        if (isWritable()) this.#send({ type: "streamData", streamId: id });
+      },
       end: () => end(),
       abort: ({ message, userErrorCode } = {}) =>
         end({ message, userErrorCode }).catch((error) => {

@@ -123,7 +123,9 @@ export class ChatView {
       this.#joinForm,
       this.#roomPanel,
     );
-    this.#user.addEventListener("input", () => (this.#isNameEdited = true));
+    this.#user.addEventListener("input", () => {
+      this.#isNameEdited = true;
+    });
     void this.#restore(stored.user, names, stored.room !== null);
   }
 
@@ -250,13 +252,15 @@ export class ChatView {
   }
 
   async #enter(): Promise<void> {
-    const [user, name] = [this.#user.value.trim(), this.#room.value.trim()];
+    const user = this.#user.value.trim();
+    const name = this.#room.value.trim();
     if (user === "" || name === "") return;
     sessionStorage.setItem(USER_KEY, user);
     sessionStorage.setItem(ROOM_KEY, name);
     // Claim a typed name too, so that a second tab doesn't pick it.
     this.#nameLock.keep(user);
-    [this.#joinForm.hidden, this.#roomPanel.hidden] = [true, false];
+    this.#joinForm.hidden = true;
+    this.#roomPanel.hidden = false;
     this.#currentRoom?.leave();
     this.#items.clear();
     this.#list.replaceChildren();
@@ -299,7 +303,9 @@ export class ChatView {
     this.#text.focus();
     // If the gateway is down again, the button stays hidden until the room is next entered.
     gatewayStatus([]).then(
-      ({ canRestart }) => (this.#kill.hidden = !canRestart),
+      ({ canRestart }) => {
+        this.#kill.hidden = !canRestart;
+      },
       () => {},
     );
   }
@@ -308,7 +314,8 @@ export class ChatView {
     this.#currentRoom?.leave();
     this.#currentRoom = undefined;
     sessionStorage.removeItem(ROOM_KEY);
-    [this.#joinForm.hidden, this.#roomPanel.hidden] = [false, true];
+    this.#joinForm.hidden = false;
+    this.#roomPanel.hidden = true;
     this.#user.focus();
   }
 

@@ -29,7 +29,9 @@ export class NameLock {
   /** Releases the previous lock, and returns the callback that holds the next one. */
   #replace(): () => Promise<void> {
     this.#release?.();
-    const released = new Promise<void>((resolve) => (this.#release = resolve));
+    const released = new Promise<void>((resolve) => {
+      this.#release = resolve;
+    });
     return () => released;
   }
 }

@@ -168,8 +168,10 @@ export class Room {
       if (message.stream === undefined)
         this.#onPayload(parsePayload(message.data.json));
       else this.#onPart(message, message.stream);
-      if (this.#rewoundLeft > 0 && --this.#rewoundLeft === 0)
-        this.#listener.onHistoryEnd();
+      if (this.#rewoundLeft > 0) {
+        this.#rewoundLeft--;
+        if (this.#rewoundLeft === 0) this.#listener.onHistoryEnd();
+      }
     }
   }
 

@@ -80,7 +80,9 @@ export class TimelineView {
       h("div", { class: "canvas-box" }, this.#canvas),
       this.#details,
     );
-    onThemeChange(() => (this.#palette = undefined));
+    onThemeChange(() => {
+      this.#palette = undefined;
+    });
     const draw = () => {
       if (
         this.element.isConnected &&

@@ -97,12 +97,8 @@ class Observer {
     this.#isResuming = false;
     if (frame.type === "ack") {
       const error = frame.error as { name?: string } | undefined;
-      const outcome =
-        frame.success === true
-          ? "success"
-          : error?.name === "Duplicate"
-            ? "duplicate"
-            : "refused";
+      const failure = error?.name === "Duplicate" ? "duplicate" : "refused";
+      const outcome = frame.success === true ? "success" : failure;
       if (outcome !== "refused") this.#sent.delete(Number(frame.ackId));
       this.#trace({
         kind: "ack",

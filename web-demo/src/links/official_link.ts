@@ -53,9 +53,9 @@ export class OfficialLink implements Link {
   }
 
   async start(): Promise<undefined> {
-    const connected = new Promise<void>(
-      (resolve) => (this.#onConnected = resolve),
-    );
+    const connected = new Promise<void>((resolve) => {
+      this.#onConnected = resolve;
+    });
     // The client reconnects by itself only after its first successful connection.
     while (!this.#isStopped) {
       try {

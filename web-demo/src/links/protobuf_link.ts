@@ -111,11 +111,7 @@ function toTrace({ frame, repeat }: FrameEvent): TraceEvent | undefined {
       return {
         kind: "ack",
         ackId: frame.ackId,
-        outcome: frame.success
-          ? "success"
-          : frame.error?.name === "Duplicate"
-            ? "duplicate"
-            : "refused",
+        outcome: frame.success ? "success" : failureOf(frame.error?.name),
       };
     case "message":
       return {
@@ -130,4 +126,8 @@ function toTrace({ frame, repeat }: FrameEvent): TraceEvent | undefined {
     default:
       return undefined;
   }
+}
+
+function failureOf(errorName: string | undefined): "duplicate" | "refused" {
+  return errorName === "Duplicate" ? "duplicate" : "refused";
 }

@@ -364,7 +364,9 @@ export class Room {
         this.#throwIfFailed();
         const chunk = chunks.next(this.turn(answerId));
         if (!chunk) {
-          await new Promise<void>((resolve) => (wake = resolve));
+          await new Promise<void>((resolve) => {
+            wake = resolve;
+          });
           continue;
         }
         controller.enqueue(chunk);

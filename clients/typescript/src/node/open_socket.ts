@@ -13,7 +13,9 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   let transport: Socket | undefined;
   let status: number | undefined;
   let failure = "";
-  socket.on("upgrade", (response) => (transport = response.socket));
+  socket.on("upgrade", (response) => {
+    transport = response.socket;
+  });
   socket.on("unexpected-response", (_, response) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
@@ -34,7 +36,9 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   socket.on("message", (data: Buffer, isBinary) =>
     listener.onMessage(isBinary ? data : data.toString()),
   );
-  socket.on("error", (error) => (failure ||= error.message));
+  socket.on("error", (error) => {
+    failure ||= error.message;
+  });
   socket.on("close", (code, reason) =>
     listener.onClose(code, reason.toString() || failure, status),
   );

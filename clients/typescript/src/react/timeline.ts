@@ -129,7 +129,9 @@ class Timeline {
     if (!this.#loadingOlder && this.#hasOlder()) {
       this.#historyError = undefined;
       this.#loadingOlder = this.#readOlder(fetchHistory)
-        .catch((error) => void (this.#historyError = error))
+        .catch((error) => {
+          this.#historyError = error;
+        })
         .finally(() => {
           this.#loadingOlder = undefined;
           this.#notify();

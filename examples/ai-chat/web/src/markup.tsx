@@ -194,13 +194,15 @@ function Person({
   const isTyping = tabs.some(
     (tab) => !tab.away && tab.metadata.typing === "true",
   );
+  let note = "";
+  if (isYou) note = "you";
+  else if (isAway) note = "away";
+  else if (isTyping) note = "typing…";
   return (
     <li data-away={isAway}>
       <Avatar userId={id} />
       <Name userId={id} />
-      <small>
-        {isYou ? "you" : isAway ? "away" : isTyping ? "typing…" : ""}
-      </small>
+      <small>{note}</small>
     </li>
   );
 }
