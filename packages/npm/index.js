@@ -30,8 +30,9 @@ class Gateway {
     settings,
     { binary = process.env.ONCEWIRE_BINARY || binaryPath, ...unknown },
   ) {
-    for (const name of Object.keys(unknown))
+    for (const name of Object.keys(unknown)) {
       throw new TypeError(`startGateway has no option ${name}`);
+    }
     // The test may change its directory later.
     binary = path.resolve(binary);
     const request = JSON.stringify(settings);
@@ -64,10 +65,11 @@ class Gateway {
       .on("line", (line) => this.#waiting.shift()?.(parseAnswer(line)));
     this.#ended = once(child, "close").then(([code, signal]) => {
       this.#isStopped = true;
-      for (const answer of this.#waiting.splice(0))
+      for (const answer of this.#waiting.splice(0)) {
         answer({
           error: `oncewire ended with ${signal ?? `exit code ${code}`}`,
         });
+      }
     });
   }
 
@@ -82,8 +84,9 @@ class Gateway {
     groups = [],
     ...unknown
   } = {}) {
-    for (const name of Object.keys(unknown))
+    for (const name of Object.keys(unknown)) {
       throw new TypeError(`clientUrl has no option ${name}`);
+    }
     if (
       !isStrings(user === undefined ? [hub] : [hub, user]) ||
       !isStrings(roles) ||
@@ -106,10 +109,11 @@ class Gateway {
       ["token", ...flags],
       { env, encoding: "utf8" },
     );
-    if (status !== 0)
+    if (status !== 0) {
       throw new GatewayError(
         `can't create a client URL: ${error?.message ?? stderr.trim()}`,
       );
+    }
     return stdout.trim();
   }
 
@@ -144,17 +148,19 @@ class Gateway {
   }
 
   async #request(action, line) {
-    if (this.#isStopped)
+    if (this.#isStopped) {
       throw new GatewayError(`can't ${action}: the gateway is stopped`);
+    }
     const answered = new Promise((resolve) => this.#waiting.push(resolve));
     this.#keepNodeAlive();
     this.#process.stdin.write(`${line}\n`);
     const answer = await answered;
     this.#keepNodeAlive();
-    if (answer.error !== undefined)
+    if (answer.error !== undefined) {
       throw new GatewayError(
         `can't ${action}: ${answer.error}\n${this.#log}`.trim(),
       );
+    }
     return answer;
   }
 
@@ -162,8 +168,9 @@ class Gateway {
   #keepNodeAlive() {
     const method =
       this.#isStopped || this.#waiting.length > 0 ? "ref" : "unref";
-    for (const handle of [this.#process, ...this.#process.stdio])
+    for (const handle of [this.#process, ...this.#process.stdio]) {
       if (!handle.destroyed) handle[method]();
+    }
   }
 }
 

@@ -74,8 +74,9 @@ export async function gatewayStatus(
     routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`),
     { cache: "no-store" },
   );
-  if (!response.ok)
+  if (!response.ok) {
     throw new Error(`the gateway responded with ${response.status}`);
+  }
   const status: GatewayStatus = await response.json();
   isCluster = status.node !== null;
   return status;

@@ -37,9 +37,11 @@ function route(): void {
   views.set(name, view);
   if (!main.contains(view.element)) main.replaceChildren(view.element);
   for (const link of document.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === `#${name}`)
+    if (link.getAttribute("href") === `#${name}`) {
       link.setAttribute("aria-current", "page");
-    else link.removeAttribute("aria-current");
+    } else {
+      link.removeAttribute("aria-current");
+    }
   }
   document.title = `${view.title} · Oncewire`;
   view.show();

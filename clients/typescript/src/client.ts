@@ -205,8 +205,9 @@ export class OncewireClient {
    * `ClosedError` if the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
-    if (this.#restored || this.#stopped)
+    if (this.#restored || this.#stopped) {
       throw new ClosedError("a client can be started only once");
+    }
     try {
       const restoring = this.#restore();
       this.#restored = restoring.catch(ignore);
@@ -246,10 +247,11 @@ export class OncewireClient {
    * lives in memory: after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument is invalid.
    */
   group(name: string, options: JoinOptions = {}): Group {
-    if (this.#settings.acknowledge === "processed")
+    if (this.#settings.acknowledge === "processed") {
       throw new TypeError(
         'with acknowledge: "processed", use join() and messages()',
       );
+    }
     this.#allowUnread();
     return openGroup(this.#groups, name, options, (frame) =>
       this.#groupMessage(frame),
@@ -345,8 +347,9 @@ export class OncewireClient {
       { state },
     );
     const cancel = () => {
-      if (request.copies > 0)
+      if (request.copies > 0) {
         this.#sendOnce({ type: "cancelInvocation", invocationId: id });
+      }
       this.#requests.fail(request, signal?.reason);
     };
     signal?.addEventListener("abort", cancel);
@@ -401,8 +404,9 @@ export class OncewireClient {
       const turn = input && this.#inbox.waitForTurn(input);
       if (turn) await turn;
       // The input of a lost session can't be acknowledged, and won't come again either.
-      if (input && this.#inbox.isCurrent(input))
+      if (input && this.#inbox.isCurrent(input)) {
         frame.sequenceId = input.sequenceId;
+      }
       const outcome = this.#request(frame, {
         state,
         isUrgent: leases.length > 0,
@@ -445,11 +449,12 @@ export class OncewireClient {
       id,
       state,
     );
-    if (lease)
+    if (lease) {
       writer.closed.then(
         () => lease.end(),
         (error) => lease.end(error),
       );
+    }
     return writer;
   }
 
@@ -489,8 +494,9 @@ export class OncewireClient {
   }
 
   #checkRunning(): void {
-    if (!this.#restored)
+    if (!this.#restored) {
       throw new ClosedError("the client has not been started");
+    }
     if (this.#stopped) throw new ClosedError("the client has stopped");
   }
 
@@ -527,10 +533,11 @@ export class OncewireClient {
     const watermark = await this.#settings.watermark?.();
     // If it were ignored, as that of another session is, messages would be
     // processed twice.
-    if (watermark && !isWatermark(watermark))
+    if (watermark && !isWatermark(watermark)) {
       throw new TypeError(
         "watermark must return a message's watermark, or nothing",
       );
+    }
 
     this.#session.restore(stored, this.#urls.latest);
     const session = this.#session.current;
@@ -587,11 +594,12 @@ export class OncewireClient {
       if (!this.#hasStarted) await this.#restored;
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;
-      if (canAbandon)
+      if (canAbandon) {
         await within(
           this.#settings.responseTimeoutMs,
           this.#subscriptions.abandonAll(error),
         );
+      }
       const disconnected = this.#disconnect(keep);
       this.#inbox.close();
       this.#subscriptions.close(error);
@@ -647,10 +655,12 @@ export class OncewireClient {
         return this.#streams.onFrame(frame);
       case "system":
         if (frame.event === "connected") this.#onConnected(frame);
-        if (frame.event === "disconnected")
+        if (frame.event === "disconnected") {
           this.#farewell = frame.message ?? "";
-        if (frame.event === "unsubscribed")
+        }
+        if (frame.event === "unsubscribed") {
           this.#subscriptions.onUnsubscribed(frame.subscription, frame.error);
+        }
     }
   }
 
@@ -690,8 +700,9 @@ export class OncewireClient {
     const { frame } = request;
     if (!response.error) {
       this.#groups.onPosition(response.position);
-      if (frame.type === "transaction" && frame.sequenceId !== undefined)
+      if (frame.type === "transaction" && frame.sequenceId !== undefined) {
         this.#inbox.onCommitted(frame.sequenceId);
+      }
     }
     const lastWaiting = this.#waiting.at(-1)?.frame;
     const receivedId = lastWaiting?.sequenceId ?? this.#inbox.receivedId;

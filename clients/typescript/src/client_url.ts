@@ -23,8 +23,9 @@ export function isPage(): boolean {
 
 /** Returns the text of a result of `getUrl`. An error status throws, since the next call may succeed. */
 export async function urlTextOf(result: string | Response): Promise<string> {
-  if (typeof result !== "object" || !(result instanceof Response))
+  if (typeof result !== "object" || !(result instanceof Response)) {
     return result;
+  }
   const body = (await result.text()).trim();
   if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
   // Some frameworks send a route's string as JSON.
@@ -35,16 +36,18 @@ export async function urlTextOf(result: string | Response): Promise<string> {
 export function parseClientUrl(text: string): ClientUrl {
   const url = toWebSocketUrl(text);
   // The errors of `URL` and `WebSocket` would quote the access token.
-  if (!url)
+  if (!url) {
     throw new TypeError(
       "getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN",
     );
+  }
   url.hash = "";
   // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
   url.searchParams.set("oncewire_order", "strict");
   const endpoint = new URL(url);
-  for (const name of ["access_token", "oncewire_rewind"])
+  for (const name of ["access_token", "oncewire_rewind"]) {
     endpoint.searchParams.delete(name);
+  }
 
   const claims = claimsOf(url.searchParams.get("access_token") ?? "");
   const [userId] = textsOf(claims.sub);

@@ -175,8 +175,9 @@ export class Connection {
       attempt.socket = openSocket(address, codec.subprotocol, {
         onOpen: () => {
           attempt.isOpen = true;
-          if (!this.#isRunning && !isResume)
+          if (!this.#isRunning && !isResume) {
             attempt.socket?.close(CLOSE_NORMAL);
+          }
           // A resumed session gets no greeting, so a pong has to confirm it.
           if (isCurrent() && isResume) this.send({ type: "ping" });
         },
@@ -189,11 +190,12 @@ export class Connection {
       });
     } catch (error) {
       if (isCurrent()) this.#owner.onError(error as Error);
-      if (isCurrent())
+      if (isCurrent()) {
         this.#end(attempt, {
           code: CLOSE_ABNORMAL,
           reason: "there is no URL to connect to",
         });
+      }
     }
   }
 
@@ -219,8 +221,9 @@ export class Connection {
     const attempt = this.#attempt;
     if (!attempt) return;
     attempt.ticks++;
-    if (attempt.isConfirmed && attempt.socket)
+    if (attempt.isConfirmed && attempt.socket) {
       return this.#checkAlive(attempt, attempt.socket);
+    }
     const limit = attempt.isResume
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
       : CONNECT_TICKS;

@@ -201,8 +201,9 @@ function withoutOverlap(
     return overlap.lastId === sequenceId ? trim(progress, frame) : frame;
   }
   if (revision < progress.first) return frame;
-  if (revision <= progress.base || revision < progress.revision)
+  if (revision <= progress.base || revision < progress.revision) {
     return undefined;
+  }
   if (isPart(frame)) {
     const { streamId, streamSequenceId, parts = 1 } = frame.stream!;
     return streamId === progress.streamId &&
@@ -235,8 +236,9 @@ function trim(
     parts <= 0 ||
     !had ||
     textChecksum(data.slice(0, had.length)) !== had.checksum
-  )
+  ) {
     return frame;
+  }
   return {
     ...frame,
     data: data.slice(had.length),

@@ -66,10 +66,11 @@ export function openGroup(
   function iterate<T>(
     convert: (message: GroupMessage) => T | undefined,
   ): AsyncGenerator<T, void> {
-    if (isIterated)
+    if (isIterated) {
       throw new TypeError(
         "a handle has one iteration; call group() again for another",
       );
+    }
     isIterated = true;
     return cancellable(async function* () {
       try {

@@ -290,8 +290,9 @@ export class Groups {
     if (this.#postponed) {
       await new Promise<void>((resolve) => this.#afterRestore(resolve));
     }
-    if (reader.state === "closed")
+    if (reader.state === "closed") {
       throw new ClosedError("the handle is closed");
+    }
     const frame = joinFrame(name, { metadata: { ...metadata } });
     const request = this.#context.requests.submit(frame, { scope: "process" });
     await request.result.promise;

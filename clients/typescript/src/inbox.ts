@@ -192,8 +192,9 @@ export class Inbox {
   push(frame: MessageFrame, bytes: number, fields: GroupMessage): void {
     const entry = this.#track(frame, bytes);
     const processed = ({ state }: { state?: unknown } = {}) => {
-      if (entry.isInTransaction)
+      if (entry.isInTransaction) {
         throw new TypeError("a transaction is acknowledging this message");
+      }
       return this.#markProcessed(entry, copyJson(state));
     };
     const message = {
@@ -264,8 +265,9 @@ export class Inbox {
 
   /** Returns a promise if earlier messages are still unprocessed. */
   waitForTurn(entry: Entry): Promise<void> | undefined {
-    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed)
+    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed) {
       return undefined;
+    }
     entry.turn ??= deferred();
     return entry.turn.promise;
   }
@@ -297,8 +299,9 @@ export class Inbox {
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
     const { isProcessed, bytes } = this.#entries.get(message)!;
-    if (!isProcessed)
+    if (!isProcessed) {
       for (const feed of this.#iterations) feed.push(message, bytes);
+    }
     return !isProcessed;
   }
 
@@ -321,8 +324,9 @@ export class Inbox {
   #dropIfFull(): number {
     if (!this.#isAbove(1)) return 0;
     const dropped = this.#unread.splice(0);
-    for (const message of dropped)
+    for (const message of dropped) {
       void this.#markProcessed(this.#entries.get(message)!, undefined);
+    }
     return dropped.length;
   }
 
@@ -350,10 +354,11 @@ export class Inbox {
       return failure.promise;
     }
     if (entry.isProcessed) {
-      if (state !== undefined)
+      if (state !== undefined) {
         throw new TypeError(
           'the message is already processed; a state needs the option acknowledge: "processed"',
         );
+      }
       return this.#journal.flush();
     }
     entry.isProcessed = true;

@@ -34,8 +34,9 @@ export class Journal {
       );
     } catch (cause) {
       // The message of a syntax error quotes the text, which may be a token.
-      if (cause instanceof SyntaxError)
+      if (cause instanceof SyntaxError) {
         throw new StoreError("the store is damaged");
+      }
       throw cause instanceof StoreError
         ? cause
         : new StoreError(`the store can't be opened: ${cause}`, { cause });

@@ -517,8 +517,9 @@ export class Membership {
       reader: this.#openMessages(),
       isRestored: true,
     });
-    if (request.isRejoin)
+    if (request.isRejoin) {
       this.#rejoined = { group: this.name, complete: false };
+    }
   }
 
   /** Forgets the membership of the previous client. Joins that are under way stay. */

@@ -20,8 +20,9 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
       return socket.bufferedAmount;
     },
     send(encoded) {
-      if (socket.readyState === WebSocket.OPEN)
+      if (socket.readyState === WebSocket.OPEN) {
         socket.send(encoded as string | Uint8Array<ArrayBuffer>);
+      }
     },
     close: (code) => socket.close(code),
     terminate() {

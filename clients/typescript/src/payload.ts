@@ -23,13 +23,16 @@ export function toContent(payload: Payload): Content {
   if (
     [text, json, binary, protobuf].filter((value) => value !== undefined)
       .length !== 1
-  )
+  ) {
     return {};
+  }
   if (typeof text === "string") return { dataType: "text", data: text };
-  if (binary instanceof Uint8Array)
+  if (binary instanceof Uint8Array) {
     return { dataType: "binary", data: toBase64(binary) };
-  if (protobuf instanceof Uint8Array)
+  }
+  if (protobuf instanceof Uint8Array) {
     return { dataType: "protobuf", data: toBase64(protobuf) };
+  }
   const data = copyJson(json) ?? null;
   return data === null ? {} : { dataType: "json", data };
 }
@@ -53,8 +56,9 @@ export function toBytes(data: unknown): Uint8Array {
   if (data instanceof Uint8Array) return data;
   const characters = atob(data as string);
   const bytes = new Uint8Array(characters.length);
-  for (let index = 0; index < bytes.length; index++)
+  for (let index = 0; index < bytes.length; index++) {
     bytes[index] = characters.charCodeAt(index);
+  }
   return bytes;
 }
 
@@ -62,7 +66,8 @@ function toBase64(bytes: Uint8Array): string {
   // A function call can take only so many arguments.
   const chunk = 8_192;
   let characters = "";
-  for (let start = 0; start < bytes.length; start += chunk)
+  for (let start = 0; start < bytes.length; start += chunk) {
     characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
+  }
   return btoa(characters);
 }

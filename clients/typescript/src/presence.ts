@@ -67,11 +67,13 @@ export class MemberList {
         this.suspended = false;
         this.#listAt = message.at;
         for (const changes of [this.#present, this.#departed]) {
-          for (const [id, { at }] of changes)
+          for (const [id, { at }] of changes) {
             if (at <= message.at) changes.delete(id);
+          }
         }
-        for (const member of message.members)
+        for (const member of message.members) {
           this.#set(member, message.at, true);
+        }
         return true;
       case "joined":
       case "updated":
@@ -96,18 +98,22 @@ export class MemberList {
       at <
       ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))
         ?.at ?? 0)
-    )
+    ) {
       return false;
+    }
     this.#present.delete(connectionId);
     this.#departed.delete(connectionId);
-    if (isPresent)
+    if (isPresent) {
       this.#present.set(connectionId, {
         at,
         member: { connectionId, userId: userId ?? undefined, metadata, away },
       });
-    else this.#departed.set(connectionId, { at });
-    if (this.#departed.size > DEPARTURES_MAX)
+    } else {
+      this.#departed.set(connectionId, { at });
+    }
+    if (this.#departed.size > DEPARTURES_MAX) {
       this.#departed.delete(this.#departed.keys().next().value!);
+    }
     return true;
   }
 }
@@ -145,8 +151,9 @@ export class Watchers {
         return watch.list.suspended;
       },
       close: async () => {
-        if (!watch.listeners.delete(listener) || watch.listeners.size > 0)
+        if (!watch.listeners.delete(listener) || watch.listeners.size > 0) {
           return;
+        }
         watch.handle.close();
         if (this.#watches.get(group) === watch) this.#watches.delete(group);
       },
@@ -175,8 +182,12 @@ export class Watchers {
       {
         onJoined: () => joined.resolve(),
         onMessage({ dataType, data }) {
-          if (dataType === "json" && watch.list.apply(data as PresenceMessage))
+          if (
+            dataType === "json" &&
+            watch.list.apply(data as PresenceMessage)
+          ) {
             notify(watch);
+          }
         },
 
         onEnd: (error) => {

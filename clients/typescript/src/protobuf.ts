@@ -198,8 +198,9 @@ export const protobufCodec: Codec = {
   subprotocol: "protobuf.reliable.webpubsub.azure.v1",
   encode: (frame: Upstream) => encode(UPSTREAM, { [frame.type]: frame }),
   decode(encoded) {
-    if (typeof encoded === "string")
+    if (typeof encoded === "string") {
       throw new Error("a text frame on the protobuf subprotocol");
+    }
     const [type, frame] = oneOf(decode(DOWNSTREAM, encoded));
     if (type !== "system") return { type, ...frame } as Downstream;
     const [event, details] = oneOf(frame);
@@ -229,14 +230,15 @@ function encode(schema: Schema, message: Properties): Uint8Array {
   for (const [field, [name, type]] of Object.entries(schema)) {
     if (message[name] === undefined) continue;
     for (const value of encodeValues(type, message[name], message)) {
-      if (typeof value === "number")
+      if (typeof value === "number") {
         parts.push(varint(Number(field) * 8 + VARINT), varint(value));
-      else
+      } else {
         parts.push(
           varint(Number(field) * 8 + LENGTH_DELIMITED),
           varint(value.length),
           value,
         );
+      }
     }
   }
   const bytes = new Uint8Array(
@@ -257,19 +259,22 @@ function encodeValues(
   { dataType }: Content,
 ): (number | Uint8Array)[] {
   if (type === "integer" || type === "boolean") return [Number(value)];
-  if (type === "string" || type === "strings")
+  if (type === "string" || type === "strings") {
     return [value].flat().map((text) => encoder.encode(text));
+  }
   if (type === "bytes") return [toBytes(value)];
-  if (type === "map")
+  if (type === "map") {
     return Object.entries(value).map(([key, value]) =>
       encode(MAP_ENTRY, { key, value }),
     );
-  if (type === "data")
+  }
+  if (type === "data") {
     return [
       encode(MESSAGE_DATA, {
         [dataType!]: dataType === "json" ? JSON.stringify(value) : value,
       }),
     ];
+  }
   if (Array.isArray(type)) return [type.indexOf(value)];
   return [value].flat().map((item) => encode(type, item));
 }
@@ -277,8 +282,9 @@ function encodeValues(
 /** Uses arithmetic, because ack ids have 53 bits and the bitwise operators only 32. */
 function varint(value: number): number[] {
   const bytes = [];
-  for (; value > 127; value = Math.floor(value / 128))
+  for (; value > 127; value = Math.floor(value / 128)) {
     bytes.push((value % 128) + 128);
+  }
   return [...bytes, value];
 }
 
@@ -286,8 +292,9 @@ function decode(schema: Schema, bytes: Uint8Array): Properties {
   const message: Properties = {};
   let offset = 0;
   const readBytes = (length: number) => {
-    if (offset + length > bytes.length)
+    if (offset + length > bytes.length) {
       throw new Error("a truncated protobuf message");
+    }
     const start = offset;
     offset += length;
     return bytes.subarray(start, offset);

@@ -115,8 +115,9 @@ export class Requests {
           age: 0,
         };
       });
-    for (const request of restored.sort((one, other) => one.id - other.id))
+    for (const request of restored.sort((one, other) => one.id - other.id)) {
       this.#place(request);
+    }
     const nextId = stored.get<number>(NEXT_ID_KEY);
     this.#nextId = nextId === undefined ? 1 : nextId + RESTART_ID_GAP;
     this.#admitWaiting();
@@ -191,9 +192,11 @@ export class Requests {
     clearTimeout(this.#retryTimer);
     this.#retryTimer = undefined;
     for (const request of [...this.#outstanding]) {
-      if (request.scope === "socket")
+      if (request.scope === "socket") {
         this.fail(request, new SessionLostError());
-      else if (request.phase !== "storing") request.phase = "ready";
+      } else if (request.phase !== "storing") {
+        request.phase = "ready";
+      }
     }
   }
 
@@ -229,8 +232,9 @@ export class Requests {
     request.phase = "refused";
     this.#retryTimer ??= setTimeout(() => {
       this.#retryTimer = undefined;
-      for (const one of this.#outstanding)
+      for (const one of this.#outstanding) {
         if (one.phase === "refused") one.phase = "ready";
+      }
       this.#sendReady();
     }, backoff(this.#retries++));
   }
@@ -245,8 +249,9 @@ export class Requests {
         new RefusedError(error.name, error.message ?? "", response.position),
       );
     } else {
-      if (request.state !== undefined)
+      if (request.state !== undefined) {
         this.#journal.set(STATE_KEY, request.state);
+      }
       request.onSuccess?.();
       request.result.resolve(response);
     }
@@ -257,8 +262,9 @@ export class Requests {
 
   /** Ends a request without a response, whether it is outstanding or waiting. */
   fail(request: Request, error: unknown): void {
-    if (!this.#remove(request))
+    if (!this.#remove(request)) {
       this.#waiting = this.#waiting.filter((other) => other !== request);
+    }
     request.result.reject(error);
     this.#admitWaiting();
   }
@@ -269,8 +275,9 @@ export class Requests {
     const waiting = this.#waiting.filter(matches);
     this.#waiting = this.#waiting.filter((request) => !matches(request));
     for (const request of outstanding) this.#remove(request);
-    for (const request of [...outstanding, ...waiting])
+    for (const request of [...outstanding, ...waiting]) {
       request.result.reject(error);
+    }
     this.#admitWaiting();
     return outstanding;
   }
@@ -294,8 +301,9 @@ export class Requests {
       if (
         request.frame.type !== "transaction" ||
         request.frame.sequenceId === undefined
-      )
+      ) {
         continue;
+      }
       // The new session numbers its messages anew.
       delete request.frame.sequenceId;
       if (request.phase === "waiting") continue;
@@ -315,8 +323,9 @@ export class Requests {
       // The wait for the handler must not count once the event has been answered.
       request.age = isBehindEvent ? 0 : request.age + 1;
       oldest.any = isBehindEvent ? Infinity : Math.max(oldest.any, request.age);
-      if (request.frame.type !== "invoke")
+      if (request.frame.type !== "invoke") {
         oldest.prompt = Math.max(oldest.prompt, request.age);
+      }
     }
     return oldest;
   }
@@ -326,9 +335,11 @@ export class Requests {
     this.#closedBy = error;
     clearTimeout(this.#retryTimer);
     for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error);
-    if (keep)
-      for (const request of this.#outstanding.splice(0))
+    if (keep) {
+      for (const request of this.#outstanding.splice(0)) {
         request.result.reject(error);
+      }
+    }
     this.failAll(() => true, error);
   }
 
@@ -342,10 +353,12 @@ export class Requests {
   }
 
   #admitWaiting(): void {
-    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes))
+    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes)) {
       this.#admit(this.#waiting.shift()!);
-    if (this.hasCapacity(1))
+    }
+    if (this.hasCapacity(1)) {
       for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
+    }
   }
 
   #admit(request: Request): void {
@@ -353,9 +366,10 @@ export class Requests {
     const input = frame.type === "transaction" ? frame.sequenceId : undefined;
     request.id = this.#nextId++;
     request.phase = "storing";
-    if (frame.type !== "invoke" && !("streamId" in frame))
+    if (frame.type !== "invoke" && !("streamId" in frame)) {
       frame.ackId =
         input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
+    }
     if (request.state !== undefined && input === undefined) {
       this.#journal.set(STATE_KEY, request.state);
       request.state = undefined;
@@ -371,13 +385,14 @@ export class Requests {
   }
 
   #store({ id, frame, state, isUrgent, isRejoin, scope }: Request): void {
-    if (!scope)
+    if (!scope) {
       this.#journal.set(KEY_PREFIX + id, {
         frame,
         state,
         isUrgent,
         isRejoin,
       } satisfies StoredRequest);
+    }
   }
 
   #place(request: Request): void {
@@ -409,8 +424,9 @@ export class Requests {
     let isBehindRefusal = false;
     const starting = new Set<string | undefined>();
     for (const request of [...this.#outstanding]) {
-      if ("streamId" in request.frame && starting.has(request.frame.streamId))
+      if ("streamId" in request.frame && starting.has(request.frame.streamId)) {
         continue;
+      }
       starting.add(startedStreamOf(request.frame));
       const isOrdered =
         !request.isUrgent &&
@@ -421,8 +437,9 @@ export class Requests {
         this.#isAttached &&
         request.phase === "ready" &&
         !(isOrdered && isBehindRefusal)
-      )
+      ) {
         this.#send(request);
+      }
     }
   }
 

@@ -43,10 +43,11 @@ function newSessionStore(name: string): Store {
       return fallback !== undefined || !storage.isHeld();
     },
     async open(warn) {
-      if (isOpen)
+      if (isOpen) {
         throw new StoreLockedError(
           `another client of this page is using the store ${name}`,
         );
+      }
       isOpen = true;
       if (fallback) return fallback.open();
       try {
@@ -131,8 +132,9 @@ class TabStorage {
     if (!this.isHeld()) return;
     this.#ticket.renew();
     // Without locks, a copy that is made while this page lives lacks the mark.
-    if (!navigator.locks && !mayReturn)
+    if (!navigator.locks && !mayReturn) {
       sessionStorage.setItem(this.#lockKey, RELEASED);
+    }
   }
 
   unlock(): void {
@@ -174,11 +176,12 @@ class Ticket {
     sessionStorage.setItem(this.key, value);
     this.#value = value;
     try {
-      if (old)
+      if (old) {
         localStorage.setItem(
           SPENT_KEY,
           [...spentTickets(), old].slice(-SPENT_MAX).join(),
         );
+      }
     } catch {
       // The lock still keeps two open tabs apart.
     }
@@ -202,10 +205,12 @@ function write(prefix: string, changes: Changes): void {
     ]),
   );
   const apply = (values: Changes) => {
-    for (const [key, value] of values)
+    for (const [key, value] of values) {
       if (value === undefined) sessionStorage.removeItem(prefix + key);
-    for (const [key, value] of values)
+    }
+    for (const [key, value] of values) {
       if (value !== undefined) sessionStorage.setItem(prefix + key, value);
+    }
   };
   try {
     apply(changes);

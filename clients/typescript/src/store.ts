@@ -42,8 +42,9 @@ export function memoryStore(): Store {
   return {
     isVolatile: true,
     async open() {
-      if (isOpen)
+      if (isOpen) {
         throw new StoreLockedError("another client is using this store");
+      }
       isOpen = true;
       return entries;
     },

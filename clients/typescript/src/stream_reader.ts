@@ -57,8 +57,9 @@ export class StreamReader {
     } = stream;
     const key = JSON.stringify([group, id, fromUserId]);
     const open = number > 1 ? this.#streams.get(key) : undefined;
-    if (open && !endOfStream && number + parts <= open.nextNumber)
+    if (open && !endOfStream && number + parts <= open.nextNumber) {
       return undefined;
+    }
 
     const continued = open && number >= open.nextNumber ? open : undefined;
     const attempt =
@@ -92,8 +93,9 @@ export class StreamReader {
     const attempt = (this.#attempts.get(key) ?? 0) + 1;
     this.#attempts.delete(key);
     this.#attempts.set(key, attempt);
-    if (this.#attempts.size > STREAMS_MAX)
+    if (this.#attempts.size > STREAMS_MAX) {
       this.#attempts.delete(this.#attempts.keys().next().value!);
+    }
     return attempt;
   }
 
@@ -104,8 +106,9 @@ export class StreamReader {
     while (
       this.#streams.size > STREAMS_MAX ||
       this.#characters > CHARACTERS_MAX
-    )
+    ) {
       this.#forget(this.#streams.keys().next().value!);
+    }
   }
 
   #forget(key: string): void {

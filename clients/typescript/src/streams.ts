@@ -74,8 +74,9 @@ export class Streams {
     id: string,
     state: unknown,
   ): Promise<StreamWriter> {
-    if (this.isOpen(id))
+    if (this.isOpen(id)) {
       throw new RefusedError("BadRequest", "a stream with this id is open");
+    }
     const stream = { group: frame.group, nextPart: 1 };
     const { result } = this.#requests.submit(frame, {
       state,
@@ -91,10 +92,13 @@ export class Streams {
     const id = startedStreamOf(frame);
     if (id === undefined) return;
     this.#starting.delete(id);
-    if (error)
+    if (error) {
       this.#close(id, new RefusedError(error.name, error.message ?? ""));
+    }
     // If the stream has ended since an earlier socket started it, the report was ignored. This brings another.
-    else if (duplicate) this.#send({ type: "streamData", streamId: id });
+    else if (duplicate) {
+      this.#send({ type: "streamData", streamId: id });
+    }
   }
 
   onFrame(frame: StreamFrame): void {
@@ -104,8 +108,9 @@ export class Streams {
     );
     if (frame.type === "streamClosed") {
       const { error } = frame;
-      if (!error)
+      if (!error) {
         for (const request of requests) this.#requests.finish(request, {});
+      }
       return this.#close(
         frame.streamId,
         error && new RefusedError(error.name, error.message ?? ""),
@@ -115,9 +120,11 @@ export class Streams {
       const sent = request.frame;
       const number =
         sent.type === "streamData" ? sent.streamSequenceId! : Infinity;
-      if (number < frame.expectedSequenceId) this.#requests.finish(request, {});
-      else if (frame.type === "streamNack" && request.phase === "sent")
+      if (number < frame.expectedSequenceId) {
+        this.#requests.finish(request, {});
+      } else if (frame.type === "streamNack" && request.phase === "sent") {
         this.#requests.retry(request);
+      }
     }
   }
 
@@ -160,11 +167,12 @@ export class Streams {
       message?: string;
       userErrorCode?: string;
     }) => {
-      if (isWritable())
+      if (isWritable()) {
         submit(
           { type: "streamEnd", streamId: id, error },
           { group, nextPart, isEnding: true },
         );
+      }
       await closed.promise;
     };
     const write = async (data: Payload, state: unknown) => {

@@ -183,14 +183,16 @@ export class Lease {
     if (this.#hasEnded) return;
     this.#timer = setTimeout(
       () => {
-        if (performance.now() < this.#renewUntil) void this.#renew();
-        else
+        if (performance.now() < this.#renewUntil) {
+          void this.#renew();
+        } else {
           this.end(
             new RefusedError(
               "Stale",
               "the job has run for longer than renewForSeconds",
             ),
           );
+        }
       },
       (this.#delivery.waitSeconds * 1_000) / RENEWALS_PER_LEASE,
     );
@@ -389,8 +391,9 @@ export class Subscriptions {
   }
 
   subscribe(name: string, options: SubscribeOptions): Subscription {
-    if (this.#workers.has(name))
+    if (this.#workers.has(name)) {
       throw new TypeError(`this client is already subscribed to ${name}`);
+    }
     const { credit = 1, renewForSeconds = Infinity } = options;
     const frame = {
       type: "subscribe" as const,
@@ -473,10 +476,11 @@ export class Subscriptions {
     );
     for (const lease of this.#leases) lease.cancel(error);
     await Promise.all(unsubscribed);
-    while (this.#leases.size > 0 && !this.#isClosed)
+    while (this.#leases.size > 0 && !this.#isClosed) {
       await Promise.allSettled(
         [...this.#leases].map(({ job }) => job.abandon({ delaySeconds: 0 })),
       );
+    }
   }
 
   close(error: Error): void {
@@ -488,8 +492,9 @@ export class Subscriptions {
 
   /** Cancels the jobs of a subscription, whose leases can no longer be renewed or settled. */
   #cancelJobs(name: string, error: RefusedError): void {
-    for (const lease of [...this.#leases])
+    for (const lease of [...this.#leases]) {
       if (lease.job.subscription === name) lease.end(error);
+    }
   }
 
   #forget(delivery: string): void {

@@ -40,8 +40,9 @@ export class AnswerBot {
   /** Continues the previous page's answer, if there is one. Calls `onChange` when `isBusy` changes. */
   constructor(onChange: () => void) {
     this.#onChange = onChange;
-    if (sessionStorage.getItem(BUSY_KEY) !== null)
+    if (sessionStorage.getItem(BUSY_KEY) !== null) {
       this.#idle = this.#run(undefined, Date.now());
+    }
   }
 
   get isBusy(): boolean {
@@ -89,8 +90,9 @@ export class AnswerBot {
           (Date.now() - startedAt) / PART_INTERVAL_MS + 1,
           PARTS.length,
         );
-        for (const text of PARTS.slice(stream.nextPart - 1, Math.max(due, 0)))
+        for (const text of PARTS.slice(stream.nextPart - 1, Math.max(due, 0))) {
           void stream.write({ text });
+        }
         if (stream.nextPart > PARTS.length) stream.end().catch(() => {});
       }, PART_INTERVAL_MS / 2);
       await stream.closed.finally(() => clearInterval(timer));

@@ -206,9 +206,10 @@ export class ChatView {
     );
     this.#log.addEventListener("scroll", () => {
       const { scrollHeight, scrollTop, clientHeight } = this.#log;
-      if (!this.#isScrollDue)
+      if (!this.#isScrollDue) {
         this.#isFollowing =
           scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
+      }
     });
     return h(
       "section",
@@ -245,8 +246,9 @@ export class ChatView {
       const name = await this.#nameLock.takeFree(
         storedName === null ? names : [storedName, ...names],
       );
-      if (!this.#isNameEdited && this.#currentRoom === undefined)
+      if (!this.#isNameEdited && this.#currentRoom === undefined) {
         this.#user.value = name;
+      }
     }
     if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
   }
@@ -294,10 +296,11 @@ export class ChatView {
       () => false,
     );
     if (this.#currentRoom !== room) return;
-    if (!hasEntered)
+    if (!hasEntered) {
       return this.#showState(
         "The gateway is not responding. Start it, and reload this page.",
       );
+    }
     this.#send.disabled = false;
     this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
@@ -327,8 +330,9 @@ export class ChatView {
     this.#showState(notice);
     // This fails if the connection has dropped, which `onSocket` reports.
     await room.freeze(TUNNEL_MS).catch(() => {});
-    if (this.#currentRoom === room && this.#state.textContent === notice)
+    if (this.#currentRoom === room && this.#state.textContent === notice) {
       this.#showState(`You are ${room.user} in ${room.name}.`, true);
+    }
   }
 
   /** Cuts the reader's socket, and the bot's too if this tab is publishing an answer. */
@@ -344,8 +348,9 @@ export class ChatView {
 
   #streamAnswer(): void {
     this.#isFollowing = true;
-    if (this.#currentRoom !== undefined)
+    if (this.#currentRoom !== undefined) {
       this.#bot.answer(this.#currentRoom.group);
+    }
   }
 
   #sendMessage(): void {
@@ -437,8 +442,9 @@ export class ChatView {
 
   #enableButtons(): void {
     const isOpen = this.#state.dataset.open === "true";
-    for (const button of [this.#tunnel, this.#cut, this.#kill])
+    for (const button of [this.#tunnel, this.#cut, this.#kill]) {
       button.disabled = !isOpen;
+    }
     this.#ask.disabled = !isOpen || this.#bot.isBusy;
   }
 }

@@ -32,8 +32,9 @@ export function parsePayload(content: unknown): ChatPayload | undefined {
     !isText(by, NAME_CHARACTERS_MAX) ||
     !Array.isArray(ids) ||
     ids.length > RECEIPT_IDS_MAX
-  )
+  ) {
     return undefined;
+  }
   return ids.every((id) => isText(id, ID_CHARACTERS_MAX))
     ? { receipt: { by, ids } }
     : undefined;

@@ -165,9 +165,11 @@ export class Room {
 
   async #receive(): Promise<void> {
     for await (const message of this.#client.messages()) {
-      if (message.stream === undefined)
+      if (message.stream === undefined) {
         this.#onPayload(parsePayload(message.data.json));
-      else this.#onPart(message, message.stream);
+      } else {
+        this.#onPart(message, message.stream);
+      }
       if (this.#rewoundLeft > 0) {
         this.#rewoundLeft--;
         if (this.#rewoundLeft === 0) this.#listener.onHistoryEnd();
@@ -227,8 +229,9 @@ export class Room {
           message === undefined ||
           message.receivedBy.includes(by) ||
           message.receivedBy.length >= RECEIVED_BY_MAX
-        )
+        ) {
           continue;
+        }
         message.receivedBy.push(by);
         this.#listener.onChange(message);
       }

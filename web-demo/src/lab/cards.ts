@@ -56,8 +56,9 @@ export class Card {
     };
     setText(this.#state, texts[socket]);
     this.#state.dataset.socket = socket;
-    if (this.#participant.role === "publisher")
+    if (this.#participant.role === "publisher") {
       this.element.dataset.publisher = (this.#participant as Publisher).id;
+    }
     setText(this.#session, connectionId?.slice(0, 6) ?? "none yet");
     this.#session.dataset.session = connectionId ?? "";
     setText(this.#node, node === undefined ? "" : ` on\u00a0${node}`);

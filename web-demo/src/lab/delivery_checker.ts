@@ -112,8 +112,9 @@ export class DeliveryChecker {
     if (
       this.#publishers.has(publisher) ||
       this.#publishers.size >= PUBLISHERS_MAX
-    )
+    ) {
       return;
+    }
     const [missing, optional] = [new Ranges(), new Ranges()];
     this.#publishers.set(publisher, {
       first: number + 1,
@@ -140,16 +141,18 @@ export class DeliveryChecker {
   record(publisher: string, number: number): Arrival {
     this.expectAfter(publisher, number - 1);
     const progress = this.#publishers.get(publisher);
-    if (progress === undefined || number > progress.largest + AHEAD_MAX)
+    if (progress === undefined || number > progress.largest + AHEAD_MAX) {
       return "ignored";
+    }
     if (number > progress.largest) {
       const arrival = number === progress.largest + 1 ? "next" : "ahead";
       progress.missing.add(progress.largest + 1, number - 1);
       for (const optional of progress.optional.within(
         progress.largest + 1,
         number - 1,
-      ))
+      )) {
         progress.missing.remove(optional);
+      }
       progress.optional.remove(number);
       progress.largest = number;
       this.#delivered++;
@@ -168,24 +171,27 @@ export class DeliveryChecker {
   markOptional(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
     if (progress === undefined) return;
-    if (progress.missing.remove(number) || number > progress.largest)
+    if (progress.missing.remove(number) || number > progress.largest) {
       progress.optional.add(number, number);
+    }
   }
 
   /** Counts the missing numbers up to `number` as lost. Call it once a message published after the recovery has arrived. */
   finalize(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
-    if (progress !== undefined)
+    if (progress !== undefined) {
       progress.finalizedUpTo = Math.max(progress.finalizedUpTo, number);
+    }
   }
 
   /** Like {@link finalize}, for all numbers received from all publishers, including those that have left. */
   finalizeAll(): void {
-    for (const progress of this.#publishers.values())
+    for (const progress of this.#publishers.values()) {
       progress.finalizedUpTo = Math.max(
         progress.finalizedUpTo,
         progress.largest,
       );
+    }
   }
 
   #count(count: (progress: PublisherProgress) => number): number {

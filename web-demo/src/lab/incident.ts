@@ -63,9 +63,11 @@ export class Incident {
       (target) => target.socket !== "open",
     ).length;
     this.text = this.#join(down > 0 && `${plural(down, "socket")} down`);
-    if (down > 0) this.summary = "Reconnecting …";
-    else if (!this.drops && this.#waitingPeak > 0)
+    if (down > 0) {
+      this.summary = "Reconnecting …";
+    } else if (!this.drops && this.#waitingPeak > 0) {
       this.summary = "Messages are waiting at the gateway …";
+    }
   }
 
   /** Computes the outcome, once all clients have recovered. */
@@ -129,13 +131,16 @@ export class Incident {
         ? `${outageMs} ms`
         : `${(outageMs / 1_000).toFixed(1)} s`;
     if (this.moves.length > 0) return `${this.moves.join(". ")}.`;
-    if (resumed > 1)
+    if (resumed > 1) {
       return `${resumed} clients had their sessions back after ${time}.`;
-    if (duplicates > 0)
+    }
+    if (duplicates > 0) {
       return `It sent ${plural(duplicates, "message")} again, and the gateway saw the repeat.`;
+    }
     if (resumed > 0) return `It had its session back after ${time}.`;
-    if (this.#waitingPeak > 0)
+    if (this.#waitingPeak > 0) {
       return `The gateway kept ${plural(this.#waitingPeak, "message")} for it.`;
+    }
     return "The gateway caught up.";
   }
 

@@ -107,8 +107,9 @@ export class Lab {
       onDelivery: (subscriber: Subscriber, message: Numbered) =>
         this.#onDelivery(subscriber, message),
       onRejected: (publisher: Publisher, number: number) => {
-        for (const { checker } of this.subscribers)
+        for (const { checker } of this.subscribers) {
           checker.markOptional(publisher.id, number);
+        }
       },
     };
     this.publishers = [
@@ -137,8 +138,9 @@ export class Lab {
     const [, protobufStart] = await subscribed;
     for (const publisher of this.publishers) {
       if (publisher.nextNumber > 1) continue;
-      for (const subscriber of this.subscribers)
+      for (const subscriber of this.subscribers) {
         subscriber.checker.expectAfter(publisher.id, 0);
+      }
     }
     this.isReady = true;
     this.#lastTick = performance.now();
@@ -180,11 +182,13 @@ export class Lab {
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
       // Publish a message, so that there is an ack to lose.
       if (fault === "lose-next-ack") (target as Publisher).publish(1);
-      if (fault === "stall") await this.#stall(target);
-      else
+      if (fault === "stall") {
+        await this.#stall(target);
+      } else {
         await this.#until(
           () => target.drops > droppedBefore && target.socket === "open",
         );
+      }
     });
   }
 
@@ -318,8 +322,9 @@ export class Lab {
           subscriber.deliveryOf(publisher.id, number),
         ),
       );
-      for (const { checker } of this.subscribers)
+      for (const { checker } of this.subscribers) {
         checker.finalize(publisher.id, number);
+      }
     });
     // A subscriber whose session was replaced may miss that message. Any later one serves the same purpose.
     const timer = setInterval(() => this.#publish(1), FENCE_RETRY_MS);
@@ -334,8 +339,12 @@ export class Lab {
         await publisher.ackOf(number);
         return number;
       } catch (error) {
-        if (publisher.socket === "open" && !(error instanceof SessionLostError))
+        if (
+          publisher.socket === "open" &&
+          !(error instanceof SessionLostError)
+        ) {
           throw error;
+        }
         // Wait for the publisher's new session.
         await this.#until(() => publisher.socket === "open");
       }
@@ -356,8 +365,9 @@ export class Lab {
   }
 
   async #until(condition: () => boolean): Promise<void> {
-    while (!condition())
+    while (!condition()) {
       await new Promise((resolve) => setTimeout(resolve, TICK_MS));
+    }
   }
 
   #tick(): void {
@@ -380,8 +390,9 @@ export class Lab {
     const at = performance.now();
     participant.count(event);
     if (event.kind === "closed") this.timeline.down(lane, at);
-    if (event.kind === "resumed" || event.kind === "connected")
+    if (event.kind === "resumed" || event.kind === "connected") {
       this.timeline.up(lane, at);
+    }
     if (event.kind === "sequenceAck") {
       this.timeline.add({
         kind: "sequenceAck",
@@ -391,8 +402,9 @@ export class Lab {
       });
     }
     // The backlog peaks just before a session resumes, so sample it now.
-    if (["opened", "resumed", "ack"].includes(event.kind))
+    if (["opened", "resumed", "ack"].includes(event.kind)) {
       for (const incident of this.incidents) incident.watch();
+    }
     const numbers = this.#ackNumbersOf(participant);
     if (event.kind === "publish") {
       const number = asNumbered(event.content)?.number;

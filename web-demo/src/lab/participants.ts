@@ -37,10 +37,16 @@ export function asNumbered(content: unknown): Numbered | undefined {
   if (
     typeof publisher !== "string" ||
     publisher.length > PUBLISHER_CHARACTERS_MAX
-  )
+  ) {
     return undefined;
-  if (typeof number !== "number" || !Number.isSafeInteger(number) || number < 1)
+  }
+  if (
+    typeof number !== "number" ||
+    !Number.isSafeInteger(number) ||
+    number < 1
+  ) {
     return undefined;
+  }
   return { publisher, number };
 }
 
@@ -131,8 +137,9 @@ export abstract class Participant {
   }
 
   #onSessionReady(): void {
-    if (this.socket === "down" && this.downAt !== undefined)
+    if (this.socket === "down" && this.downAt !== undefined) {
       this.lastOutageMs = performance.now() - this.downAt;
+    }
     this.socket = "open";
   }
 }
@@ -276,8 +283,9 @@ export class Publisher extends Participant {
       );
       this.ackedUpTo = Math.min(this.ackedUpTo, message.number - 1);
       this.#inFlight++;
-      if (!this.#awaitingAck.has(message.number))
+      if (!this.#awaitingAck.has(message.number)) {
         this.#unsent.add(message.number);
+      }
       const isAcked = this.#awaitOutcome(message.number, result);
       this.#restoredOutcomes.push(isAcked);
       void isAcked.then(
@@ -312,8 +320,9 @@ export class Publisher extends Participant {
         this.#unsent.delete(number);
       }
     }
-    if (event.kind === "ack" && event.outcome === "duplicate")
+    if (event.kind === "ack" && event.outcome === "duplicate") {
       this.answeredDuplicate++;
+    }
   }
 
   #pump(): void {
@@ -413,8 +422,9 @@ export class Subscriber extends Participant {
   #onMessage(content: unknown): void {
     const message = asNumbered(content);
     if (message === undefined) return;
-    if (this.checker.record(message.publisher, message.number) === "ignored")
+    if (this.checker.record(message.publisher, message.number) === "ignored") {
       return;
+    }
     this.listener.onDelivery(this, message);
     this.#waiters = this.#waiters.filter((waiter) => {
       const hasArrived =

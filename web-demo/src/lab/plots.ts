@@ -56,8 +56,9 @@ export class Plot {
     this.#summary.textContent = this.#series
       .map(({ label }, index) => `${label}: ${values[index]}`)
       .join(", ");
-    if (this.#plot === undefined && this.#box.clientWidth > 0)
+    if (this.#plot === undefined && this.#box.clientWidth > 0) {
       this.#createPlot();
+    }
     this.#plot?.setData(this.#data as uPlot.AlignedData);
   }
 

@@ -28,8 +28,9 @@ export class Ranges {
         let number = Math.max(first, from);
         number <= Math.min(last, to);
         number++
-      )
+      ) {
         yield number;
+      }
     }
   }
 

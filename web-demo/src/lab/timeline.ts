@@ -56,8 +56,9 @@ export class Timeline {
   readonly #acked = new Set<string>();
 
   add(entry: Entry): void {
-    if (entry.kind === "publish" && !entry.isRetry)
+    if (entry.kind === "publish" && !entry.isRetry) {
       this.#published.set(key(entry), entry.at);
+    }
     if (entry.kind === "ack") this.#acked.add(key(entry));
     this.entries.push(entry);
     if (this.entries.length <= ENTRIES_MAX) return;
@@ -81,15 +82,17 @@ export class Timeline {
       this.outages.some(
         (outage) => outage.lane === lane && outage.end === undefined,
       )
-    )
+    ) {
       return;
+    }
     this.outages.push({ lane, start: at, end: undefined });
     if (this.outages.length > OUTAGES_MAX) this.outages.shift();
   }
 
   up(lane: number, at: number): void {
-    for (const outage of this.outages)
+    for (const outage of this.outages) {
       if (outage.lane === lane) outage.end ??= at;
+    }
   }
 }
 

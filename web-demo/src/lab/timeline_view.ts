@@ -88,8 +88,9 @@ export class TimelineView {
         this.element.isConnected &&
         !document.hidden &&
         performance.now() >= this.#nextFrameAt
-      )
+      ) {
         this.#draw();
+      }
       requestAnimationFrame(draw);
     };
     requestAnimationFrame(draw);
@@ -198,9 +199,11 @@ class Drawing {
     this.#outages(start, now);
     this.#lanes();
     const isDense = visible.length > DENSE_ENTRIES;
-    if (!isDense)
-      for (const entry of visible)
+    if (!isDense) {
+      for (const entry of visible) {
         if (entry.kind === "deliver") this.#wire(entry);
+      }
+    }
     const symbols = hasLegend
       ? visible
       : visible.filter(
@@ -276,9 +279,11 @@ class Drawing {
         break;
       }
       case "ack":
-        if (entry.duplicate) diamond(context, x, y + 13, palette.warn);
-        else if (!isPlain)
+        if (entry.duplicate) {
+          diamond(context, x, y + 13, palette.warn);
+        } else if (!isPlain) {
           tick(context, x, y + 12, palette.publishers[entry.publisher] ?? "");
+        }
         break;
       case "deliver": {
         const color = palette.publishers[entry.publisher] ?? "";

@@ -17,8 +17,9 @@ export class Tour {
 
   constructor(lab: Lab) {
     this.#lab = lab;
-    for (const [index, step] of this.#steps.entries())
+    for (const [index, step] of this.#steps.entries()) {
       onClick(step.button, () => void this.#press(step, index));
+    }
     this.element = h(
       "ol",
       { class: "tour", "aria-label": "Tour" },
@@ -45,8 +46,9 @@ export class Tour {
     step.state = (await inject()).state;
     this.refresh();
     // Move the focus on, so that pressing Enter three times completes the tour.
-    if (document.activeElement === step.button)
+    if (document.activeElement === step.button) {
       this.#next()?.button.focus({ preventScroll: true });
+    }
   }
 
   #isFree(): boolean {

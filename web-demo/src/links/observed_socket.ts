@@ -15,8 +15,9 @@ export function observe(
   name: string,
   trace: TraceListener,
 ): string {
-  if (globalThis.WebSocket !== ObservedSocket)
+  if (globalThis.WebSocket !== ObservedSocket) {
     globalThis.WebSocket = ObservedSocket;
+  }
   const observed = new URL(url);
   observed.searchParams.set(OBSERVER_PARAMETER, name);
   if (!observers.has(name)) observers.set(name, new Observer(trace));
@@ -69,13 +70,15 @@ class Observer {
 
   onSent(data: unknown): void {
     const frame = parse(data);
-    if (frame?.type === "sequenceAck")
+    if (frame?.type === "sequenceAck") {
       this.#trace({
         kind: "sequenceAck",
         sequenceId: Number(frame.sequenceId),
       });
-    if (frame?.type !== "sendToGroup" || typeof frame.ackId !== "number")
+    }
+    if (frame?.type !== "sendToGroup" || typeof frame.ackId !== "number") {
       return;
+    }
     const { ackId, data: content } = frame;
     const isRetry = this.#sent.has(ackId);
     this.#sent.add(ackId);
@@ -91,8 +94,9 @@ class Observer {
   onReceived(data: unknown): void {
     const frame = parse(data);
     if (frame === undefined) return;
-    if (frame.type === "system" && frame.event === "connected")
+    if (frame.type === "system" && frame.event === "connected") {
       return this.#connected(frame);
+    }
     if (this.#isResuming) this.#trace({ kind: "resumed" });
     this.#isResuming = false;
     if (frame.type === "ack") {

@@ -24,8 +24,9 @@ export class OfficialLink implements Link {
     const name = `official-${++linkCount}`;
     const trace: LinkListener["trace"] = (event) => {
       listener.trace?.(event);
-      if (event.kind === "opened")
+      if (event.kind === "opened") {
         setTimeout(() => this.#outbox.socketOpened());
+      }
     };
     const credential = {
       getClientAccessUrl: async () => observe(await getUrl(), name, trace),

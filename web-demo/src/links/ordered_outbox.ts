@@ -87,14 +87,18 @@ export class OrderedOutbox {
       );
       this.#complete(entry, () => entry.resolve({ isDuplicate: isDuplicated }));
     } catch (error) {
-      if (error instanceof PublishRefusedError)
+      if (error instanceof PublishRefusedError) {
         this.#complete(entry, () => entry.reject(error));
-      else this.#needsRetry = true;
+      } else {
+        this.#needsRetry = true;
+      }
     }
     this.#openAttempts--;
-    if (!this.#needsRetry) this.#pump();
-    else if (this.#openAttempts === 0)
+    if (!this.#needsRetry) {
+      this.#pump();
+    } else if (this.#openAttempts === 0) {
       this.#timer ??= setTimeout(() => this.#retryAll(), RETRY_DELAY_MS);
+    }
   }
 
   #complete(entry: Entry, notify: () => void): void {

@@ -66,8 +66,9 @@ export class ProtobufLink implements Link {
 
   async start(): Promise<StartResult> {
     const started = await this.#client.start();
-    if (typeof started.state === "string")
+    if (typeof started.state === "string") {
       this.#listener.restoreState(started.state);
+    }
     void this.#receive();
     return started;
   }

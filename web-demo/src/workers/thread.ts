@@ -15,11 +15,13 @@ const WORDS = ANSWER.split(/(?<=\s)/);
 let shouldFreeze = false;
 
 addEventListener("message", ({ data: command }: MessageEvent<Command>) => {
-  if (command.type === "freeze") shouldFreeze = true;
-  else
+  if (command.type === "freeze") {
+    shouldFreeze = true;
+  } else {
     work(command.url, command.queue, command.name).catch((error: Error) =>
       report("failed", error.message),
     );
+  }
 });
 
 async function work(url: string, queue: string, name: string): Promise<void> {

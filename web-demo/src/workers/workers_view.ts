@@ -135,8 +135,9 @@ export class WorkersView {
 
   /** Returns the worker that can be killed or frozen now. */
   #victim(): Supervisor | undefined {
-    if (!this.#question || this.#question.attempts.length >= ATTEMPTS_MAX)
+    if (!this.#question || this.#question.attempts.length >= ATTEMPTS_MAX) {
       return undefined;
+    }
     return this.#question.workers.find(({ state }) => state === "writing");
   }
 
@@ -162,8 +163,9 @@ export class WorkersView {
     setText(this.#author, latest?.metadata.worker ?? "No answer yet");
     setText(this.#text, latest?.text ?? "");
 
-    for (const [index, card] of this.#cards.entries())
+    for (const [index, card] of this.#cards.entries()) {
       card.refresh(this.#question?.workers[index]);
+    }
     const items = attempts.map(attemptItem);
     this.#attempts.replaceChildren(
       ...(items.length > 0 ? items : [h("li", { class: "none" }, "None yet.")]),
@@ -196,51 +198,58 @@ class WorkerCard {
 }
 
 function verdict(question: Question | undefined): Verdict {
-  if (!question)
+  if (!question) {
     return {
       state: "idle",
       headline: "Two workers share a queue",
       story: "Ask the question. Then kill or freeze the one that answers.",
     };
+  }
   const { attempts, workers, failure } = question;
   const [answer, secondAnswer] = withStatus(attempts, "complete");
-  if (secondAnswer)
+  if (secondAnswer) {
     return {
       state: "bad",
       headline: "More than one answer is complete",
       story: "That is a bug in the gateway.",
     };
-  if (answer && answer.text !== ANSWER)
+  }
+  if (answer && answer.text !== ANSWER) {
     return {
       state: "bad",
       headline: "The answer is damaged",
       story: "It differs from what the worker wrote.",
     };
-  if (answer)
+  }
+  if (answer) {
     return {
       state: "good",
       headline: "Exactly one answer is complete",
       story: `${answer.metadata.worker} wrote it, and every word arrived once and in order.`,
     };
-  if (failure)
+  }
+  if (failure) {
     return {
       state: "failed",
       headline: "That did not work",
       story: `Ask again. The reason: ${failure}`,
     };
+  }
 
   const latest = attempts.at(-1);
-  if (!latest)
+  if (!latest) {
     return running(
       "Asking …",
       "If this takes long, check that the gateway is running.",
     );
+  }
   const author = latest.metadata.worker;
-  if (latest.status === "failed")
+  if (latest.status === "failed") {
     return running(
       `The gateway ended the stream: ${latest.error?.name}`,
       "The job goes back to the queue, for another attempt.",
     );
+  }
   if (
     workers.some(
       ({ name, state }) =>
@@ -252,8 +261,9 @@ function verdict(question: Question | undefined): Verdict {
       "Nobody renews its lease on the job, so that will run out.",
     );
   }
-  if (attempts.length === 1)
+  if (attempts.length === 1) {
     return running(`${author} is answering`, "Kill it or freeze it now.");
+  }
   const advice =
     attempts.length < ATTEMPTS_MAX
       ? "You can break this one too."

@@ -81,8 +81,9 @@ export class Room {
     rewind: number,
     options: () => RoomOptions,
   ) {
-    if (rewind === 0)
+    if (rewind === 0) {
       throw new TypeError("a chat needs a rewind, and a group with history");
+    }
     this.#client = client;
     this.#id = id;
     this.#source = new Source(client, id, rewind);
@@ -131,8 +132,9 @@ export class Room {
   unread(): Turn | undefined {
     const own = this.own();
     const isUnread = (turn: Turn) => {
-      if (this.#followed.has(turn.answerId) || turn.status === "failed")
+      if (this.#followed.has(turn.answerId) || turn.status === "failed") {
         return false;
+      }
       return (
         this.#interrupted.includes(turn.answerId) ||
         (turn === own.at(-1) && isAwaited(turn))
@@ -149,8 +151,9 @@ export class Room {
   ): Promise<ReadableStream<UIMessageChunk>> {
     if (!this.#client) throw new ClosedError("nobody is signed in");
     const message = messages.at(-1) as ChatMessage | undefined;
-    if (message?.role !== "user")
+    if (message?.role !== "user") {
       throw new TypeError("the last message must be a user's question");
+    }
     const context = messages.filter(({ parts }) => parts.length > 0);
     // The user is known only once the client has connected.
     return this.#whenLoaded(() => this.#ask(message, context, signal, request));
@@ -291,8 +294,9 @@ export class Room {
   async #postStop(turn: Turn): Promise<void> {
     const { answerId } = turn;
     this.#stoppedAttempts.set(answerId, attemptOf(turn));
-    if (this.#stoppedAttempts.size > SENT_MAX)
+    if (this.#stoppedAttempts.size > SENT_MAX) {
       this.#stoppedAttempts.delete(this.#stoppedAttempts.keys().next().value!);
+    }
     try {
       await this.#post("/stop", { answerId });
     } catch (error) {
@@ -312,8 +316,9 @@ export class Room {
         status !== "stopped" ||
         stream?.status !== "open" ||
         this.#stoppedAttempts.get(answerId) === attemptOf(turn)
-      )
+      ) {
         continue;
+      }
       // After a failure, the next part causes another try.
       this.#postStop(turn).catch(ignore);
     }
@@ -324,8 +329,9 @@ export class Room {
     const ended = deferred();
     const check = () => {
       const turn = this.#ownJobs().find((turn) => turn.answerId === answerId);
-      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure())
+      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) {
         ended.resolve();
+      }
     };
     const unsubscribe = this.subscribe(check);
     check();

@@ -29,10 +29,11 @@ export class OncewireChatTransport<
   readonly #rooms = new Map<string, Room>();
 
   constructor(options: TransportOptions) {
-    if (!options.client)
+    if (!options.client) {
       throw new TypeError(
         "the transport needs a client; render the chat once useConnection() has one",
       );
+    }
     this.#options = options;
   }
 
@@ -72,8 +73,9 @@ export class OncewireChatTransport<
     // Moving it to the end makes the first room the least recently used.
     this.#rooms.delete(chatId);
     this.#rooms.set(chatId, room);
-    if (this.#rooms.size > ROOMS_MAX)
+    if (this.#rooms.size > ROOMS_MAX) {
       this.#rooms.delete(this.#rooms.keys().next().value!);
+    }
     return room;
   }
 }

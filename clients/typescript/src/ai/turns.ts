@@ -174,8 +174,9 @@ function isSameAnswer(one: ChatMessage, other: ChatMessage): boolean {
 
 /** The server passes on what a user has sent, which must not break the other users' pages. */
 function isQuestion(json: any): json is Question {
-  if (json?.type !== "question" || typeof json.answerId !== "string")
+  if (json?.type !== "question" || typeof json.answerId !== "string") {
     return false;
+  }
   const { id, parts } = json.message ?? {};
   const isPart = (part: any) =>
     typeof part?.type === "string" &&
@@ -189,8 +190,9 @@ function statusOf(
   isBeforeGap: boolean,
 ): AnswerStatus {
   // A Stop can come too late. A worker that finds the Stop before it begins completes an empty answer.
-  if (stream?.status === "complete")
+  if (stream?.status === "complete") {
     return isStopped && stream.text === "" ? "stopped" : "complete";
+  }
   if (isStopped || stream?.error?.name === "Cancelled") return "stopped";
   // The whole answer may have been in the gap.
   if (!stream) return isBeforeGap ? "failed" : "waiting";

@@ -117,11 +117,13 @@ async function read(file: string): Promise<Map<string, string>> {
   const lines = text?.replace(/\n$/, "").split("\n") ?? [];
   for (const [index, line] of lines.entries()) {
     const json = line.slice(CHECKSUM_LENGTH + 1);
-    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json))
+    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json)) {
       applyChanges(entries, JSON.parse(json));
+    }
     // A crash can tear only the last append, which nobody has relied on. The first line was synced before the file got its name.
-    else if (index === 0 || index < lines.length - 1)
+    else if (index === 0 || index < lines.length - 1) {
       throw new StoreError(`line ${index + 1} of ${file} is damaged`);
+    }
   }
   return entries;
 }

@@ -35,8 +35,9 @@ export async function lockDirectory(directory: string): Promise<Unlock> {
   for (let attempts = 1; ; attempts++) {
     const unlock = await tryLock(await realpath(directory));
     if (unlock) return unlock;
-    if (attempts === ATTEMPTS_MAX)
+    if (attempts === ATTEMPTS_MAX) {
       throw new StoreLockedError(`another client is using ${directory}`);
+    }
     await sleep(backoff(attempts));
   }
 }
@@ -81,8 +82,9 @@ async function tryPipe(directory: string): Promise<Unlock | undefined> {
     );
     return async () => void server.close();
   } catch (error) {
-    if ((error as NodeJS.ErrnoException).code === "EADDRINUSE")
+    if ((error as NodeJS.ErrnoException).code === "EADDRINUSE") {
       return undefined;
+    }
     throw error;
   }
 }

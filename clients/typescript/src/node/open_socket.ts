@@ -20,8 +20,9 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
     // The gateway explains a refusal in plain text. The error page of a proxy may quote the URL, and so the access token.
-    if (!response.headers["content-type"]?.startsWith("text/plain"))
+    if (!response.headers["content-type"]?.startsWith("text/plain")) {
       return socket.terminate();
+    }
     response.once("data", (chunk: Buffer) => {
       const explanation = chunk
         .toString()

@@ -59,7 +59,7 @@ export class Entries {
   /** Returns true if the oldest entry had to go. */
   add(message: GroupMessage): boolean {
     const { data, metadata, fromUserId, revision, position } = message;
-    if (!message.stream)
+    if (!message.stream) {
       return this.#set({
         key: ++lastKey,
         data,
@@ -68,6 +68,7 @@ export class Entries {
         revision,
         position,
       });
+    }
     const stream = this.#reader.read(message);
     if (!stream) return false;
 
@@ -137,14 +138,19 @@ export class Entries {
     for (const entry of page.list()) {
       const { revision = 0, stream } = entry;
       if (!stream) {
-        if (revision < edge || (revision === edge && missingAtEdge > 0))
+        if (revision < edge || (revision === edge && missingAtEdge > 0)) {
           older.push(entry);
+        }
         if (revision === edge) missingAtEdge--;
         continue;
       }
       // A stream with a known id is the known stream or one of its failed attempts, unless it ended before the list begins.
-      if (knownStreams.has(stream.id) && !(isFinal(stream) && revision < edge))
+      if (
+        knownStreams.has(stream.id) &&
+        !(isFinal(stream) && revision < edge)
+      ) {
         continue;
+      }
       if (!isFinal(stream)) this.#setUnfinished(stream.id, entry.key, true);
       older.push(entry);
     }

@@ -31,10 +31,11 @@ export async function readPage(
   before: string,
 ): Promise<{ messages: GroupMessage[]; before?: string }> {
   const result = await fetchHistory(before);
-  if (result instanceof Response && !result.ok)
+  if (result instanceof Response && !result.ok) {
     throw new HistoryError(
       `the request for older messages got the status ${result.status}`,
     );
+  }
   const page: HistoryPage | undefined =
     result instanceof Response
       ? await result.json().catch(() => undefined)
@@ -44,12 +45,14 @@ export async function readPage(
       "fetchHistory must return the gateway's page, with `value` and `end`",
     );
   }
-  if (page.nextLink)
+  if (page.nextLink) {
     throw new HistoryError(
       "the page has a `nextLink`, which the server must follow",
     );
-  if (page.before === before)
+  }
+  if (page.before === before) {
     throw new HistoryError("the server must pass `before` on to the gateway");
+  }
 
   const [epoch] = page.end.split(".");
   const messages: GroupMessage[] = [];

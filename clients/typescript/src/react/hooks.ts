@@ -47,8 +47,9 @@ export function useMessages(
   } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
   const latest = useLatest(fetchHistory);
   const loadOlder = useCallback(async () => {
-    if (!latest.current)
+    if (!latest.current) {
       throw new TypeError("loadOlder needs the option fetchHistory");
+    }
     await source.loadOlder(latest.current);
   }, [source, latest]);
 

@@ -40,10 +40,11 @@ const Context = createContext<Connection | undefined>(undefined);
 
 /** Connects while it is mounted and has a user. Throws a `TypeError` without the prop `user`. */
 export function OncewireProvider(props: ProviderProps): ReactElement {
-  if (!("user" in props))
+  if (!("user" in props)) {
     throw new TypeError(
       "OncewireProvider needs the prop `user`, so that it notices when another user signs in",
     );
+  }
   const { user, children, ...options } = props;
   const latest = useLatest(options);
   const [state, setState] = useState<{
@@ -60,11 +61,12 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     let isCurrent = true;
     // StrictMode unmounts at once. Closing a client that had started would end the stored session, and drop its requests.
     queueMicrotask(() => {
-      if (isCurrent)
+      if (isCurrent) {
         start(
           client,
           (connection) => isCurrent && setState({ user, connection }),
         );
+      }
     });
     return () => {
       isCurrent = false;
@@ -99,10 +101,11 @@ function start(
 /** Returns the client and its state. Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
 export function useConnection(): Connection {
   const connection = useContext(Context);
-  if (!connection)
+  if (!connection) {
     throw new TypeError(
       "the hooks of oncewire-client need an OncewireProvider above them",
     );
+  }
   return connection;
 }
 

@@ -50,8 +50,9 @@ export class Source {
     group: string,
     rewind: number,
   ) {
-    if (!Number.isInteger(rewind) || rewind < 0)
+    if (!Number.isInteger(rewind) || rewind < 0) {
       throw new TypeError("rewind must be a number of messages");
+    }
     this.#client = client;
     this.#group = group;
     this.#rewind = rewind;
@@ -68,8 +69,9 @@ export class Source {
     open.set(this.#key, timeline);
     timeline.listeners.add(listener);
     return () => {
-      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0)
+      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0) {
         return;
+      }
       open.delete(this.#key);
       timeline.close();
     };

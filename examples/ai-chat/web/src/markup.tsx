@@ -118,10 +118,11 @@ export function Messages({ chat }: { chat: Chat }) {
           const text = parts
             .map((part) => (part.type === "text" ? part.text : ""))
             .join("");
-          if (role === "user")
+          if (role === "user") {
             return (
               <Question key={id} userId={metadata?.userId ?? ""} text={text} />
             );
+          }
           return (
             <Answer key={id} status={metadata?.status ?? ""} text={text} />
           );
