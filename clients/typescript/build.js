@@ -1,7 +1,9 @@
 /**
- * Checks the types and builds the package into `dist`. npm runs this at each install.
+ * Checks the types and builds the package into `dist`. npm runs this at each
+ * install.
  *
- * npm installs a path as a link, without the dependencies of its target. So `ws` is bundled into `dist`.
+ * npm installs a path as a link, without the dependencies of its target. So
+ * `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
 import { copyFileSync, rmSync } from "node:fs";
@@ -21,7 +23,10 @@ execFileSync(
   { stdio: "inherit" },
 );
 
-/** The oldest supported browsers. The guide names them, and `lib` in tsconfig.json keeps newer parts of the language out. */
+/**
+ * The oldest supported browsers. The guide names them, and `lib` in
+ * tsconfig.json keeps newer parts of the language out.
+ */
 const BROWSERS = ["chrome100", "edge100", "firefox97", "safari15.4"];
 
 const common = {
@@ -37,7 +42,8 @@ await build({
   outfile: path.join(out, "browser.js"),
   platform: "browser",
 });
-// These two share one chunk, and so one React context. They import the core by the package's name, and so get the application's copy.
+// These two share one chunk, and so one React context. They import the core by
+// the package's name, and so get the application's copy.
 rmSync(path.join(out, "react"), { recursive: true, force: true });
 await build({
   ...common,
@@ -62,7 +68,8 @@ await build({
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
-  // This keeps the build within its size limit, together with `ws`. Names stay, for stack traces.
+  // This keeps the build within its size limit, together with `ws`. Names stay,
+  // for stack traces.
   minifyWhitespace: true,
   lineLimit: 200,
   plugins: [
@@ -76,7 +83,8 @@ await build({
     },
   ],
 });
-// Only this file is fully minified, so that stack traces of the client can be read.
+// Only this file is fully minified, so that stack traces of the client can be
+// read.
 await build({
   ...common,
   stdin: {

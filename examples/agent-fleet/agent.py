@@ -14,8 +14,8 @@ from oncewire_client import Hub, LeaseLost, Message
 
 name = sys.argv[1]
 
-# Stands for any store that outlives the agent and has unique keys. Each statement commits by itself.
-# Each task runs in a thread of its own, one after the other.
+# Stands for any store that outlives the agent and has unique keys. Each statement
+# commits by itself. Each task runs in a thread of its own, one after the other.
 database = sqlite3.connect(
     "results.db", timeout=60, isolation_level=None, check_same_thread=False
 )
@@ -25,7 +25,9 @@ database.execute(
 
 
 def work(task):
-    """Stands for a call to a language model: it is slow, it can fail, and it never gives the same answer twice."""
+    """Stands for a call to a language model: it is slow, it can fail, and it never
+    gives the same answer twice.
+    """
     time.sleep(task.get("seconds", 0))
     if task["kind"] == "impossible":
         raise RuntimeError("the model refused")
@@ -52,7 +54,8 @@ def handle(job):
             try:
                 text = work(task)
             except Exception as error:
-                # The task comes back after the backoff. After the last attempt, it becomes a dead letter.
+                # The task comes back after the backoff. After the last attempt, it
+                # becomes a dead letter.
                 report(f"failed: {error}")
                 job.abandon(str(error))
                 return
@@ -63,7 +66,8 @@ def handle(job):
                 "INSERT OR IGNORE INTO results VALUES (?, ?)", [task["id"], text]
             )
 
-        # Store first, acknowledge last. In the other order, a crash in between would lose the result.
+        # Store first, acknowledge last. In the other order, a crash in between would
+        # lose the result.
         failpoint("before-ack", task["id"])
         job.complete(
             Message("agents.results", {"task": task["id"], "text": stored_result(task)})

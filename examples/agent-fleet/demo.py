@@ -1,4 +1,6 @@
-"""Runs seven agents through one failure after another, and then accounts for every task."""
+"""Runs seven agents through one failure after another, and then accounts for every
+task.
+"""
 
 import contextlib
 import json
@@ -112,7 +114,9 @@ def run_failures():
 
 
 def reconcile():
-    """Compares three independent accounts: the dispatcher's list, the agents' database and the hub."""
+    """Compares three independent accounts: the dispatcher's list, the agents' database
+    and the hub.
+    """
     results = [
         (message["data"]["task"], message["data"]["text"])
         for message in hub.subscription_messages("results", "waiting")

@@ -1,6 +1,7 @@
 """Assigns the tasks on its standard input, one JSON object per line.
 
-It keeps no state. After a crash it starts from the top, and the hub drops the tasks whose ids it has seen.
+It keeps no state. After a crash it starts from the top, and the hub drops the tasks
+whose ids it has seen.
 """
 
 import json

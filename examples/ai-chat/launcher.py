@@ -1,4 +1,6 @@
-"""Runs the chat's processes on loopback, and restarts those that you kill. In production, your platform does this."""
+"""Runs the chat's processes on loopback, and restarts those that you kill. In
+production, your platform does this.
+"""
 
 import os
 import random
@@ -13,7 +15,8 @@ from sandbox import Sandbox, wait_until
 
 HERE = Path(__file__).resolve().parent
 PAGE_PORT = int(os.environ.get("PORT", 5173))
-# Below the ports that the kernel gives to outgoing connections, so none is taken while its server restarts.
+# Below the ports that the kernel gives to outgoing connections, so none is taken while
+# its server restarts.
 PORTS = range(20_000, 30_000)
 
 
@@ -30,7 +33,9 @@ def free_ports(count):
 
 
 class Service:
-    """A process that is started again if a signal ends it. If it fails by itself, the chat ends."""
+    """A process that is started again if a signal ends it. If it fails by itself, the
+    chat ends.
+    """
 
     def __init__(self, name, start, process=None):
         self._name = name
@@ -97,7 +102,9 @@ def uvicorn(module, port):
 
 
 def start_model(chat, port):
-    """Returns the workers' settings. A key that happens to be in the environment is not used without OPENAI_MODEL."""
+    """Returns the workers' settings. A key that happens to be in the environment is not
+    used without OPENAI_MODEL.
+    """
     if os.environ.get("OPENAI_MODEL"):
         return {}
     chat.start("scripted model", uvicorn("scripted_model", port), {})

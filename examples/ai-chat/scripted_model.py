@@ -1,4 +1,6 @@
-"""Stands in for a language model: the streaming half of OpenAI's chat completions, with a few prepared answers."""
+"""Stands in for a language model: the streaming half of OpenAI's chat completions, with
+a few prepared answers.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""Runs a gateway and a demo's programs in a temporary directory, and removes all of it at the end."""
+"""Runs a gateway and a demo's programs in a temporary directory, and removes all of it
+at the end.
+"""
 
 import json
 import os
@@ -18,7 +20,9 @@ INTERRUPTIONS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
 
 
 def find_gateway():
-    """Returns the path of `oncewire`: the one in ONCEWIRE_BIN_DIR, else this checkout's, else an installed one."""
+    """Returns the path of `oncewire`: the one in ONCEWIRE_BIN_DIR, else this
+    checkout's, else an installed one.
+    """
     if directory := os.environ.get("ONCEWIRE_BIN_DIR"):
         return Path(directory, "oncewire").resolve()
     if not shutil.which("cargo"):
@@ -82,14 +86,17 @@ def wait_for_failpoint(process):
 
 def _interrupt(number, _):
     if number in signal.pthread_sigmask(signal.SIG_BLOCK, []):
-        # The client's background thread has taken a signal that this thread has blocked. Let it wait here.
+        # The client's background thread has taken a signal that this thread has
+        # blocked. Let it wait here.
         signal.raise_signal(number)
     else:
         sys.exit(128 + number)
 
 
 class Sandbox:
-    """Use it in a `with` statement. The gateway then runs, and `connection_string` says where."""
+    """Use it in a `with` statement. The gateway then runs, and `connection_string` says
+    where.
+    """
 
     def __init__(self, *gateway_arguments, port=0):
         self._gateway_command = [
@@ -101,7 +108,8 @@ class Sandbox:
         ]
         self._key = secrets.token_hex(32)
         self._processes = []
-        # Settings for a real gateway, such as ONCEWIRE_STORE, must not reach the demo's.
+        # Settings for a real gateway, such as ONCEWIRE_STORE, must not reach the
+        # demo's.
         self._environment = {
             name: value
             for name, value in os.environ.items()
@@ -127,7 +135,9 @@ class Sandbox:
         shutil.rmtree(self.directory)
 
     def start_gateway(self):
-        """Starts the gateway, by default on a free port. It stores its messages in `data`, and prints only its errors."""
+        """Starts the gateway, by default on a free port. It stores its messages in
+        `data`, and prints only its errors.
+        """
         environment = {"ONCEWIRE_ACCESS_KEY": self._key, "ONCEWIRE_LOG": "error"}
         self.gateway = self.spawn(
             self._gateway_command, environment, stdout=subprocess.PIPE, text=True
@@ -153,7 +163,8 @@ class Sandbox:
             signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGINT])
 
         environment = self._environment | environment
-        # An interruption must wait until the process is in the list, or nobody would end it.
+        # An interruption must wait until the process is in the list, or nobody would
+        # end it.
         signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTIONS)
         try:
             process = subprocess.Popen(

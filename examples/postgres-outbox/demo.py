@@ -1,4 +1,6 @@
-"""Commits and rolls back orders, kills the relay at each step, and checks what was published after each."""
+"""Commits and rolls back orders, kills the relay at each step, and checks what was
+published after each.
+"""
 
 import contextlib
 import os
@@ -65,7 +67,9 @@ def kill_gateway():
 
 
 def take_published():
-    """Returns the orders that were published since the last call, once the outbox is empty."""
+    """Returns the orders that were published since the last call, once the outbox is
+    empty.
+    """
     wait_until(
         "an empty outbox",
         lambda: not database.execute("SELECT 1 FROM outbox LIMIT 1").fetchone(),
@@ -89,7 +93,9 @@ def expect_published(*expected):
 
 
 def let_an_hour_pass():
-    """Backdates the batch, so that it is older than the gateway's window of five minutes."""
+    """Backdates the batch, so that it is older than the gateway's window of five
+    minutes.
+    """
     database.execute("UPDATE outbox SET first_sent = first_sent - interval '1 hour'")
 
 
@@ -246,7 +252,8 @@ def two_relays():
     def write():
         with psycopg.connect(url) as connection:
             for _ in range(orders_per_writer):
-                # The row's lock puts the transactions in an order, which the messages must have too.
+                # The row's lock puts the transactions in an order, which the messages
+                # must have too.
                 [number] = connection.execute(
                     "UPDATE counter SET value = value + 1 RETURNING value"
                 ).fetchone()

@@ -1,4 +1,6 @@
-"""Gives the demo an empty schema: in the database that DATABASE_URL names, or else in a temporary PostgreSQL."""
+"""Gives the demo an empty schema: in the database that DATABASE_URL names, or else in a
+temporary PostgreSQL.
+"""
 
 import contextlib
 import os
@@ -18,7 +20,9 @@ from sandbox import wait_until
 
 @contextlib.contextmanager
 def empty_schema():
-    """Yields a connection string whose tables are in a new schema, and drops that schema at the end."""
+    """Yields a connection string whose tables are in a new schema, and drops that
+    schema at the end.
+    """
     schema = f"oncewire_example_{secrets.token_hex(4)}"
     with contextlib.ExitStack() as stack:
         url = os.environ.get("DATABASE_URL") or stack.enter_context(temporary_server())
@@ -30,9 +34,12 @@ def empty_schema():
 
 @contextlib.contextmanager
 def temporary_server():
-    """Yields the connection string of a new server. It listens only on a socket in its private directory."""
+    """Yields the connection string of a new server. It listens only on a socket in its
+    private directory.
+    """
     programs = find_programs()
-    # Not in TMPDIR, which may be closed to other users, or too long for the path of a socket.
+    # Not in TMPDIR, which may be closed to other users, or too long for the path of a
+    # socket.
     with tempfile.TemporaryDirectory(
         prefix="oncewire-postgres-", dir="/tmp"
     ) as directory:
@@ -90,7 +97,9 @@ def is_ready(url):
 
 
 def find_programs():
-    """Returns the directory of `initdb` and `postgres`. Debian does not put them on the PATH."""
+    """Returns the directory of `initdb` and `postgres`. Debian does not put them on the
+    PATH.
+    """
     initdb = shutil.which("initdb") or max(
         Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None
     )

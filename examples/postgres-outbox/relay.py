@@ -1,4 +1,6 @@
-"""Publishes the committed rows of the table `outbox`, each once. Run as many relays as you like, and restart one that exits."""
+"""Publishes the committed rows of the table `outbox`, each once. Run as many relays as
+you like, and restart one that exits.
+"""
 
 import math
 import os
@@ -43,7 +45,8 @@ def publish(database, hub, rows):
         for row in rows
     ]
     try:
-        # Message ids alone would be published again once the gateway has forgotten them. With `first_sent`, it refuses instead.
+        # Message ids alone would be published again once the gateway has forgotten
+        # them. With `first_sent`, it refuses instead.
         hub.transaction(messages, request_id=str(batch), first_sent=rows[0].first_sent)
     except OutcomeUnknown:
         # Another relay may have finished the batch while this one was frozen.

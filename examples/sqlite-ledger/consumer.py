@@ -1,7 +1,9 @@
-"""Applies each ledger entry to the balances in SQLite exactly once, wherever it is killed.
+"""Applies each ledger entry to the balances in SQLite exactly once, wherever it is
+killed.
 
-Adding an amount is not idempotent, and a message can be delivered again. So the consumer stores a *watermark*, the
-idempotency key of the last entry that it has applied, in the same transaction as the balance.
+Adding an amount is not idempotent, and a message can be delivered again. So the
+consumer stores a *watermark*, the idempotency key of the last entry that it has
+applied, in the same transaction as the balance.
 """
 
 import logging
@@ -11,14 +13,16 @@ import sys
 from failpoints import failpoint
 from oncewire_client import Hub, LeaseLost
 
-# It must have `outstandingMax` 1. Only then do the entries come in order, so that one watermark covers all earlier ones.
+# It must have `outstandingMax` 1. Only then do the entries come in order, so that one
+# watermark covers all earlier ones.
 SUBSCRIPTION = "balances"
 
 # Each entry is handled in a thread of its own, one after the other.
 database = sqlite3.connect(
     "ledger.db", timeout=60, isolation_level=None, check_same_thread=False
 )
-# A commit must be on the disk before its message is completed, or a power failure would lose the entry.
+# A commit must be on the disk before its message is completed, or a power failure would
+# lose the entry.
 database.executescript("""
     PRAGMA synchronous = EXTRA;
     CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, amount INTEGER NOT NULL);
@@ -33,7 +37,8 @@ def apply(job):
     place = (int(serial), int(part))
 
     with database:  # Commits at the end of the block, or rolls back after an exception.
-        # Take the write lock before reading the watermark. A second consumer may have the same message.
+        # Take the write lock before reading the watermark. A second consumer may have
+        # the same message.
         database.execute("BEGIN IMMEDIATE")
         query = "SELECT epoch, serial, part FROM watermarks WHERE subscription = ?"
         if watermark := database.execute(query, [SUBSCRIPTION]).fetchone():

@@ -1,4 +1,6 @@
-"""Kills the consumer at each point between a delivery and its ack, and checks the balances after each."""
+"""Kills the consumer at each point between a delivery and its ack, and checks the
+balances after each.
+"""
 
 import collections
 import contextlib
@@ -38,8 +40,11 @@ def connect():
 
 
 def transfer(number):
-    """Publishes a debit and a credit in one transaction. They share a serial number, and differ in their part."""
-    # With powers of ten, each digit of a balance shows how often one transfer was applied.
+    """Publishes a debit and a credit in one transaction. They share a serial number,
+    and differ in their part.
+    """
+    # With powers of ten, each digit of a balance shows how often one transfer was
+    # applied.
     amount = 10 ** (number - 1)
     entries = [
         {"id": f"debit-{number}", "account": "ada", "amount": -amount},

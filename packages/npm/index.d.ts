@@ -4,8 +4,9 @@
 export const binaryPath: string;
 
 /**
- * Starts a gateway on a free loopback port, with a new access key and a temporary data directory. Resolves when it is ready.
- * It stops, and its data is removed, at {@link Gateway.stop} or when this process ends in any way.
+ * Starts a gateway on a free loopback port, with a new access key and a
+ * temporary data directory. Resolves when it is ready. It stops, and its data
+ * is removed, at {@link Gateway.stop} or when this process ends in any way.
  *
  * @param settings The keys of the configuration file, such as `{ hubs: { chat: { anonymous: true } } }`, except for `listen`,
  * `data_dir` and `demo`.
@@ -18,7 +19,10 @@ export function startGateway(
 
 /** How to run the gateway. */
 export interface StartOptions {
-  /** The path of an `oncewire` program. Default: the variable `ONCEWIRE_BINARY`, or else {@link binaryPath}. */
+  /**
+   * The path of an `oncewire` program. Default: the variable `ONCEWIRE_BINARY`,
+   * or else {@link binaryPath}.
+   */
   binary?: string;
 }
 
@@ -38,35 +42,48 @@ export interface ClientOptions {
 }
 
 /**
- * Selects the open sockets that match all given fields. A fault waits up to 10 s for the first such socket, and then rejects
- * with a {@link GatewayError}.
+ * Selects the open sockets that match all given fields. A fault waits up to
+ * 10 s for the first such socket, and then rejects with a {@link GatewayError}.
  */
 export interface SocketFilter {
   user?: string;
   connectionId?: string;
 }
 
-/** A gateway for one test. Calls take effect in the order in which they are made. */
+/**
+ * A gateway for one test. Calls take effect in the order in which they are
+ * made.
+ */
 export interface Gateway extends AsyncDisposable {
   /** Such as `http://127.0.0.1:41234`. */
   readonly endpoint: string;
-  /** For a server SDK. The JavaScript one also needs the option `allowInsecureConnection: true`. */
+  /**
+   * For a server SDK. The JavaScript one also needs the option
+   * `allowInsecureConnection: true`.
+   */
   readonly connectionString: string;
   /** The end of the gateway's log so far, up to a million characters. */
   readonly log: string;
 
   /** Returns a URL for a client SDK, with a token that is valid for an hour. */
   clientUrl(options?: ClientOptions): string;
-  /** Drops sockets without a close frame, by default all. Once it resolves, no more bytes pass through them. */
+  /**
+   * Drops sockets without a close frame, by default all. Once it resolves, no
+   * more bytes pass through them.
+   */
   dropSocket(filter?: SocketFilter): Promise<void>;
   /**
-   * Makes sockets, by default all, lose their next ack: the next successful request is executed, and then the socket is dropped
-   * instead of sending the ack. It skips clients without a subprotocol, which get no acks.
+   * Makes sockets, by default all, lose their next ack: the next successful
+   * request is executed, and then the socket is dropped instead of sending the
+   * ack. It skips clients without a subprotocol, which get no acks.
    */
   loseNextAck(filter?: SocketFilter): Promise<void>;
   /** Kills the gateway with SIGKILL. It stays down until {@link restart}. */
   crash(): Promise<void>;
-  /** Kills the gateway if it is running, and starts it with the same port, key and data. Resolves when it is ready. */
+  /**
+   * Kills the gateway if it is running, and starts it with the same port, key
+   * and data. Resolves when it is ready.
+   */
   restart(): Promise<void>;
   /** Stops the gateway and removes its data. Calling it again does nothing. */
   stop(): Promise<void>;

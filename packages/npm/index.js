@@ -1,6 +1,8 @@
-// Runs the `oncewire fixture` command, and talks to it in lines of JSON. The protocol is described in
-// src/bin/oncewire/commands/fixture/mod.rs of Oncewire's repository. index.d.ts documents the API.
-// It is CommonJS, which both `require` and `import` can load. It uses no timers, so it works with a test's fake timers.
+// Runs the `oncewire fixture` command, and talks to it in lines of JSON. The
+// protocol is described in src/bin/oncewire/commands/fixture/mod.rs of
+// Oncewire's repository. index.d.ts documents the API. It is CommonJS, which
+// both `require` and `import` can load. It uses no timers, so it works with a
+// test's fake timers.
 "use strict";
 const { spawn, spawnSync } = require("node:child_process");
 const { once } = require("node:events");
@@ -36,7 +38,8 @@ class Gateway {
     // The test may change its directory later.
     binary = path.resolve(binary);
     const request = JSON.stringify(settings);
-    // The child gets its own process group, so that it can clean up even if the test's whole group is killed.
+    // The child gets its own process group, so that it can clean up even if the
+    // test's whole group is killed.
     const child = spawn(binary, ["fixture"], { detached: true });
     await once(child, "spawn").catch((cause) => {
       throw new GatewayError(`can't run ${binary}: ${cause.code}`, { cause });
@@ -164,7 +167,10 @@ class Gateway {
     return answer;
   }
 
-  /** Keeps Node running only while a call waits, so that a forgotten gateway can't hang the tests. */
+  /**
+   * Keeps Node running only while a call waits, so that a forgotten gateway
+   * can't hang the tests.
+   */
   #keepNodeAlive() {
     const method =
       this.#isStopped || this.#waiting.length > 0 ? "ref" : "unref";
@@ -188,7 +194,10 @@ function isStrings(values) {
   );
 }
 
-/** Returns the JSON line for a socket fault. Refuses an undefined field: JSON would omit it, and the fault would hit every socket. */
+/**
+ * Returns the JSON line for a socket fault. Refuses an undefined field: JSON
+ * would omit it, and the fault would hit every socket.
+ */
 function socketRequest(command, filter) {
   if (
     typeof filter !== "object" ||

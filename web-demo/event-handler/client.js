@@ -1,5 +1,6 @@
 /**
- * A terminal chat client. Run `node client.js NAME [ROOM]`, then type one message per line.
+ * A terminal chat client. Run `node client.js NAME [ROOM]`, then type one
+ * message per line.
  */
 import readline from "node:readline";
 
@@ -31,13 +32,15 @@ try {
   console.log(`(not in: ${message})`);
   process.exit(1);
 }
-// With an explicit ack id, the SDK's retries reuse that id, so no message is sent twice.
+// With an explicit ack id, the SDK's retries reuse that id, so no message is
+// sent twice.
 let ackId = 0;
 for await (const line of readline.createInterface({ input: process.stdin })) {
   await client
     .sendEvent("say", line, "text", { ackId: ++ackId })
     .catch(({ message }) => console.log(`(not said: ${message})`));
 }
-// Exit explicitly, because the SDK's timers would keep the process alive for a while.
+// Exit explicitly, because the SDK's timers would keep the process alive for a
+// while.
 client.on("stopped", () => process.exit());
 client.stop();

@@ -1,6 +1,6 @@
 /**
- * A chat server without any sockets. The gateway calls it to authorize clients, to report connects and disconnects, and to
- * pass on their messages.
+ * A chat server without any sockets. The gateway calls it to authorize clients,
+ * to report connects and disconnects, and to pass on their messages.
  */
 import { AsyncLocalStorage } from "node:async_hooks";
 
@@ -24,8 +24,9 @@ const gateway = new WebPubSubServiceClient(CONNECTION_STRING, HUB, {
 });
 
 /**
- * The id of the event being handled. It stays the same when the gateway retries the event. It is used as the request id of the
- * resulting publish, so the gateway publishes the message only once.
+ * The id of the event being handled. It stays the same when the gateway retries
+ * the event. It is used as the request id of the resulting publish, so the
+ * gateway publishes the message only once.
  */
 const eventId = new AsyncLocalStorage();
 
@@ -41,7 +42,8 @@ const handler = new WebPubSubEventHandler(HUB, {
     }
     response.setState("room", room);
     response.setState("said", 0);
-    // The client receives the room's messages, but has no role to publish: its messages must go through this server.
+    // The client receives the room's messages, but has no role to publish: its
+    // messages must go through this server.
     response.success({ groups: [room], roles: [] });
   },
 
@@ -92,7 +94,10 @@ app.use((request, _response, next) => {
 });
 app.use(handler.getMiddleware());
 
-/** Issues a client URL. A real application would authenticate the user here; this example trusts the given name. */
+/**
+ * Issues a client URL. A real application would authenticate the user here;
+ * this example trusts the given name.
+ */
 app.get("/negotiate", async (request, response) => {
   const { name = "", room = "lobby" } = request.query;
   const { url } = await gateway.getClientAccessToken({ userId: `${name}` });

@@ -2,7 +2,10 @@
 
 type Child = Node | string | false | undefined;
 
-/** Creates an element. An attribute value of `true` sets an empty attribute; `false` and `undefined` are skipped. */
+/**
+ * Creates an element. An attribute value of `true` sets an empty attribute;
+ * `false` and `undefined` are skipped.
+ */
 export function h<K extends keyof HTMLElementTagNameMap>(
   tag: K,
   attributes: Record<string, string | number | boolean | undefined> = {},
@@ -22,7 +25,10 @@ export function h<K extends keyof HTMLElementTagNameMap>(
   return element;
 }
 
-/** Sets an element's text only if it differs, which avoids needless repaints and screen reader announcements. */
+/**
+ * Sets an element's text only if it differs, which avoids needless repaints and
+ * screen reader announcements.
+ */
 export function setText(element: Element, text: string | number): void {
   const string = String(text);
   if (element.textContent !== string) element.textContent = string;
@@ -32,7 +38,10 @@ export function onClick(element: HTMLElement, listener: () => void): void {
   element.addEventListener("click", listener);
 }
 
-/** Returns the resolved value of a CSS custom property, such as a colour for a canvas. */
+/**
+ * Returns the resolved value of a CSS custom property, such as a colour for a
+ * canvas.
+ */
 export function cssValue(name: string): string {
   return getComputedStyle(document.documentElement)
     .getPropertyValue(name)

@@ -1,5 +1,6 @@
 /**
- * The client for the gateway's demo routes: access tokens, queues, status and fault injection.
+ * The client for the gateway's demo routes: access tokens, queues, status and
+ * fault injection.
  */
 
 /** The response to `negotiate`: a client URL for the demo's hub. */
@@ -9,7 +10,10 @@ export interface NegotiateResponse {
   userId: string;
 }
 
-/** A subscription that takes the group of the same name, and a client URL whose sessions may work on it. */
+/**
+ * A subscription that takes the group of the same name, and a client URL whose
+ * sessions may work on it.
+ */
 export interface Queue {
   name: string;
   url: string;
@@ -30,7 +34,10 @@ export interface GatewayStatus {
   sockets: string[];
 }
 
-/** The maximum number of attempts to reach, through a cluster's load balancer, the gateway that has a given socket. */
+/**
+ * The maximum number of attempts to reach, through a cluster's load balancer,
+ * the gateway that has a given socket.
+ */
 const CLUSTER_ATTEMPTS_MAX = 60;
 
 /** True if the last status came from a gateway in a cluster. */
@@ -57,12 +64,18 @@ export async function negotiate(
   }
 }
 
-/** Creates a subscription that nobody else knows. It lasts for at least five minutes. */
+/**
+ * Creates a subscription that nobody else knows. It lasts for at least five
+ * minutes.
+ */
 export async function createQueue(): Promise<Queue> {
   return (await post("demo/queue", {})).json();
 }
 
-/** Reports a client's error, except that of `negotiate`, which is expected while the gateway is down. */
+/**
+ * Reports a client's error, except that of `negotiate`, which is expected while
+ * the gateway is down.
+ */
 export function reportUnlessOffline(error: Error): void {
   if (!(error instanceof OfflineError)) reportError(error);
 }
@@ -82,7 +95,10 @@ export async function gatewayStatus(
   return status;
 }
 
-/** Injects a fault into a session's socket. `milliseconds` is the duration of a stall. */
+/**
+ * Injects a fault into a session's socket. `milliseconds` is the duration of a
+ * stall.
+ */
 export async function injectFault(
   fault: SocketFault,
   connectionId: string,
@@ -94,12 +110,18 @@ export async function injectFault(
   });
 }
 
-/** Kills the gateway's process, which its supervisor then restarts. In a cluster, kills the one with this session's socket. */
+/**
+ * Kills the gateway's process, which its supervisor then restarts. In a
+ * cluster, kills the one with this session's socket.
+ */
 export async function restartGateway(connectionId?: string): Promise<void> {
   await post("demo/restart", { connectionId });
 }
 
-/** Resolves a route relative to the page, which may be served under a path prefix. */
+/**
+ * Resolves a route relative to the page, which may be served under a path
+ * prefix.
+ */
 function routeUrl(path: string): URL {
   return new URL(path, document.baseURI);
 }

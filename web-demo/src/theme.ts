@@ -1,6 +1,6 @@
 /**
- * The colour theme: light, dark or the system's. The document always carries the resolved theme, so styles need no media
- * query.
+ * The colour theme: light, dark or the system's. The document always carries
+ * the resolved theme, so styles need no media query.
  */
 export type Theme = "auto" | "light" | "dark";
 

@@ -1,4 +1,6 @@
-"""Oncewire's client for back ends and workers. Start with `Hub`, or with `AsyncHub` under asyncio."""
+"""Oncewire's client for back ends and workers. Start with `Hub`, or with `AsyncHub`
+under asyncio.
+"""
 
 from ._blocking import Hub, Job
 from ._errors import (

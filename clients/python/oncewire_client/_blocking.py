@@ -1,4 +1,6 @@
-"""The blocking forms. Their methods take their signatures and their documentation from the `async` ones."""
+"""The blocking forms. Their methods take their signatures and their documentation from
+the `async` ones.
+"""
 
 import asyncio
 import functools
@@ -111,10 +113,12 @@ class Hub:
         concurrency: int = 1,
         name: str | None = None,
     ) -> None:
-        """Works as `AsyncHub.work` does, with a new thread for each job. Ctrl-C, SIGTERM or `close` stops it.
+        """Works as `AsyncHub.work` does, with a new thread for each job. Ctrl-C,
+        SIGTERM or `close` stops it.
 
-        A thread can't be cancelled. Instead, `job.cancelled` is set, and the job's methods raise LeaseLost. The handler counts
-        towards `concurrency` until it returns. A worker that stops waits up to 5 seconds for it.
+        A thread can't be cancelled. Instead, `job.cancelled` is set, and the job's
+        methods raise LeaseLost. The handler counts towards `concurrency` until it
+        returns. A worker that stops waits up to 5 seconds for it.
         """
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError(WRONG_HANDLER)
@@ -157,5 +161,6 @@ async def _handle_in_thread(handler: Callable[[Job], object], job: AsyncJob) -> 
     try:
         await asyncio.wait([thread])
     finally:
-        # The thread outlives a cancellation, and keeps its place among the worker's jobs.
+        # The thread outlives a cancellation, and keeps its place among the worker's
+        # jobs.
         await thread

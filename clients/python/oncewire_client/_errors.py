@@ -12,11 +12,15 @@ class OncewireError(Exception):
 
 
 class Unavailable(OncewireError):
-    """For all of `retry_seconds`, the gateway was unreachable or busy. Nothing was changed, so you can call again."""
+    """For all of `retry_seconds`, the gateway was unreachable or busy. Nothing was
+    changed, so you can call again.
+    """
 
 
 class OutcomeUnknown(OncewireError):
-    """The request was sent, but no retry got a response. It may have taken effect, or may still. Repeat it only with a message id."""
+    """The request was sent, but no retry got a response. It may have taken effect, or
+    may still. Repeat it only with a message id.
+    """
 
 
 class Refused(OncewireError):
@@ -58,7 +62,9 @@ class StreamEnded(Refused):
 
 
 class Compacted(Refused):
-    """The position is older than the history that is kept, so messages after it may be gone."""
+    """The position is older than the history that is kept, so messages after it may be
+    gone.
+    """
 
     @property
     def first(self) -> str | None:

@@ -26,7 +26,9 @@ MessageState = Literal["waiting", "leased", "delayed", "dead"]
 
 
 class SubscriptionSettings(TypedDict, total=False):
-    """A subscription's settings. The guide "Durable subscriptions" has their meanings and defaults."""
+    """A subscription's settings. The guide "Durable subscriptions" has their meanings
+    and defaults.
+    """
 
     ack_wait_seconds: int
     deliveries_max: int
@@ -38,10 +40,12 @@ class SubscriptionSettings(TypedDict, total=False):
 
 
 class AsyncHub:
-    """A client for one hub's REST API, for asyncio. It connects at its first request, so it can be a global.
+    """A client for one hub's REST API, for asyncio. It connects at its first request,
+    so it can be a global.
 
-    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT unless it is given. A call is retried for
-    `retry_seconds`, which may be `math.inf`, and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
+    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
+    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
+    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
     """
 
     def __init__(
@@ -67,9 +71,11 @@ class AsyncHub:
         minutes: float = 60,
         endpoint: str | None = None,
     ) -> str:
-        """Returns a WebSocket URL with which a client can connect for `minutes`. It makes no request.
+        """Returns a WebSocket URL with which a client can connect for `minutes`. It
+        makes no request.
 
-        The client joins `groups` when it connects. Pass `endpoint` if clients reach the gateway at another address.
+        The client joins `groups` when it connects. Pass `endpoint` if clients reach the
+        gateway at another address.
         """
         if user is not None and (not isinstance(user, str) or not user):
             raise ValueError("user must be a string that is not empty")
@@ -101,10 +107,11 @@ class AsyncHub:
         metadata: Mapping[str, str] | None = None,
         ttl_seconds: int | None = None,
     ) -> bool:
-        """Publishes a message, with the arguments of `Message`. Returns False if the hub has already published its id.
+        """Publishes a message, with the arguments of `Message`. Returns False if the
+        hub has already published its id.
 
-        Raises PayloadMismatch if the id had other content. Metadata travels in headers here, so an uppercase key or a comma
-        in a value is a ValueError.
+        Raises PayloadMismatch if the id had other content. Metadata travels in headers
+        here, so an uppercase key or a comma in a value is a ValueError.
         """
         body, headers = encode_send(
             Message(group, data, message_id=message_id, metadata=metadata)
@@ -122,10 +129,12 @@ class AsyncHub:
         request_id: str | None = None,
         first_sent: datetime | None = None,
     ) -> None:
-        """Publishes 1 to 100 messages, all or none. Those whose ids the hub has already published are left out.
+        """Publishes 1 to 100 messages, all or none. Those whose ids the hub has already
+        published are left out.
 
-        To repeat a transaction after a restart, store a `request_id` and the time `first_sent` before the first call, and give
-        both each time. Once the gateway may have forgotten them, this raises OutcomeUnknown and publishes nothing.
+        To repeat a transaction after a restart, store a `request_id` and the time
+        `first_sent` before the first call, and give both each time. Once the gateway
+        may have forgotten them, this raises OutcomeUnknown and publishes nothing.
         """
         identity = None
         if request_id is not None and first_sent is not None:
@@ -138,10 +147,12 @@ class AsyncHub:
     async def history(
         self, group: str, *, last: int = 50, before: str | None = None
     ) -> dict[str, Any]:
-        """Returns the `last` messages of a group as the gateway's JSON, which a route can pass on to a page.
+        """Returns the `last` messages of a group as the gateway's JSON, which a route
+        can pass on to a page.
 
-        `value` has the messages, oldest first. Pass the result's `before` to get the older ones; it is absent if there are
-        none. Raises NotFound if the group keeps no history.
+        `value` has the messages, oldest first. Pass the result's `before` to get the
+        older ones; it is absent if there are none. Raises NotFound if the group keeps
+        no history.
         """
         query = {"last": last, "before": before} if before else {"last": last}
         listing: dict[str, Any] = {}
@@ -154,7 +165,8 @@ class AsyncHub:
     async def history_after(
         self, group: str, position: str | None = None
     ) -> AsyncIterator[dict[str, Any]]:
-        """Yields a group's messages after a position, such as the `end` of `history`, or else all that are kept.
+        """Yields a group's messages after a position, such as the `end` of `history`,
+        or else all that are kept.
 
         They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
         """
@@ -171,11 +183,13 @@ class AsyncHub:
         stream_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> bool:
-        """Writes a sync or async iterable as a stream. Returns True if it is complete, and False if it was cancelled.
+        """Writes a sync or async iterable as a stream. Returns True if it is complete,
+        and False if it was cancelled.
 
-        Each chunk is a part, except for None and empty strings. If the iterator raises, the stream is aborted and the
-        exception propagates. The iterator is closed in every case; a blocking one only once its `next` has returned.
-        The default `stream_id` is random. Raises StreamEnded if the id was used before.
+        Each chunk is a part, except for None and empty strings. If the iterator raises,
+        the stream is aborted and the exception propagates. The iterator is closed in
+        every case; a blocking one only once its `next` has returned. The default
+        `stream_id` is random. Raises StreamEnded if the id was used before.
         """
         writer = StreamWriter(
             self._rest, group, str(uuid.uuid4()) if stream_id is None else stream_id
@@ -183,7 +197,9 @@ class AsyncHub:
         return await writer.write(chunks, metadata)
 
     async def cancel_stream(self, group: str, stream_id: str) -> bool:
-        """Stops a stream, and completes its job. Returns False if it is not open: it has ended, or its job still waits."""
+        """Stops a stream, and completes its job. Returns False if it is not open: it
+        has ended, or its job still waits.
+        """
         try:
             await self._rest.send("POST", f"{stream_path(group, stream_id)}/:cancel")
         except NotFound:
@@ -198,9 +214,11 @@ class AsyncHub:
         start: str | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> dict[str, Any]:
-        """Creates a subscription to these groups or patterns, or replaces all its settings. Returns it as `get_subscription` does.
+        """Creates a subscription to these groups or patterns, or replaces all its
+        settings. Returns it as `get_subscription` does.
 
-        `start` applies only when the subscription is created. It is `new` (the default), `first` or a position.
+        `start` applies only when the subscription is created. It is `new` (the
+        default), `first` or a position.
         """
         body = {"groups": _strings("groups", groups), **_encode_settings(settings)}
         if start is not None:
@@ -216,7 +234,9 @@ class AsyncHub:
         )
 
     async def get_subscription(self, name: str) -> dict[str, Any]:
-        """Returns the gateway's JSON: the settings, and counts such as `waiting`, `leased` and `dead`. Raises NotFound."""
+        """Returns the gateway's JSON: the settings, and counts such as `waiting`,
+        `leased` and `dead`. Raises NotFound.
+        """
         return await self._object("GET", _subscription_path(name))
 
     async def list_subscriptions(self) -> list[dict[str, Any]]:
@@ -230,7 +250,9 @@ class AsyncHub:
     async def subscription_messages(
         self, name: str, state: MessageState
     ) -> AsyncIterator[dict[str, Any]]:
-        """Yields the messages in one state as the gateway's JSON, with `key`, `attempts` and `reason`. It leases nothing."""
+        """Yields the messages in one state as the gateway's JSON, with `key`,
+        `attempts` and `reason`. It leases nothing.
+        """
         async for page in self._rest.pages(
             f"{_subscription_path(name)}/messages", {"state": state}
         ):
@@ -238,7 +260,9 @@ class AsyncHub:
                 yield message
 
     async def replay(self, name: str, keys: Iterable[str] | None = None) -> int:
-        """Queues the dead letters with these keys again, or all. Returns their number, or 0 if the first response was lost."""
+        """Queues the dead letters with these keys again, or all. Returns their number,
+        or 0 if the first response was lost.
+        """
         body = {} if keys is None else {"keys": _strings("keys", keys)}
         return int(
             (await self._object("POST", f"{_subscription_path(name)}/:replay", body))[
@@ -247,14 +271,18 @@ class AsyncHub:
         )
 
     async def purge(self, name: str, state: MessageState) -> int:
-        """Drops all messages in one state. Returns their number, or 0 if the first response was lost."""
+        """Drops all messages in one state. Returns their number, or 0 if the first
+        response was lost.
+        """
         response = await self._rest.send(
             "POST", f"{_subscription_path(name)}/:purge", query={"state": state}
         )
         return int(response.json()["purged"])
 
     async def request(self, method: str, path: str, body: Any = None) -> Any:
-        """Calls any REST operation except `:pull`, and returns its JSON or None. `path` is below the hub, and percent-encoded."""
+        """Calls any REST operation except `:pull`, and returns its JSON or None. `path`
+        is below the hub, and percent-encoded.
+        """
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
         return from_json(response.content) if response.content else None
 
@@ -266,13 +294,16 @@ class AsyncHub:
         concurrency: int = 1,
         name: str | None = None,
     ) -> None:
-        """Calls `handler` for each job of a subscription, up to `concurrency` at a time. Operators see `name` with its leases.
+        """Calls `handler` for each job of a subscription, up to `concurrency` at a
+        time. Operators see `name` with its leases.
 
-        A job is completed when the handler returns, and abandoned when it raises. Its lease is renewed meanwhile, and the
-        handler is cancelled if the lease is lost. The worker outlasts outages, but raises a refusal, such as NotFound.
+        A job is completed when the handler returns, and abandoned when it raises. Its
+        lease is renewed meanwhile, and the handler is cancelled if the lease is lost.
+        The worker outlasts outages, but raises a refusal, such as NotFound.
 
-        Cancelling this call or closing the hub cancels the handlers, and abandons their jobs at once. So does SIGTERM,
-        which raises SystemExit unless the program has its own handler.
+        Cancelling this call or closing the hub cancels the handlers, and abandons their
+        jobs at once. So does SIGTERM, which raises SystemExit unless the program has
+        its own handler.
         """
         loop = asyncio.get_running_loop()
         with exit_on_sigterm(lambda: loop.call_soon_threadsafe(sys.exit)):

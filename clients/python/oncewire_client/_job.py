@@ -25,7 +25,8 @@ class State(enum.Enum):
       |          |
       `--> LOST <'
 
-    SETTLING lasts for a request, or for a whole stream. If that fails without ending the lease, the job is HELD again.
+    SETTLING lasts for a request, or for a whole stream. If that fails without ending
+    the lease, the job is HELD again.
     """
 
     HELD = enum.auto()
@@ -35,7 +36,9 @@ class State(enum.Enum):
 
 
 class Lease:
-    """Renews and settles one delivery. It retries without a limit, because a lease outlasts an outage of the gateway."""
+    """Renews and settles one delivery. It retries without a limit, because a lease
+    outlasts an outage of the gateway.
+    """
 
     def __init__(self, rest: Rest, delivery: Mapping[str, Any]) -> None:
         self.rest = rest
@@ -69,13 +72,16 @@ class Lease:
                     response_seconds=timeout,
                 )
             except Refused as error:
-                # During a settlement, the lease may have ended by that very settlement. Only its response can tell.
+                # During a settlement, the lease may have ended by that very settlement.
+                # Only its response can tell.
                 if error.code is not None and self.state is State.HELD:
                     self.lose()
 
     @contextlib.contextmanager
     def settling(self) -> Iterator[None]:
-        """Wraps the requests that settle the job. The job is settled if the block ends without an exception."""
+        """Wraps the requests that settle the job. The job is settled if the block ends
+        without an exception.
+        """
         self.raise_if_lost()
         if self.state is not State.HELD:
             raise RuntimeError(
@@ -136,7 +142,8 @@ class JobFields:
 class AsyncJob(JobFields):
     """The argument of a handler. Each method settles the job, so call at most one.
 
-    They raise LeaseLost if the lease has ended, and RuntimeError if the job is already settled.
+    They raise LeaseLost if the lease has ended, and RuntimeError if the job is already
+    settled.
     """
 
     def __init__(self, message: Mapping[str, Any], lease: Lease) -> None:
@@ -158,7 +165,9 @@ class AsyncJob(JobFields):
     async def abandon(
         self, reason: str | None = None, *, delay_seconds: int | None = None
     ) -> None:
-        """Gives the job back, for another attempt after the delay or the subscription's backoff."""
+        """Gives the job back, for another attempt after the delay or the subscription's
+        backoff.
+        """
         with self._lease.settling():
             await self._lease.settle("abandon", reason, delay_seconds)
 
@@ -175,10 +184,12 @@ class AsyncJob(JobFields):
         stream_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> bool:
-        """Writes the job's answer, as the hub's `stream` does. At most one stream of a job ends complete.
+        """Writes the job's answer, as the hub's `stream` does. At most one stream of a
+        job ends complete.
 
-        The job is completed if this returns: with True for a complete stream, or with False for a cancelled one. If the
-        iterator raises, the job is abandoned. The default `stream_id` is the job's `key`.
+        The job is completed if this returns: with True for a complete stream, or with
+        False for a cancelled one. If the iterator raises, the job is abandoned. The
+        default `stream_id` is the job's `key`.
         """
         writer = StreamWriter(
             self._lease.rest,

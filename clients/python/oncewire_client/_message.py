@@ -27,10 +27,11 @@ class Message:
 
 
 def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
-    """Returns the text of each stream among the messages of a history, by the stream's id.
+    """Returns the text of each stream among the messages of a history, by the stream's
+    id.
 
-    Only a job's latest attempt counts. A stream that is open or was cancelled has its text so far. One that has failed, or
-    whose beginning is missing, is left out.
+    Only a job's latest attempt counts. A stream that is open or was cancelled has its
+    text so far. One that has failed, or whose beginning is missing, is left out.
     """
     texts: dict[str, list[str]] = {}
     writers: dict[str, str | None] = {}
@@ -64,7 +65,9 @@ def encode_message(message: Message) -> dict[str, Any]:
 
 
 def encode_send(message: Message) -> tuple[bytes, dict[str, str]]:
-    """Returns the body and the headers for `:send`, which tells whether the message is a duplicate. A transaction does not."""
+    """Returns the body and the headers for `:send`, which tells whether the message is
+    a duplicate. A transaction does not.
+    """
     headers = {}
     for key, value in _metadata(message).items():
         is_safe = (
@@ -107,19 +110,24 @@ def decode_data(message: Mapping[str, Any]) -> Any:
 
 def to_json(value: Any) -> bytes:
     """Raises TypeError or ValueError for what JSON can't express."""
-    # A page can send half of a surrogate pair, which has no UTF-8. This error handler writes it as JSON's escape.
+    # A page can send half of a surrogate pair, which has no UTF-8. This error handler
+    # writes it as JSON's escape.
     return json.dumps(
         value, ensure_ascii=False, allow_nan=False, separators=(",", ":")
     ).encode(errors="backslashreplace")
 
 
 def from_json(content: bytes) -> Any:
-    """Parses a response that has other people's messages, none of which may make it fail."""
+    """Parses a response that has other people's messages, none of which may make it
+    fail.
+    """
     return json.loads(content, parse_int=_parse_integer)
 
 
 def _parse_integer(digits: str) -> int | float:
-    """Python refuses an integer with thousands of digits. Such a one becomes infinite, as in JavaScript."""
+    """Python refuses an integer with thousands of digits. Such a one becomes infinite,
+    as in JavaScript.
+    """
     try:
         return int(digits)
     except ValueError:
@@ -129,7 +137,8 @@ def _parse_integer(digits: str) -> int | float:
 def _metadata(message: Message) -> dict[str, str]:
     metadata = dict(message.metadata or {})
     if message.message_id is not None:
-        # The gateway would take an empty id for none, and publish the message each time.
+        # The gateway would take an empty id for none, and publish the message each
+        # time.
         if not isinstance(message.message_id, str) or not message.message_id:
             raise ValueError("message_id must be a string that is not empty")
         metadata[MESSAGE_ID_KEY] = message.message_id

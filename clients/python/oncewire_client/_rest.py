@@ -59,10 +59,12 @@ class Rest:
         retry_seconds: float | None = None,
         response_seconds: float = RESPONSE_SECONDS_MAX,
     ) -> httpx.Response:
-        """Retries until the request succeeds or is refused, or `retry_seconds` have passed. `Refused` means that no attempt ran.
+        """Retries until the request succeeds or is refused, or `retry_seconds` have
+        passed. `Refused` means that no attempt ran.
 
-        It takes effect at most once, unless `may_repeat` says that a second time does no harm. `path` is below the hub.
-        `identity` comes from `request_identity`, and another process may have sent it before. A `body` is JSON unless it is bytes.
+        It takes effect at most once, unless `may_repeat` says that a second time does
+        no harm. `path` is below the hub. `identity` comes from `request_identity`, and
+        another process may have sent it before. A `body` is JSON unless it is bytes.
         """
         url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
@@ -75,7 +77,8 @@ class Rest:
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
-            # While no attempt can have run, each gets a new identity. An old one would expire during a long outage.
+            # While no attempt can have run, each gets a new identity. An old one would
+            # expire during a long outage.
             if not may_repeat and not is_in_doubt:
                 identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
             pause = backoff * random.uniform(0.5, 1)
@@ -123,7 +126,8 @@ class Rest:
             yield page
             if link is None:
                 return
-            # The link has the gateway's public address, which this process may be unable to reach.
+            # The link has the gateway's public address, which this process may be
+            # unable to reach.
             query = httpx.URL(link).params
 
     async def close(self) -> None:
@@ -157,7 +161,8 @@ class Rest:
             for other in list(self._clients):
                 if other.is_closed():
                     self._clients.pop(other, None)
-            # Each call uses one connection. With a limit, a renewal could have to wait behind pulls.
+            # Each call uses one connection. With a limit, a renewal could have to wait
+            # behind pulls.
             limits = httpx.Limits(
                 max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
             )
@@ -178,7 +183,8 @@ def segment(name: str) -> str:
 def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
     """Returns the headers that make a request run at most once.
 
-    The gateway refuses a request with these headers once it may have forgotten it. With a plain request id, it would run again.
+    The gateway refuses a request with these headers once it may have forgotten it. With
+    a plain request id, it would run again.
     """
     if not re.fullmatch(r"[!-~]{1,256}", request_id):
         raise ValueError("request_id must have 1 to 256 visible ASCII characters")
@@ -206,7 +212,9 @@ def parse_endpoint(endpoint: str) -> httpx.URL:
 
 
 def _parse_connection_string(text: str) -> tuple[str, str]:
-    """Returns the endpoint and the key. No error quotes the text, because it holds the key."""
+    """Returns the endpoint and the key. No error quotes the text, because it holds the
+    key.
+    """
     fields = {}
     for field in text.split(";"):
         name, _, value = field.partition("=")

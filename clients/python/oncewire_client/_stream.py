@@ -1,6 +1,7 @@
 """Writes an iterator's chunks as the parts of a stream.
 
-A *feeder* reads the iterator into a buffer. The writer sends one request at a time, with all that the buffer has by then.
+A *feeder* reads the iterator into a buffer. The writer sends one request at a time,
+with all that the buffer has by then.
 """
 
 import asyncio
@@ -23,12 +24,14 @@ if TYPE_CHECKING:
 
 Chunks = Iterable[Any] | AsyncIterable[Any]
 
-# The most JSON that may wait for the next request. The iterator is not read while the buffer is full.
+# The most JSON that may wait for the next request. The iterator is not read while the
+# buffer is full.
 BUFFER_BYTES_MAX = 64 * 1024
 # A keepalive's response is also how a silent writer learns of Stop.
 KEEPALIVE_SECONDS = 1.0
 ABORT_SECONDS_MAX = 5.0
-# How long a writer that has ended waits for a blocking iterator, which can't be interrupted.
+# How long a writer that has ended waits for a blocking iterator, which can't be
+# interrupted.
 THREAD_SECONDS_MAX = 1.0
 # Members see this instead of the exception's text, which may hold secrets.
 ABORT_MESSAGE = "The writer failed."
@@ -62,7 +65,8 @@ class StreamWriter:
         buffer = _Buffer()
         feeder = asyncio.create_task(_feed(buffer, chunks))
         try:
-            # A task that is cancelled before its first step would not close the iterator.
+            # A task that is cancelled before its first step would not close the
+            # iterator.
             await asyncio.sleep(0)
             is_complete = await self._send_all(buffer, opening)
             if self._lease and not is_complete:
@@ -81,7 +85,8 @@ class StreamWriter:
 
     async def _send_all(self, buffer: "_Buffer", opening: dict[str, Any]) -> bool:
         try:
-            # The stream opens before the iterator begins. So a Stop either finds the stream, or has come before the iterator looks.
+            # The stream opens before the iterator begins. So a Stop either finds the
+            # stream, or has come before the iterator looks.
             await self._append({"from": 1, **opening})
             buffer.open()
             number = 1
@@ -109,9 +114,11 @@ class StreamWriter:
         if not self._lease:
             await self._rest.send("POST", self._path, fields)
             return
-        # An iterator may have ended early because its worker stops. The gateway would still accept that as a complete answer.
+        # An iterator may have ended early because its worker stops. The gateway would
+        # still accept that as a complete answer.
         self._lease.raise_if_lost()
-        # A job outlasts any outage, and its lease keeps even a very late retry from opening a second stream.
+        # A job outlasts any outage, and its lease keeps even a very late retry from
+        # opening a second stream.
         await self._rest.send(
             "POST",
             self._path,
@@ -121,7 +128,9 @@ class StreamWriter:
         )
 
     async def _abort(self) -> None:
-        """Tells the members that the writer has failed. If that fails too, the stream ends with its lease or its idle timeout."""
+        """Tells the members that the writer has failed. If that fails too, the stream
+        ends with its lease or its idle timeout.
+        """
         with contextlib.suppress(OncewireError, TimeoutError):
             async with asyncio.timeout(ABORT_SECONDS_MAX):
                 await self._append({"error": {"message": ABORT_MESSAGE}})
@@ -135,7 +144,8 @@ class _Buffer:
     def __init__(self) -> None:
         self._parts: list[Any] = []
         self._bytes = 0
-        # Some models cut text between the halves of a surrogate pair. This joins them, and replaces a half that stays alone.
+        # Some models cut text between the halves of a surrogate pair. This joins them,
+        # and replaces a half that stays alone.
         self._surrogates = codecs.getincrementaldecoder("utf-16-le")("replace")
         self._has_changed = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -183,7 +193,8 @@ class _Buffer:
         self._has_changed.set()
 
     async def take(self) -> tuple[list[Any], bool]:
-        """Returns the parts, and whether they complete the stream. There are none if a keepalive is due.
+        """Returns the parts, and whether they complete the stream. There are none if a
+        keepalive is due.
 
         After the last part of an iterator that has failed, it raises that failure.
         """
@@ -270,5 +281,7 @@ def _feed_blocking(
 
 
 def _sources(iterator: object, chunks: object) -> list[object]:
-    """Returns what must be closed. The response object of an SDK is not its own iterator, but holds the connection."""
+    """Returns what must be closed. The response object of an SDK is not its own
+    iterator, but holds the connection.
+    """
     return [chunks] if iterator is chunks else [iterator, chunks]

@@ -1,7 +1,8 @@
 """Runs coroutines from blocking code, and blocking code from coroutines.
 
-The blocking classes have no logic of their own. They run the `async` ones on an event loop in a background thread, which also
-keeps leases and streams alive while the application's threads are blocked.
+The blocking classes have no logic of their own. They run the `async` ones on an event
+loop in a background thread, which also keeps leases and streams alive while the
+application's threads are blocked.
 """
 
 import asyncio
@@ -15,7 +16,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 T = TypeVar("T")
-# What the thread that waits in `block_on` is to run: at most one callback, which reads a stream's iterator. None ends the wait.
+# What the thread that waits in `block_on` is to run: at most one callback, which reads
+# a stream's iterator. None ends the wait.
 Callbacks = queue.SimpleQueue[Callable[[], None] | None]
 
 _caller: contextvars.ContextVar[Callbacks] = contextvars.ContextVar("caller")
@@ -25,7 +27,9 @@ _loop_thread: threading.Thread | None = None
 
 
 def block_on(start: Callable[[], Awaitable[T]]) -> T:
-    """Runs `start()` on the background loop, and waits for it. An interruption, such as Ctrl-C, cancels it and waits for that."""
+    """Runs `start()` on the background loop, and waits for it. An interruption, such as
+    Ctrl-C, cancels it and waits for that.
+    """
     if threading.current_thread() is _loop_thread:
         raise RuntimeError(
             "a blocking call inside an async iterator would never return: use AsyncHub there"
@@ -67,7 +71,9 @@ def block_on(start: Callable[[], Awaitable[T]]) -> T:
 
 
 def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Runs `function` in a daemon thread, because an executor's thread would keep the process from exiting."""
+    """Runs `function` in a daemon thread, because an executor's thread would keep the
+    process from exiting.
+    """
     callback, future = _with_future(function)
     threading.Thread(
         target=contextvars.copy_context().run,
@@ -79,7 +85,9 @@ def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 
 
 def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Runs `function` in the thread that waits in `block_on`, as a database cursor requires. Without one, it starts a thread."""
+    """Runs `function` in the thread that waits in `block_on`, as a database cursor
+    requires. Without one, it starts a thread.
+    """
     callbacks = _caller.get(None)
     if callbacks is None or threading.current_thread() is not _loop_thread:
         return in_new_thread(function)
@@ -91,7 +99,9 @@ def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 def _with_future(
     function: Callable[[], T],
 ) -> tuple[Callable[[], None], asyncio.Future[T]]:
-    """Returns a callback that runs `function` in any thread, and the future of its result."""
+    """Returns a callback that runs `function` in any thread, and the future of its
+    result.
+    """
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
 
@@ -110,7 +120,9 @@ def _with_future(
 
 
 def as_ordinary_error(error: BaseException) -> RuntimeError:
-    """An asyncio future refuses StopIteration, and SystemExit would stop the event loop."""
+    """An asyncio future refuses StopIteration, and SystemExit would stop the event
+    loop.
+    """
     wrapper = RuntimeError(f"the application raised {type(error).__name__}")
     wrapper.__cause__ = error
     return wrapper
@@ -129,14 +141,18 @@ def _background_loop() -> asyncio.AbstractEventLoop:
 
 
 def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
-    """An async iterator that calls `sys.exit` stops the loop, for which all blocking calls wait."""
+    """An async iterator that calls `sys.exit` stops the loop, for which all blocking
+    calls wait.
+    """
     while True:
         with contextlib.suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
 
 
 def _forget_parents_loop() -> None:
-    """A forked child has no copy of the loop's thread, and may have inherited the lock while it was held."""
+    """A forked child has no copy of the loop's thread, and may have inherited the lock
+    while it was held.
+    """
     global _lock, _loop
     _lock = threading.Lock()
     _loop = None

@@ -25,7 +25,8 @@ NAME_BYTES_MAX = 128
 OUTAGE_WARNING_SECONDS = 5.0
 # How long a worker that stops waits for the gateway and for its handlers.
 SHUTDOWN_SECONDS_MAX = 5.0
-# The gateway needs a moment to notice that a pull has ended. Until then, it could lease an abandoned job to that pull.
+# The gateway needs a moment to notice that a pull has ended. Until then, it could lease
+# an abandoned job to that pull.
 RELEASE_DELAY_SECONDS = 1
 # The time between two cancellations of a pull that has not ended.
 CANCEL_RETRY_SECONDS = 0.1
@@ -34,7 +35,9 @@ log = logging.getLogger("oncewire_client")
 
 
 class Fatal(Exception):
-    """Raised by a handler to stop the worker with `error`. A SystemExit itself would stop the event loop."""
+    """Raised by a handler to stop the worker with `error`. A SystemExit itself would
+    stop the event loop.
+    """
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
@@ -46,7 +49,9 @@ class _Attempt(NamedTuple):
 
 
 class Worker:
-    """Takes the jobs of one subscription. Each attempt has two tasks: its handler, and a supervisor that keeps the lease."""
+    """Takes the jobs of one subscription. Each attempt has two tasks: its handler, and
+    a supervisor that keeps the lease.
+    """
 
     def __init__(
         self,
@@ -77,7 +82,9 @@ class Worker:
         self._failure: BaseException | None = None
 
     async def run(self) -> BaseException | None:
-        """Works until it is cancelled or stopped. Returns the error that has stopped it, if any."""
+        """Works until it is cancelled or stopped. Returns the error that has stopped
+        it, if any.
+        """
         puller = asyncio.create_task(self._pull_jobs())
         try:
             await self._stopped.wait()
@@ -157,7 +164,9 @@ class Worker:
     async def _supervise(
         self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]
     ) -> None:
-        """Renews the lease, and then settles. If this is cancelled, the attempt is left to `_shut_down`."""
+        """Renews the lease, and then settles. If this is cancelled, the attempt is left
+        to `_shut_down`.
+        """
         renewer = asyncio.create_task(lease.renew_until_lost())
         try:
             await asyncio.wait([handler, renewer], return_when=asyncio.FIRST_COMPLETED)
@@ -204,7 +213,8 @@ class Worker:
 
     async def _shut_down(self, puller: asyncio.Task[None]) -> None:
         self._stopped.set()
-        # End the pull first, or it could take the jobs that are abandoned here. httpx can miss a cancellation while it connects.
+        # End the pull first, or it could take the jobs that are abandoned here. httpx
+        # can miss a cancellation while it connects.
         if puller.cancelling():
             await asyncio.wait([puller], timeout=CANCEL_RETRY_SECONDS)
         while not puller.done():
@@ -214,7 +224,8 @@ class Worker:
         for lease, (handler, supervisor) in self._attempts.items():
             supervisor.cancel()
             tasks += [handler, supervisor]
-            # A handler that has settled its job may finish, because no other attempt would do the rest.
+            # A handler that has settled its job may finish, because no other attempt
+            # would do the rest.
             if lease.state is State.SETTLED:
                 continue
             if lease.state is not State.LOST:
@@ -226,7 +237,8 @@ class Worker:
                 )
                 tasks.append(asyncio.create_task(_release(lease, is_done)))
                 lease.lose()
-            # When asyncio.run ends, it cancels every task. A second cancellation would interrupt the handler's cleanup.
+            # When asyncio.run ends, it cancels every task. A second cancellation would
+            # interrupt the handler's cleanup.
             if not handler.cancelling():
                 handler.cancel()
         try:
@@ -258,7 +270,9 @@ async def _release(lease: Lease, is_done: bool) -> None:
 
 @contextlib.contextmanager
 def exit_on_sigterm(leave: Callable[[], object] = sys.exit) -> Iterator[None]:
-    """Lets SIGTERM unwind the program, which it would otherwise end on the spot. A program's own handler stays."""
+    """Lets SIGTERM unwind the program, which it would otherwise end on the spot. A
+    program's own handler stays.
+    """
     if (
         threading.current_thread() is not threading.main_thread()
         or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL

@@ -42,8 +42,9 @@ export function within<T>(
 }
 
 /**
- * Starts a generator with a signal that `return()` aborts. A plain generator delays `return()` until it has answered a waiting
- * `next()`, and so would take one more item that nobody reads.
+ * Starts a generator with a signal that `return()` aborts. A plain generator
+ * delays `return()` until it has answered a waiting `next()`, and so would take
+ * one more item that nobody reads.
  */
 export function cancellable<T>(
   generate: (signal: AbortSignal) => AsyncGenerator<T, void>,
@@ -61,10 +62,15 @@ export function cancellable<T>(
 }
 
 const BACKOFF_FIRST_MS = 50;
-/** After a failed publish, the gateway keeps the order of the retries for 4 s. */
+/**
+ * After a failed publish, the gateway keeps the order of the retries for 4 s.
+ */
 const BACKOFF_MAX_MS = 2_000;
 
-/** The delay before the next attempt, in milliseconds. It is random, so that clients don't all return at once. */
+/**
+ * The delay before the next attempt, in milliseconds. It is random, so that
+ * clients don't all return at once.
+ */
 export function backoff(failures: number): number {
   const longest = Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS);
   return (longest * (1 + Math.random())) / 2;
@@ -82,7 +88,10 @@ export class Queue<T> {
     else this.#items.push(item);
   }
 
-  /** Resolves to `undefined` once the queue has ended and is empty, or `signal` is aborted. */
+  /**
+   * Resolves to `undefined` once the queue has ended and is empty, or `signal`
+   * is aborted.
+   */
   async take(signal: AbortSignal): Promise<T | undefined> {
     if (signal.aborted) return undefined;
     if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
@@ -111,7 +120,10 @@ export class Queue<T> {
   }
 }
 
-/** Returns 128 random bits as text. `crypto.randomUUID` is missing on pages without TLS. */
+/**
+ * Returns 128 random bits as text. `crypto.randomUUID` is missing on pages
+ * without TLS.
+ */
 export function randomId(): string {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   const digits = [...bytes].map((byte) => byte.toString(16).padStart(2, "0"));

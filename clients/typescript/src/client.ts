@@ -1,4 +1,7 @@
-/** The client: its public methods, its start and stop, and the routing of frames to its parts. */
+/**
+ * The client: its public methods, its start and stop, and the routing of frames
+ * to its parts.
+ */
 import {
   cancellable,
   deferred,
@@ -70,10 +73,12 @@ import {
 import { Urls } from "./urls.js";
 
 /**
- * A client whose session survives dropped sockets, restarts of the gateway and, with a store, restarts of the application.
+ * A client whose session survives dropped sockets, restarts of the gateway and,
+ * with a store, restarts of the application.
  *
- * A request's promise settles with the gateway's final answer, however many reconnects that takes. It rejects with a
- * `RefusedError`, a `SessionLostError` or a `ClosedError`. Requests are sent in the order of the calls.
+ * A request's promise settles with the gateway's final answer, however many
+ * reconnects that takes. It rejects with a `RefusedError`, a `SessionLostError`
+ * or a `ClosedError`. Requests are sent in the order of the calls.
  */
 export class OncewireClient {
   readonly #settings: Settings;
@@ -91,7 +96,9 @@ export class OncewireClient {
   readonly #subscriptions: Subscriptions;
   /** Resolves when the store has been read. */
   #restored: Promise<unknown> | undefined;
-  /** Resolves when the first session has a socket, to whether it was resumed. */
+  /**
+   * Resolves when the first session has a socket, to whether it was resumed.
+   */
   readonly #started = deferred<boolean>();
   #hasStarted = false;
   #stopped: Promise<void> | undefined;
@@ -101,11 +108,20 @@ export class OncewireClient {
   #userId: string | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
-  /** True until the application has been told that the previous client has ended with the only copies of messages. */
+  /**
+   * True until the application has been told that the previous client has ended
+   * with the only copies of messages.
+   */
   #hasLostOrphans = false;
-  /** The messages from the first one that waits for a join's ack. They are unacknowledged, so the gateway's outbox limits them. */
+  /**
+   * The messages from the first one that waits for a join's ack. They are
+   * unacknowledged, so the gateway's outbox limits them.
+   */
   #waiting: { frame: MessageFrame; bytes: number }[] = [];
-  /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
+  /**
+   * Counts the sockets that have ended, so that a late callback can tell
+   * whether its socket is still the current one.
+   */
   #socketCount = 0;
   #isAttached = false;
   /** The reason in the gateway's `disconnected` message. */
@@ -179,7 +195,10 @@ export class OncewireClient {
     return this.#session.current?.connectionId;
   }
 
-  /** The user of the session, or of the last one while there is none. Absent before the client has connected, and if it is anonymous. */
+  /**
+   * The user of the session, or of the last one while there is none. Absent
+   * before the client has connected, and if it is anonymous.
+   */
   get userId(): string | undefined {
     return this.#userId;
   }
@@ -189,7 +208,10 @@ export class OncewireClient {
     return this.#requests.count;
   }
 
-  /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
+  /**
+   * Adds a listener, and returns the function that removes it. Add listeners
+   * before `start`, which may emit events.
+   */
   on<Name extends keyof Api.ClientEvents>(
     name: Name,
     listener: (event: Api.ClientEvents[Name]) => void,
@@ -198,11 +220,14 @@ export class OncewireClient {
   }
 
   /**
-   * Resumes the stored session, if it is of the hub and user that `getUrl` names, or opens a new one. It keeps trying while the
-   * gateway is unreachable, and waits for a client of the same store that is stopping. A client can be started once.
+   * Resumes the stored session, if it is of the hub and user that `getUrl`
+   * names, or opens a new one. It keeps trying while the gateway is
+   * unreachable, and waits for a client of the same store that is stopping. A
+   * client can be started once.
    *
-   * It rejects with a `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a
-   * `ClosedError` if the client is stopped first.
+   * It rejects with a `StoreError`, a `HandshakeError`, a `TypeError` if
+   * `getUrl` or `watermark` returns something invalid, or a `ClosedError` if
+   * the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
     if (this.#restored || this.#stopped) {
@@ -230,21 +255,27 @@ export class OncewireClient {
   }
 
   /**
-   * Stops the client, and leaves the session and the outstanding requests in the store. The next client must resume the session
-   * within the gateway's `session_retention_seconds`.
+   * Stops the client, and leaves the session and the outstanding requests in
+   * the store. The next client must resume the session within the gateway's
+   * `session_retention_seconds`.
    */
   suspend(): Promise<void> {
     return this.#stop(true);
   }
 
-  /** Stops the client, abandons its jobs and ends the session. Outstanding requests are rejected and forgotten, so wait for them first. */
+  /**
+   * Stops the client, abandons its jobs and ends the session. Outstanding
+   * requests are rejected and forgotten, so wait for them first.
+   */
   close(): Promise<void> {
     return this.#stop(false);
   }
 
   /**
-   * Opens a handle that has a group's messages. It may be called before `start`, and any number of times for a group. A handle
-   * lives in memory: after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument is invalid.
+   * Opens a handle that has a group's messages. It may be called before
+   * `start`, and any number of times for a group. A handle lives in memory:
+   * after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument
+   * is invalid.
    */
   group(name: string, options: JoinOptions = {}): Group {
     if (this.#settings.acknowledge === "processed") {
@@ -258,7 +289,10 @@ export class OncewireClient {
     );
   }
 
-  /** Joins a group for `messages()`. A member that asks for a `rewind` gets those messages again. */
+  /**
+   * Joins a group for `messages()`. A member that asks for a `rewind` gets
+   * those messages again.
+   */
   async join(
     group: string,
     options: JoinOptions = {},
@@ -269,13 +303,18 @@ export class OncewireClient {
     return { position, rewound, rewoundAfter, complete };
   }
 
-  /** Undoes `join`. The session stays in the group while that has open handles. */
+  /**
+   * Undoes `join`. The session stays in the group while that has open handles.
+   */
   async leave(group: string): Promise<void> {
     this.#checkRunning();
     await this.#groups.leave(group);
   }
 
-  /** Publishes to a group, and resolves when the hub has stored the message. At `maxOutstanding`, it first waits for a place. */
+  /**
+   * Publishes to a group, and resolves when the hub has stored the message. At
+   * `maxOutstanding`, it first waits for a place.
+   */
   async publish(
     group: string,
     data: Payload,
@@ -285,7 +324,10 @@ export class OncewireClient {
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
-  /** Like `publish`, but rejects with an `OutstandingLimitError` instead of waiting for a place. */
+  /**
+   * Like `publish`, but rejects with an `OutstandingLimitError` instead of
+   * waiting for a place.
+   */
   async tryPublish(
     group: string,
     data: Payload,
@@ -298,23 +340,33 @@ export class OncewireClient {
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
-  /** Resolves when there is a place for a request. A producer that does not wait for each ack waits for this instead. */
+  /**
+   * Resolves when there is a place for a request. A producer that does not wait
+   * for each ack waits for this instead.
+   */
   capacity(): Promise<void> {
     return this.#requests.capacity();
   }
 
   /**
-   * The messages, each once and in order, until the client stops, without those of groups that only handles are in. Every running
-   * iteration gets every message. One that falls 30,000 or 32 MiB behind another throws a `MessagesDroppedError`.
+   * The messages, each once and in order, until the client stops, without those
+   * of groups that only handles are in. Every running iteration gets every
+   * message. One that falls 30,000 or 32 MiB behind another throws a
+   * `MessagesDroppedError`.
    *
-   * A page, or a client that has called `group`, `subscribe` or `watch`, need not read messages. It keeps that many for the next
-   * iteration. If it has dropped some, or the previous client has stopped with them, that iteration throws the same error.
+   * A page, or a client that has called `group`, `subscribe` or `watch`, need
+   * not read messages. It keeps that many for the next iteration. If it has
+   * dropped some, or the previous client has stopped with them, that iteration
+   * throws the same error.
    */
   messages(): AsyncGenerator<Message, void> {
     return cancellable((signal) => this.#messages(signal));
   }
 
-  /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
+  /**
+   * Sends an event to the hub's event handler, and resolves when that has
+   * handled it. A reply arrives as a message.
+   */
   async sendEvent(
     event: string,
     data: Payload,
@@ -328,7 +380,10 @@ export class OncewireClient {
     return publishResult(await this.#request(frame, { state: options.state }));
   }
 
-  /** Calls the hub's event handler, and returns its response. After the code `InternalServerError`, the same id may be tried again. */
+  /**
+   * Calls the hub's event handler, and returns its response. After the code
+   * `InternalServerError`, the same id may be tried again.
+   */
   async invoke(
     event: string,
     data: Payload,
@@ -360,7 +415,10 @@ export class OncewireClient {
     }
   }
 
-  /** Publishes messages, settles jobs and acknowledges an input in one step: all of it or nothing. */
+  /**
+   * Publishes messages, settles jobs and acknowledges an input in one step: all
+   * of it or nothing.
+   */
   async transaction(
     build: (transaction: Api.Transaction) => unknown,
     { state }: Api.StateOption = {},
@@ -403,7 +461,8 @@ export class OncewireClient {
     try {
       const turn = input && this.#inbox.waitForTurn(input);
       if (turn) await turn;
-      // The input of a lost session can't be acknowledged, and won't come again either.
+      // The input of a lost session can't be acknowledged, and won't come again
+      // either.
       if (input && this.#inbox.isCurrent(input)) {
         frame.sequenceId = input.sequenceId;
       }
@@ -419,7 +478,9 @@ export class OncewireClient {
     }
   }
 
-  /** Starts a stream in a group, and resolves when the hub has stored the start. */
+  /**
+   * Starts a stream in a group, and resolves when the hub has stored the start.
+   */
   async openStream(
     group: string,
     options: Api.StreamOptions = {},
@@ -459,8 +520,10 @@ export class OncewireClient {
   }
 
   /**
-   * Follows the members of a group with presence, without joining it. `onChange` is called with the first list and after each
-   * change. `suffix` is that of the hub's presence rule. It may be called before `start`, and any number of times for a group.
+   * Follows the members of a group with presence, without joining it.
+   * `onChange` is called with the first list and after each change. `suffix` is
+   * that of the hub's presence rule. It may be called before `start`, and any
+   * number of times for a group.
    */
   async watch(
     group: string,
@@ -474,14 +537,20 @@ export class OncewireClient {
     );
   }
 
-  /** Becomes a worker of a durable subscription. Each job's lease is renewed until the job is settled. */
+  /**
+   * Becomes a worker of a durable subscription. Each job's lease is renewed
+   * until the job is settled.
+   */
   subscribe(name: string, options: SubscribeOptions = {}): Subscription {
     this.#checkRunning();
     this.#allowUnread();
     return this.#subscriptions.subscribe(name, options);
   }
 
-  /** An application that acknowledges messages itself has declared that it reads them. */
+  /**
+   * An application that acknowledges messages itself has declared that it reads
+   * them.
+   */
   #allowUnread(): void {
     if (this.#settings.acknowledge === "received") this.#inbox.allowUnread();
   }
@@ -590,7 +659,8 @@ export class OncewireClient {
     this.#started.reject(error);
     globalThis.removeEventListener?.("pagehide", this.#onPageHide);
     const stop = async () => {
-      // While the store is being read, its content is not known. Without jobs, all happens at once, since a page may be unloading.
+      // While the store is being read, its content is not known. Without jobs,
+      // all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;
@@ -627,7 +697,10 @@ export class OncewireClient {
     ]);
   }
 
-  /** Nobody can resume a session whose store ends with the page, and it would stay in its groups until it expires. */
+  /**
+   * Nobody can resume a session whose store ends with the page, and it would
+   * stay in its groups until it expires.
+   */
   readonly #onPageHide = (): void => {
     if (this.#settings.store.isVolatile) this.#connection.hangUp();
   };
@@ -684,7 +757,10 @@ export class OncewireClient {
     this.#inbox.passUnread();
   }
 
-  /** Each call with this id gets a response of its own. A mismatch is answered at once, so it belongs to a later call. */
+  /**
+   * Each call with this id gets a response of its own. A mismatch is answered
+   * at once, so it belongs to a later call.
+   */
   #onInvokeResponse(id: string, response: Response): void {
     const calls = this.#requests
       .filter((frame) => frame.type === "invoke" && frame.invocationId === id)
@@ -724,7 +800,10 @@ export class OncewireClient {
     this.#attach();
   }
 
-  /** Starts using a socket that has the session. A request may be sent only in a session that a restart would resume. */
+  /**
+   * Starts using a socket that has the session. A request may be sent only in a
+   * session that a restart would resume.
+   */
   #attach(): void {
     const { current, writing } = this.#session;
     if (writing) {
@@ -832,7 +911,10 @@ export class OncewireClient {
   }
 }
 
-/** Whether the HTTP status of a handshake says that the same URL would fail again. */
+/**
+ * Whether the HTTP status of a handshake says that the same URL would fail
+ * again.
+ */
 function isRefusal(status: number): boolean {
   return status >= 400 && status < 500 && status !== 408 && status !== 429;
 }

@@ -1,4 +1,7 @@
-/** What a client URL says about its session. The token is only read here; the gateway checks it. */
+/**
+ * What a client URL says about its session. The token is only read here; the
+ * gateway checks it.
+ */
 import { toBytes } from "./payload.js";
 
 /** A parsed result of `getUrl`. */
@@ -10,18 +13,26 @@ export interface ClientUrl {
   readonly userId?: string;
   /** The token's groups. */
   readonly groups: string[];
-  /** True if the token had expired when it was read, by this machine's clock. */
+  /**
+   * True if the token had expired when it was read, by this machine's clock.
+   */
   readonly isExpired: boolean;
   /** Equal for the URLs that may share a stored session. */
   readonly owner: string;
 }
 
-/** Whether this runs in a page, which several people may use in turn, and which can end at any moment. */
+/**
+ * Whether this runs in a page, which several people may use in turn, and which
+ * can end at any moment.
+ */
 export function isPage(): boolean {
   return "document" in globalThis;
 }
 
-/** Returns the text of a result of `getUrl`. An error status throws, since the next call may succeed. */
+/**
+ * Returns the text of a result of `getUrl`. An error status throws, since the
+ * next call may succeed.
+ */
 export async function urlTextOf(result: string | Response): Promise<string> {
   if (typeof result !== "object" || !(result instanceof Response)) {
     return result;
@@ -42,7 +53,8 @@ export function parseClientUrl(text: string): ClientUrl {
     );
   }
   url.hash = "";
-  // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
+  // After a `TooManyRequests`, the gateway then keeps later publishes from
+  // passing the refused one.
   url.searchParams.set("oncewire_order", "strict");
   const endpoint = new URL(url);
   for (const name of ["access_token", "oncewire_rewind"]) {

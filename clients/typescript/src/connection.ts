@@ -1,4 +1,7 @@
-/** Keeps one working socket to the gateway: it dials, notices a dead socket, and dials again. */
+/**
+ * Keeps one working socket to the gateway: it dials, notices a dead socket, and
+ * dials again.
+ */
 import { openSocket } from "#open_socket";
 
 import { backoff, deferred, ignore, within } from "./async.js";
@@ -16,7 +19,10 @@ export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 /** Ends the session. */
 export const CLOSE_NORMAL = 1000;
-/** Leaves the session waiting for a resume. After a close frame without a code, it would wait only briefly. */
+/**
+ * Leaves the session waiting for a resume. After a close frame without a code,
+ * it would wait only briefly.
+ */
 export const CLOSE_TO_RESUME = 4000;
 /** The gateway's code for a session that has ended. */
 export const CLOSE_SESSION_ENDED = 1008;
@@ -24,15 +30,28 @@ const CLOSE_ABNORMAL = 1006;
 
 export const URL_IS_LATE = "getUrl did not answer in time";
 
-// Time is counted in timer ticks, so that a blocked event loop or a suspended machine does not make a good socket look dead.
+// Time is counted in timer ticks, so that a blocked event loop or a suspended
+// machine does not make a good socket look dead.
 const TICKS_PER_TIMEOUT = 5;
-/** A socket that has been silent for this long gets a ping, even if no response is due. */
+/**
+ * A socket that has been silent for this long gets a ping, even if no response
+ * is due.
+ */
 const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
-/** A gateway that answers pings but not requests may be cut off from its cluster. */
+/**
+ * A gateway that answers pings but not requests may be cut off from its
+ * cluster.
+ */
 const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
-/** The time for a new session, which may wait for the application's server and for a `connect` handler. */
+/**
+ * The time for a new session, which may wait for the application's server and
+ * for a `connect` handler.
+ */
 const CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
-/** The time for the first attempt to resume. Later attempts get longer, up to `CONNECT_TICKS`. */
+/**
+ * The time for the first attempt to resume. Later attempts get longer, up to
+ * `CONNECT_TICKS`.
+ */
 const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
 
 /** Where to connect. */
@@ -51,14 +70,20 @@ export interface SocketEnd {
 export interface ConnectionOwner {
   /** `failures` counts the attempts since the last socket that worked. */
   target(failures: number): Target;
-  /** Called before the first frame of a resumed session, which proves that the session still exists. */
+  /**
+   * Called before the first frame of a resumed session, which proves that the
+   * session still exists.
+   */
   onResumed(): void;
   onFrame(frame: Downstream, bytes: number): void;
   onSent(frame: Upstream, isRepeat: boolean): void;
   /** Called when a socket or an attempt to open one has ended. */
   onEnd(end: SocketEnd): void;
   onError(error: Error): void;
-  /** Adds a tick to the age of the requests on this socket. Returns the oldest age, and that of an ack which should be prompt. */
+  /**
+   * Adds a tick to the age of the requests on this socket. Returns the oldest
+   * age, and that of an ack which should be prompt.
+   */
   ageRequests(): { any: number; prompt: number };
 }
 
@@ -81,7 +106,10 @@ export class Connection {
   readonly #owner: ConnectionOwner;
   readonly #timeoutMs: number;
   #attempt: Attempt | undefined;
-  /** A socket that a browser could not drop. Its close frame waits until the session is on another socket. */
+  /**
+   * A socket that a browser could not drop. Its close frame waits until the
+   * session is on another socket.
+   */
   #abandoned: Socket | undefined;
   #failures = 0;
   #ticker: ReturnType<typeof setInterval> | undefined;
@@ -104,7 +132,10 @@ export class Connection {
     void this.#dial();
   }
 
-  /** Closes the socket with `code`, and waits for the gateway's reply for at most the response timeout. */
+  /**
+   * Closes the socket with `code`, and waits for the gateway's reply for at
+   * most the response timeout.
+   */
   async stop(code: number): Promise<void> {
     this.#isRunning = false;
     clearInterval(this.#ticker);
@@ -115,7 +146,8 @@ export class Connection {
     if (attempt?.socket) {
       const closed = deferred();
       this.#onClosed = closed.resolve;
-      // The gateway may have opened a session for a handshake that is under way. Only an open socket can end it.
+      // The gateway may have opened a session for a handshake that is under
+      // way. Only an open socket can end it.
       if (attempt.isOpen || attempt.isResume) attempt.socket.close(code);
       await within(this.#timeoutMs, closed.promise);
       attempt.socket.terminate();
@@ -123,12 +155,18 @@ export class Connection {
     this.#attempt = undefined;
   }
 
-  /** Ends the session without stopping. If the page comes back, the client finds the session lost, and opens another. */
+  /**
+   * Ends the session without stopping. If the page comes back, the client finds
+   * the session lost, and opens another.
+   */
   hangUp(): void {
     this.#attempt?.socket?.close(CLOSE_NORMAL);
   }
 
-  /** Tries once to end a session that has no socket, so that it does not stay in its groups. `url` resumes it. */
+  /**
+   * Tries once to end a session that has no socket, so that it does not stay in
+   * its groups. `url` resumes it.
+   */
   async endSession(url: string, codec: Codec): Promise<void> {
     const closed = deferred();
     const onOpen = () => socket.close(CLOSE_NORMAL);
@@ -241,10 +279,12 @@ export class Connection {
     attempt: Attempt,
     { receivedBytes, bufferedBytes }: Socket,
   ): void {
-    // A write proves nothing, since the operating system accepts it even for a dead connection. A shrinking buffer does.
+    // A write proves nothing, since the operating system accepts it even for a
+    // dead connection. A shrinking buffer does.
     const isUploading = bufferedBytes < attempt.bufferedBytes;
     const hasMoved = isUploading || receivedBytes > attempt.receivedBytes;
-    // Acks queue behind messages, so they are not late while those keep arriving.
+    // Acks queue behind messages, so they are not late while those keep
+    // arriving.
     const age =
       isUploading || attempt.isReceiving
         ? { any: 0, prompt: 0 }
@@ -292,7 +332,8 @@ export class Connection {
 
   #end(attempt: Attempt, end: SocketEnd): void {
     this.#attempt = undefined;
-    // A session that is ended as soon as it begins counts as a failure, so that the attempts slow down.
+    // A session that is ended as soon as it begins counts as a failure, so that
+    // the attempts slow down.
     const hasWorked =
       attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
     this.#failures = hasWorked ? 0 : this.#failures + 1;

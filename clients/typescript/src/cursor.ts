@@ -1,8 +1,11 @@
 /**
- * How far one reader has read a group with history, so that a new session can continue there.
+ * How far one reader has read a group with history, so that a new session can
+ * continue there.
  *
- * The messages of a transaction share a revision, and so can the parts of a stream. A session can be lost between them, so the
- * next one asks for the last revision again, and the cursor drops the repeats. Its states are plain data for the store.
+ * The messages of a transaction share a revision, and so can the parts of a
+ * stream. A session can be lost between them, so the next one asks for the last
+ * revision again, and the cursor drops the repeats. Its states are plain data
+ * for the store.
  */
 import type { MessageFrame } from "./frames.js";
 import { toPayload } from "./payload.js";
@@ -16,24 +19,42 @@ const EMPTY_CHECKSUM = 0x811c9dc5;
 export interface Progress {
   /** The revision from which the reader has had everything. */
   readonly first: number;
-  /** The revision after which a rewind continues. It never lies within a joined message, whose parts can't be told apart. */
+  /**
+   * The revision after which a rewind continues. It never lies within a joined
+   * message, whose parts can't be told apart.
+   */
   readonly base: number;
   readonly revision: number;
-  /** False if a part of `revision` may be missing although `base` covers it, because its first message is not known. */
+  /**
+   * False if a part of `revision` may be missing although `base` covers it,
+   * because its first message is not known.
+   */
   readonly isExact: boolean;
-  /** The checksums of the messages with `revision`. Counting would not do: a rewind omits expired messages, and adds unechoed ones. */
+  /**
+   * The checksums of the messages with `revision`. Counting would not do: a
+   * rewind omits expired messages, and adds unechoed ones.
+   */
   readonly checksums: number[];
   /** The stream of the last message, and the number of its next part. */
   readonly streamId?: string;
   readonly nextNumber: number;
-  /** The text up to that part, from each part at which a rewind may begin to join it. */
+  /**
+   * The text up to that part, from each part at which a rewind may begin to
+   * join it.
+   */
   readonly texts: { number: number; length: number; checksum: number }[];
 }
 
-/** The progress when a session was lost, and which messages of the current session have been found to repeat it. */
+/**
+ * The progress when a session was lost, and which messages of the current
+ * session have been found to repeat it.
+ */
 export interface Overlap {
   readonly progress: Progress;
-  /** For each checksum in `progress`, the sequence id of its repeat. A redelivery after a restart is thus dropped again. */
+  /**
+   * For each checksum in `progress`, the sequence id of its repeat. A
+   * redelivery after a restart is thus dropped again.
+   */
   readonly repeats: (number | null)[];
   /** The first message with a later revision. No later one can overlap. */
   lastId?: number;
@@ -58,7 +79,10 @@ export class Cursor {
     };
   }
 
-  /** Whether the log of a position continues the one that was read. A restored copy uses old revisions for other messages. */
+  /**
+   * Whether the log of a position continues the one that was read. A restored
+   * copy uses old revisions for other messages.
+   */
   isContinuedAt(position: string): boolean {
     return (
       epochOf(position) === (this.epoch ?? epochOf(position)) &&
@@ -68,7 +92,8 @@ export class Cursor {
 
   /**
    * Whether `position` is later in the same log. A log with another epoch, or
-   * with fewer records, may be a restored copy, whose messages the reader has had.
+   * with fewer records, may be a restored copy, whose messages the reader has
+   * had.
    */
   precedes(position: string): boolean {
     if (!this.progress || epochOf(position) !== this.epoch) return false;
@@ -95,7 +120,10 @@ export class Cursor {
     };
   }
 
-  /** Records a message. Returns it without the parts that the reader has had, or nothing if it has had all of it. */
+  /**
+   * Records a message. Returns it without the parts that the reader has had, or
+   * nothing if it has had all of it.
+   */
   accept(frame: MessageFrame, revision: number): MessageFrame | undefined {
     const news = this.overlap
       ? withoutOverlap(this.overlap, frame, revision)
@@ -113,7 +141,10 @@ export function revisionOf(position: string): number {
   return Number(position.split(".")[1]);
 }
 
-/** The rewind that follows a revision. Only this form, with the number of a message, may bring more than 1,000. */
+/**
+ * The rewind that follows a revision. Only this form, with the number of a
+ * message, may bring more than 1,000.
+ */
 export function rewindAfter(epoch: string, revision: number): string {
   return `${epoch}.${revision}.${2 ** 32 - 1}`;
 }
@@ -130,7 +161,10 @@ function progressAt(revision: number): Progress {
   };
 }
 
-/** Returns the progress that follows `previous` once the reader has received `frame`. */
+/**
+ * Returns the progress that follows `previous` once the reader has received
+ * `frame`.
+ */
 function progressAfter(
   previous: Progress | undefined,
   frame: MessageFrame,
@@ -169,7 +203,10 @@ function progressAfter(
   };
 }
 
-/** Appends a part to each of its stream's texts. The first part of a revision also begins a text. */
+/**
+ * Appends a part to each of its stream's texts. The first part of a revision
+ * also begins a text.
+ */
 function textsAfter(
   texts: Progress["texts"],
   frame: MessageFrame,
@@ -188,7 +225,9 @@ function textsAfter(
   }));
 }
 
-/** Returns what the lost session had not delivered of a message, if anything. */
+/**
+ * Returns what the lost session had not delivered of a message, if anything.
+ */
 function withoutOverlap(
   overlap: Overlap,
   frame: MessageFrame,
@@ -221,7 +260,10 @@ function withoutOverlap(
   return undefined;
 }
 
-/** Cuts off the parts that history has joined with new ones, and that the reader has had. */
+/**
+ * Cuts off the parts that history has joined with new ones, and that the reader
+ * has had.
+ */
 function trim(
   { streamId, nextNumber, texts }: Progress,
   frame: MessageFrame,
@@ -250,7 +292,10 @@ function isPart({ stream }: MessageFrame): boolean {
   return stream !== undefined && !stream.endOfStream;
 }
 
-/** Returns a checksum that is the same in JSON and protobuf. The end of a stream has no data, and is known by its id. */
+/**
+ * Returns a checksum that is the same in JSON and protobuf. The end of a stream
+ * has no data, and is known by its id.
+ */
 function checksumOf(frame: MessageFrame): number {
   const { text, json, binary, protobuf } = toPayload(frame);
   const bytes = binary ?? protobuf;

@@ -1,19 +1,31 @@
-/** The gateway refused a request, or would have refused it, or has ended a worker. */
+/**
+ * The gateway refused a request, or would have refused it, or has ended a
+ * worker.
+ */
 export class RefusedError extends Error {
   override readonly name = "RefusedError";
 
   constructor(
-    /** The gateway's name for the error, such as `Forbidden`, `BadRequest`, `PayloadMismatch`, `Compacted` or `Stale`. */
+    /**
+     * The gateway's name for the error, such as `Forbidden`, `BadRequest`,
+     * `PayloadMismatch`, `Compacted` or `Stale`.
+     */
     readonly code: string,
     message: string,
-    /** With `Compacted`, the position right before the oldest message that is kept. */
+    /**
+     * With `Compacted`, the position right before the oldest message that is
+     * kept.
+     */
     readonly position?: string,
   ) {
     super(`${code}: ${message}`);
   }
 }
 
-/** The session ended after the request was sent and before its outcome arrived. It may or may not have taken effect. */
+/**
+ * The session ended after the request was sent and before its outcome arrived.
+ * It may or may not have taken effect.
+ */
 export class SessionLostError extends Error {
   override readonly name = "SessionLostError";
 
@@ -33,12 +45,18 @@ export class OutstandingLimitError extends Error {
   }
 }
 
-/** The client is not running, or the stream has been ended. A request that was already sent may still take effect. */
+/**
+ * The client is not running, or the stream has been ended. A request that was
+ * already sent may still take effect.
+ */
 export class ClosedError extends Error {
   override readonly name = "ClosedError";
 }
 
-/** Messages are gone, because too many were left unread. A new call of `messages()` continues after them. */
+/**
+ * Messages are gone, because too many were left unread. A new call of
+ * `messages()` continues after them.
+ */
 export class MessagesDroppedError extends Error {
   override readonly name = "MessagesDroppedError";
 
@@ -47,7 +65,10 @@ export class MessagesDroppedError extends Error {
   }
 }
 
-/** The gateway refused the URL that `getUrl` returned. Browsers hide the status, so this occurs only in Node.js. */
+/**
+ * The gateway refused the URL that `getUrl` returned. Browsers hide the status,
+ * so this occurs only in Node.js.
+ */
 export class HandshakeError extends Error {
   override readonly name = "HandshakeError";
 
@@ -59,7 +80,10 @@ export class HandshakeError extends Error {
   }
 }
 
-/** The store can't be read or written. `cause` has the underlying error, if there is one. */
+/**
+ * The store can't be read or written. `cause` has the underlying error, if
+ * there is one.
+ */
 export class StoreError extends Error {
   override readonly name: string = "StoreError";
 }

@@ -1,4 +1,7 @@
-/** The application's listeners. Their exceptions must not leave a frame half handled. */
+/**
+ * The application's listeners. Their exceptions must not leave a frame half
+ * handled.
+ */
 import type { ClientEvents } from "./options.js";
 
 type EventName = keyof ClientEvents;

@@ -2,11 +2,17 @@
 import { type Deferred, deferred } from "./async.js";
 import { MessagesDroppedError } from "./errors.js";
 
-/** The gateway's default limits for a session's unacknowledged messages. Beyond them, it ends the session. */
+/**
+ * The gateway's default limits for a session's unacknowledged messages. Beyond
+ * them, it ends the session.
+ */
 export const OUTBOX_MESSAGES_MAX = 30_000;
 export const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 
-/** A queue that holds as much as an outbox. With more, it drops everything and ends, so that its reader learns of the gap. */
+/**
+ * A queue that holds as much as an outbox. With more, it drops everything and
+ * ends, so that its reader learns of the gap.
+ */
 export class Feed<T> {
   #items: { item: T; bytes: number }[] = [];
   #bytes = 0;
@@ -46,7 +52,9 @@ export class Feed<T> {
     return next?.item;
   }
 
-  /** An error follows the items that are left. Without one, they are dropped. */
+  /**
+   * An error follows the items that are left. Without one, they are dropped.
+   */
   end(error?: Error): void {
     if (!error) this.#items = [];
     this.#end ??= { error };

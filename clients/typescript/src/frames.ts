@@ -1,8 +1,14 @@
-/** The frames of the reliable subprotocols. They have the shape of the JSON subprotocol, also where protobuf is on the wire. */
+/**
+ * The frames of the reliable subprotocols. They have the shape of the JSON
+ * subprotocol, also where protobuf is on the wire.
+ */
 
 export type Metadata = Record<string, string>;
 
-/** A payload on the wire. For `binary` and `protobuf`, `data` is base64 or bytes. */
+/**
+ * A payload on the wire. For `binary` and `protobuf`, `data` is base64 or
+ * bytes.
+ */
 export interface Content {
   dataType?: "text" | "json" | "binary" | "protobuf";
   data?: unknown;
@@ -80,7 +86,10 @@ export interface ErrorDetail {
   message?: string;
 }
 
-/** What the gateway says about a request. Which properties are present depends on the request. */
+/**
+ * What the gateway says about a request. Which properties are present depends
+ * on the request.
+ */
 export interface Response extends Content {
   success?: boolean;
   error?: ErrorDetail;
@@ -96,7 +105,10 @@ export interface StreamPosition {
   streamId: string;
   /** The number of the part, from 1. */
   streamSequenceId: number;
-  /** The number of parts from that one on, if history has joined several into this message. */
+  /**
+   * The number of parts from that one on, if history has joined several into
+   * this message.
+   */
   parts?: number;
   /** True for the terminal message, whose data is an empty text. */
   endOfStream?: boolean;
@@ -125,7 +137,9 @@ export interface ConnectedFrame extends Response {
   connectionId: string;
   userId?: string | null;
   reconnectionToken: string;
-  /** The groups that `complete` speaks for, if the URL has asked for a rewind. */
+  /**
+   * The groups that `complete` speaks for, if the URL has asked for a rewind.
+   */
   historyGroups?: string[];
 }
 
@@ -159,7 +173,10 @@ export type Encoded = string | Uint8Array;
 export interface Codec {
   subprotocol: string;
   encode(frame: Upstream): Encoded;
-  /** Throws if the frame is malformed. A frame of a newer gateway may have a type that `Downstream` lacks. */
+  /**
+   * Throws if the frame is malformed. A frame of a newer gateway may have a
+   * type that `Downstream` lacks.
+   */
   decode(encoded: Encoded): Downstream;
 }
 

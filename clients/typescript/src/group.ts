@@ -10,23 +10,37 @@ import type { JoinResult } from "./options.js";
 import { StreamReader, type StreamText } from "./stream_reader.js";
 
 /**
- * The messages of a group, each once and in order: those of the handle's own rewind, and then the live ones, also across lost
- * sessions. A handle has one iteration, and leaving it closes the handle.
+ * The messages of a group, each once and in order: those of the handle's own
+ * rewind, and then the live ones, also across lost sessions. A handle has one
+ * iteration, and leaving it closes the handle.
  *
- * The iteration ends when the handle or the client is closed. It throws a `RefusedError` if the gateway refuses the join, at first
- * or in a new session, and a `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread.
+ * The iteration ends when the handle or the client is closed. It throws a
+ * `RefusedError` if the gateway refuses the join, at first or in a new session,
+ * and a `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread.
  */
 export interface Group extends AsyncIterable<GroupMessage> {
   readonly name: string;
-  /** Resolves when the gateway has accepted the join. Waiting is optional. Rejects with a `RefusedError` or a `ClosedError`. */
+  /**
+   * Resolves when the gateway has accepted the join. Waiting is optional.
+   * Rejects with a `RefusedError` or a `ClosedError`.
+   */
   readonly ready: Promise<Omit<JoinResult, "rewoundAfter">>;
-  /** Becomes false if history can't supply all of the rewind, or of the gap after a lost session. */
+  /**
+   * Becomes false if history can't supply all of the rewind, or of the gap
+   * after a lost session.
+   */
   readonly complete: boolean;
-  /** Iterates like the handle, but gives a stream's text so far for each of its parts and its end. Other messages are skipped. */
+  /**
+   * Iterates like the handle, but gives a stream's text so far for each of its
+   * parts and its end. Other messages are skipped.
+   */
   streams(): AsyncGenerator<StreamText, void>;
   /** Replaces the member's state, which all handles of the group share. */
   setMetadata(metadata: Metadata): Promise<void>;
-  /** Ends the iteration. The last handle to close leaves the group, unless `join` or the token has put the session into it. */
+  /**
+   * Ends the iteration. The last handle to close leaves the group, unless
+   * `join` or the token has put the session into it.
+   */
   close(): void;
 }
 

@@ -1,6 +1,7 @@
 /**
  * The session's groups. It passes each message and response to its group's
- * `Membership`, which has one `Reader` for each handle and one for `messages()`.
+ * `Membership`, which has one `Reader` for each handle and one for
+ * `messages()`.
  */
 import { ignore } from "./async.js";
 import { epochOf, revisionOf, rewindAfter } from "./cursor.js";
@@ -54,7 +55,10 @@ export class Groups {
   /** The rewind of the token's groups, until all its messages have arrived. */
   #tokenRewind: { awaited: number; revision: number } | undefined;
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
-  /** What handles do once the store has been read, which tells whether the session is a member. Absent from then on. */
+  /**
+   * What handles do once the store has been read, which tells whether the
+   * session is a member. Absent from then on.
+   */
   #postponed: (() => void)[] | undefined = [];
   #isClosed = false;
 
@@ -77,7 +81,10 @@ export class Groups {
       .map(({ name }) => name);
   }
 
-  /** With `isBehind`, the application has processed messages that the stored cursors do not know of. */
+  /**
+   * With `isBehind`, the application has processed messages that the stored
+   * cursors do not know of.
+   */
   restore(stored: Stored, requests: Request[], isBehind: boolean): void {
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
@@ -98,7 +105,10 @@ export class Groups {
     return request.result.promise;
   }
 
-  /** Leaves for `messages()`. The session stays in the group while it has handles. */
+  /**
+   * Leaves for `messages()`. The session stays in the group while it has
+   * handles.
+   */
   async leave(name: string): Promise<void> {
     const membership = this.#memberships.get(name);
     if (membership?.hasHandles) return membership.closeMessages();
@@ -176,7 +186,10 @@ export class Groups {
     this.#setEpoch(epochOf(position));
   }
 
-  /** `receivedId` is the sequence id of the last message that has preceded the response. */
+  /**
+   * `receivedId` is the sequence id of the last message that has preceded the
+   * response.
+   */
   onOutcome(request: Request, response: Response, receivedId: number): void {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
@@ -190,7 +203,10 @@ export class Groups {
     }
   }
 
-  /** With `hasDropped`, `messages()` has dropped some that the application has not had. */
+  /**
+   * With `hasDropped`, `messages()` has dropped some that the application has
+   * not had.
+   */
   onSessionLost(hasDropped: boolean): void {
     const session = {
       epoch: this.#epoch,
@@ -223,7 +239,10 @@ export class Groups {
     return turns[attempt % turns.length];
   }
 
-  /** Continues the groups of a lost session. `groups` are the token's, and `rewind` is the result of `rewindOfToken`. */
+  /**
+   * Continues the groups of a lost session. `groups` are the token's, and
+   * `rewind` is the result of `rewindOfToken`.
+   */
   onNewSession(
     frame: ConnectedFrame,
     groups: string[],
@@ -254,8 +273,8 @@ export class Groups {
   }
 
   /**
-   * Reports what a new session has decided without a request. With `hasGap`, the
-   * previous client has ended with unprocessed messages.
+   * Reports what a new session has decided without a request. With `hasGap`,
+   * the previous client has ended with unprocessed messages.
    */
   onAttached(hasGap: boolean): void {
     for (const membership of [...this.#memberships.values()]) {
@@ -264,12 +283,17 @@ export class Groups {
     this.#leaveUnreadSoon();
   }
 
-  /** Forgets the groups of the previous client. Joins that are under way stay. */
+  /**
+   * Forgets the groups of the previous client. Joins that are under way stay.
+   */
   clear(): void {
     for (const membership of this.#memberships.values()) membership.clear();
   }
 
-  /** Ends all handles. With `keep`, the groups stay in the store for the next client. */
+  /**
+   * Ends all handles. With `keep`, the groups stay in the store for the next
+   * client.
+   */
   close(keep: boolean): void {
     this.#isClosed = true;
     clearTimeout(this.#leaveTimer);
@@ -325,7 +349,10 @@ export class Groups {
     }
   }
 
-  /** Waits a moment, so that a handle can be replaced by another without leaving. */
+  /**
+   * Waits a moment, so that a handle can be replaced by another without
+   * leaving.
+   */
   #leaveUnreadSoon(): void {
     if (this.#isClosed) return;
     this.#leaveTimer ??= setTimeout(() => {

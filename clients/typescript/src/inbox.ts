@@ -1,6 +1,7 @@
 /**
- * The messages that have arrived and are not yet processed. Sequence acks are cumulative, so the inbox stores, and only then
- * acknowledges, the highest sequence id up to which everything is processed.
+ * The messages that have arrived and are not yet processed. Sequence acks are
+ * cumulative, so the inbox stores, and only then acknowledges, the highest
+ * sequence id up to which everything is processed.
  */
 import { type Deferred, deferred, ignore } from "./async.js";
 import { ClosedError, MessagesDroppedError } from "./errors.js";
@@ -10,36 +11,55 @@ import type { Journal, Stored } from "./journal.js";
 import { copyJson, type Payload } from "./payload.js";
 import { STATE_KEY } from "./requests.js";
 
-/** The share of an outbox that may wait behind an unread message, for an application that is about to start reading. */
+/**
+ * The share of an outbox that may wait behind an unread message, for an
+ * application that is about to start reading.
+ */
 const UNREAD_SHARE_MAX = 1 / 32;
 
 /** Messages that are processed within this time share a sequence ack. */
 const ACK_DELAY_MS = 25;
 
 const WATERMARK_KEY = "watermark";
-/** It is set while there are orphans: unprocessed messages that the gateway no longer has, and that exist only in this process. */
+/**
+ * It is set while there are orphans: unprocessed messages that the gateway no
+ * longer has, and that exist only in this process.
+ */
 export const ORPHANS_KEY = "orphans";
-/** It is set while messages that were acknowledged unread have been neither read nor reported as dropped. */
+/**
+ * It is set while messages that were acknowledged unread have been neither read
+ * nor reported as dropped.
+ */
 const PASSED_KEY = "passed";
 
 /** What messages and jobs have in common. */
 export interface Envelope {
-  /** Absent if your server sent the message to the connection, its user or the whole hub. */
+  /**
+   * Absent if your server sent the message to the connection, its user or the
+   * whole hub.
+   */
   readonly group?: string;
   readonly data: Payload;
   readonly metadata: Metadata;
-  /** The publisher's message id, from the metadata. Other publishers may use the same id. */
+  /**
+   * The publisher's message id, from the metadata. Other publishers may use the
+   * same id.
+   */
   readonly id?: string;
   /** The publisher's user. The protobuf subprotocol does not carry it. */
   readonly fromUserId?: string;
 }
 
 export interface GroupMessage extends Envelope {
-  /** In a group with history, the message's number in its hub. The messages of one transaction share it. */
+  /**
+   * In a group with history, the message's number in its hub. The messages of
+   * one transaction share it.
+   */
   readonly revision?: number;
   /**
-   * In a group with history that this client has joined, the `rewind` that brings the messages of later revisions, and the
-   * `before` of a REST listing of earlier ones.
+   * In a group with history that this client has joined, the `rewind` that
+   * brings the messages of later revisions, and the `before` of a REST listing
+   * of earlier ones.
    */
   readonly position?: string;
   /** Set if the message is a part of a stream, or its end. */
@@ -49,11 +69,15 @@ export interface GroupMessage extends Envelope {
 export interface Message extends GroupMessage {
   /** Increases within a session. Gaps are normal. */
   readonly sequenceId: number;
-  /** An opaque text that stands for this message and all before it. See the option `watermark`. */
+  /**
+   * An opaque text that stands for this message and all before it. See the
+   * option `watermark`.
+   */
   readonly watermark: string;
   /**
-   * Marks the message as processed. It is acknowledged once all earlier ones are processed too, and `state` is stored in the
-   * same write. Waiting for the result is optional: it resolves when the store has been written.
+   * Marks the message as processed. It is acknowledged once all earlier ones
+   * are processed too, and `state` is stored in the same write. Waiting for the
+   * result is optional: it resolves when the store has been written.
    */
   processed(options?: { state?: unknown }): Promise<void>;
 }
@@ -92,7 +116,10 @@ export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;
   readonly #entries = new WeakMap<Message, Entry>();
-  /** The messages that no iteration has taken yet, including those of lost sessions. */
+  /**
+   * The messages that no iteration has taken yet, including those of lost
+   * sessions.
+   */
   readonly #unread: Message[] = [];
   /** For each running iteration, the messages that another has taken first. */
   readonly #iterations = new Set<Feed<Message>>();
@@ -101,7 +128,10 @@ export class Inbox {
   /** The current session's messages from the oldest unprocessed one on. */
   #window: Entry[] = [];
   #connectionId = "";
-  /** The highest sequence ids that were received, processed, and stored as processed. */
+  /**
+   * The highest sequence ids that were received, processed, and stored as
+   * processed.
+   */
   #ids = { received: 0, processed: 0, stored: 0 };
   /** The messages that are unread or in the window. */
   readonly #backlog: Backlog = { messages: 0, bytes: 0 };
@@ -129,7 +159,10 @@ export class Inbox {
     return this.#ids.received;
   }
 
-  /** Continues a stored session, after the later of the store's and the application's watermark. Returns true if that is the latter. */
+  /**
+   * Continues a stored session, after the later of the store's and the
+   * application's watermark. Returns true if that is the latter.
+   */
   restore(
     connectionId: string,
     stored: Stored,
@@ -148,7 +181,10 @@ export class Inbox {
     return id > storedId;
   }
 
-  /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
+  /**
+   * Gives out no message until `outcome` is known: a transaction from before
+   * the restart may still cover the first one.
+   */
   holdUntil(outcome: Promise<unknown>): void {
     this.#hold = outcome.catch(ignore);
   }
@@ -159,8 +195,9 @@ export class Inbox {
   }
 
   /**
-   * Keeps the unread messages, which nobody else has any more. If they would fill an outbox, it drops them instead, so that
-   * session after session can't exhaust the memory. Returns the number dropped.
+   * Keeps the unread messages, which nobody else has any more. If they would
+   * fill an outbox, it drops them instead, so that session after session can't
+   * exhaust the memory. Returns the number dropped.
    */
   onSessionLost(): number {
     this.#orphanWindow();
@@ -169,12 +206,18 @@ export class Inbox {
     return this.#dropIfFull();
   }
 
-  /** Notes that the application has another use for the session, and so may never read a message. */
+  /**
+   * Notes that the application has another use for the session, and so may
+   * never read a message.
+   */
   allowUnread(): void {
     this.#allowsUnread = true;
   }
 
-  /** Acknowledges the messages of an application that is not reading, before they fill the outbox. They stay in memory. */
+  /**
+   * Acknowledges the messages of an application that is not reading, before
+   * they fill the outbox. They stay in memory.
+   */
   passUnread(): void {
     if (!this.#allowsUnread || this.#iterations.size > 0) return;
     if (this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
@@ -224,7 +267,10 @@ export class Inbox {
     void this.#markProcessed(entry, undefined);
   }
 
-  /** Gives out the messages until the client stops or `signal` is aborted. Each of several iterations gets all of them. */
+  /**
+   * Gives out the messages until the client stops or `signal` is aborted. Each
+   * of several iterations gets all of them.
+   */
   async *read(signal: AbortSignal): AsyncGenerator<Message, void> {
     if (this.#hasDropped) {
       this.#hasDropped = false;
@@ -272,12 +318,18 @@ export class Inbox {
     return entry.turn.promise;
   }
 
-  /** Returns false if the entry's session was lost, or it was acknowledged unread. */
+  /**
+   * Returns false if the entry's session was lost, or it was acknowledged
+   * unread.
+   */
   isCurrent(entry: Entry): boolean {
     return entry.connectionId === this.#connectionId && !entry.isOrphan;
   }
 
-  /** Records that a transaction has acknowledged this sequence id, whose message need not have arrived in this process. */
+  /**
+   * Records that a transaction has acknowledged this sequence id, whose message
+   * need not have arrived in this process.
+   */
   onCommitted(sequenceId: number): void {
     this.#ids.received = Math.max(this.#ids.received, sequenceId);
     for (const entry of this.#window) {
@@ -295,7 +347,10 @@ export class Inbox {
     this.#wake();
   }
 
-  /** Moves the oldest unread message to all iterations. Returns false if a transaction has acknowledged it meanwhile. */
+  /**
+   * Moves the oldest unread message to all iterations. Returns false if a
+   * transaction has acknowledged it meanwhile.
+   */
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
     const { isProcessed, bytes } = this.#entries.get(message)!;
@@ -373,7 +428,10 @@ export class Inbox {
     return this.#journal.flush();
   }
 
-  /** Moves the watermark over the processed messages at the start of the window, and at least to `sequenceId`. */
+  /**
+   * Moves the watermark over the processed messages at the start of the window,
+   * and at least to `sequenceId`.
+   */
   #advance(sequenceId: number): Promise<void> {
     while (this.#window[0]?.isProcessed) {
       const entry = this.#window.shift()!;

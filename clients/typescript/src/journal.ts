@@ -1,9 +1,15 @@
-/** Collects the client's changes, and writes them to the store in order. Changes that are made together are stored together. */
+/**
+ * Collects the client's changes, and writes them to the store in order. Changes
+ * that are made together are stored together.
+ */
 import { backoff, ignore, optional, sleep } from "./async.js";
 import { StoreError } from "./errors.js";
 import type { Store } from "./store.js";
 
-/** For each store, when the clients that have been told to stop will have closed it. */
+/**
+ * For each store, when the clients that have been told to stop will have closed
+ * it.
+ */
 const handovers = new WeakMap<Store, Promise<unknown>>();
 
 export class Journal {
@@ -22,7 +28,10 @@ export class Journal {
     this.#onError = onError;
   }
 
-  /** Opens the store, and returns its decoded values. It waits for a client of this store that is stopping. */
+  /**
+   * Opens the store, and returns its decoded values. It waits for a client of
+   * this store that is stopping.
+   */
   async open(): Promise<Stored> {
     await handovers.get(this.#store);
     try {
@@ -43,14 +52,20 @@ export class Journal {
     }
   }
 
-  /** Sets a JSON value, or deletes it if it is `undefined`. It is written soon, also without a `flush`. */
+  /**
+   * Sets a JSON value, or deletes it if it is `undefined`. It is written soon,
+   * also without a `flush`.
+   */
   set(key: string, value: unknown): void {
     if (!this.#isOpen) return;
     this.#changes.set(key, JSON.stringify(value));
     this.#timer ??= setTimeout(this.#flushSoon);
   }
 
-  /** Resolves when all changes so far are stored. A failed write is repeated, so this rejects only after `close`. */
+  /**
+   * Resolves when all changes so far are stored. A failed write is repeated, so
+   * this rejects only after `close`.
+   */
   flush(): Promise<void> {
     clearTimeout(this.#timer);
     this.#timer = undefined;
@@ -61,7 +76,10 @@ export class Journal {
     return this.#tail;
   }
 
-  /** Closes the store once `ready` has resolved. A client that starts from now on waits for that. */
+  /**
+   * Closes the store once `ready` has resolved. A client that starts from now
+   * on waits for that.
+   */
   closeAfter(ready: Promise<unknown>): Promise<void> {
     const closed = ready.then(() => this.#close());
     handovers.set(
@@ -115,7 +133,9 @@ export class Stored {
     return this.#values.get(key) as T | undefined;
   }
 
-  /** Returns the values whose keys start with `prefix`, by the rest of the key. */
+  /**
+   * Returns the values whose keys start with `prefix`, by the rest of the key.
+   */
   list<T>(prefix: string): [string, T][] {
     return [...this.#values]
       .filter(([key]) => key.startsWith(prefix))

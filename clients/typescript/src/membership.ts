@@ -24,9 +24,14 @@ const PROGRESS_KEY_PREFIX = "progress/";
 
 export interface Rejoined {
   group: string;
-  /** True if history has filled the gap between the two sessions. False means that messages may be missing. */
+  /**
+   * True if history has filled the gap between the two sessions. False means
+   * that messages may be missing.
+   */
   complete: boolean;
-  /** Set if the gateway refused the join. The client is no longer in the group. */
+  /**
+   * Set if the gateway refused the join. The client is no longer in the group.
+   */
   error?: Error;
 }
 
@@ -50,7 +55,10 @@ export interface LostSession {
   latest: MessageNumbers;
   /** True if the rewind of the token's groups had not all arrived. */
   wasRewinding: boolean;
-  /** True if `messages()` has dropped some, so that its cursors are ahead of the application. */
+  /**
+   * True if `messages()` has dropped some, so that its cursors are ahead of the
+   * application.
+   */
   hasDropped: boolean;
 }
 
@@ -76,9 +84,15 @@ export interface StoredMembership {
 }
 
 export interface JoinOptions {
-  /** Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. Default: the group's `rewind_on_join`. */
+  /**
+   * Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a
+   * position. Default: the group's `rewind_on_join`.
+   */
   rewind?: string;
-  /** The member's state for watchers, up to 1 KiB. A session has one for each group, and keeps it if a join has none. */
+  /**
+   * The member's state for watchers, up to 1 KiB. A session has one for each
+   * group, and keeps it if a join has none.
+   */
   metadata?: Metadata;
 }
 
@@ -92,13 +106,19 @@ interface Join {
 export class Membership {
   readonly name: string;
   readonly #context: Context;
-  /** `messages()` comes first. The array is replaced, never changed, because a listener may open or close a handle. */
+  /**
+   * `messages()` comes first. The array is replaced, never changed, because a
+   * listener may open or close a handle.
+   */
   #readers: readonly Reader[] = [];
   readonly #joins = new Map<Request, Join>();
   /** Oldest first. */
   #rewinds: Rewind[] = [];
   #isInToken = false;
-  /** True if the session may be in the group on behalf of handles, also those of an earlier page. */
+  /**
+   * True if the session may be in the group on behalf of handles, also those of
+   * an earlier page.
+   */
   #isForHandles = false;
   #hasHistory: boolean | undefined;
   #metadata: Metadata | undefined;
@@ -196,7 +216,9 @@ export class Membership {
     this.#store();
   }
 
-  /** Leaves the group if the session is in it only for handles that are closed. */
+  /**
+   * Leaves the group if the session is in it only for handles that are closed.
+   */
   leaveIfUnread(): void {
     if (!this.#isForHandles || this.hasHandles) return;
     if (this.#isNeededByMessages() || this.#isLeaving()) return;
@@ -232,7 +254,10 @@ export class Membership {
     };
   }
 
-  /** The rewind of the token's groups has arrived, up to `revision`. With `isEmpty`, the session has had no message. */
+  /**
+   * The rewind of the token's groups has arrived, up to `revision`. With
+   * `isEmpty`, the session has had no message.
+   */
   onTokenRewound(revision: number, isEmpty: boolean): void {
     if (!this.#isInToken) return;
     // Any other progress is stored only when its messages are processed.
@@ -263,7 +288,10 @@ export class Membership {
 
   // The gateway's responses
 
-  /** `receivedId` is the sequence id of the last message that has preceded the response. */
+  /**
+   * `receivedId` is the sequence id of the last message that has preceded the
+   * response.
+   */
   onJoinOutcome(
     request: Request,
     response: Response,
@@ -305,7 +333,8 @@ export class Membership {
     this.#isForHandles ||= reader.isHandle;
     this.#hasHistory = position !== undefined;
 
-    // An ack precedes its rewind, unless it is the answer to a repeated request.
+    // An ack precedes its rewind, unless it is the answer to a repeated
+    // request.
     const after = rewoundAfter ?? (duplicate ? 0 : receivedId);
     const { rewind } = optionsOf(request);
     const join = { rewind, response, after, isRestored };
@@ -342,7 +371,10 @@ export class Membership {
     this.#end(reader, error);
   }
 
-  /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
+  /**
+   * Asks for less: first for what is still kept, then for no earlier messages,
+   * and then as for a group without history.
+   */
   #onRejoinRefused(
     request: Request,
     reader: Reader,
@@ -491,7 +523,10 @@ export class Membership {
 
   // From one client to the next
 
-  /** With `isBehind`, the application has processed messages that the stored cursor does not know of. */
+  /**
+   * With `isBehind`, the application has processed messages that the stored
+   * cursor does not know of.
+   */
   restore(record: StoredMembership, stored: Stored, isBehind: boolean): void {
     this.#isInToken = record.isInToken;
     this.#isForHandles = record.isForHandles;
@@ -522,7 +557,10 @@ export class Membership {
     }
   }
 
-  /** Forgets the membership of the previous client. Joins that are under way stay. */
+  /**
+   * Forgets the membership of the previous client. Joins that are under way
+   * stay.
+   */
   clear(): void {
     this.#resetMessages();
     this.#isForHandles = this.hasHandles;
@@ -587,7 +625,10 @@ export class Membership {
     return reader;
   }
 
-  /** Takes `messages()` out of the group. If it is about to join, its reader stays, and starts anew. */
+  /**
+   * Takes `messages()` out of the group. If it is about to join, its reader
+   * stays, and starts anew.
+   */
   #resetMessages(): void {
     const reader = this.#messages;
     if (!reader || !this.#isJoining(reader)) return this.closeMessages();
@@ -608,7 +649,10 @@ export class Membership {
     this.#readers = this.#readers.filter((other) => other !== reader);
   }
 
-  /** True if the session must stay in the group after its last handle has closed. */
+  /**
+   * True if the session must stay in the group after its last handle has
+   * closed.
+   */
   #isNeededByMessages(): boolean {
     const reader = this.#messages;
     if (!reader) return false;

@@ -13,39 +13,62 @@ import type {
 
 export interface ClientOptions {
   /**
-   * Returns a client URL with a valid access token, or a response whose body is that URL, as text or as a JSON string. It is called
-   * by `start`, for a new session, and when resuming keeps failing. After an exception or an error status, it is called again.
+   * Returns a client URL with a valid access token, or a response whose body is
+   * that URL, as text or as a JSON string. It is called by `start`, for a new
+   * session, and when resuming keeps failing. After an exception or an error
+   * status, it is called again.
    */
   getUrl(): string | Response | Promise<string | Response>;
-  /** Where the session is kept. Its content is dropped if `getUrl` names another hub or user. Default: `memoryStore()`. */
+  /**
+   * Where the session is kept. Its content is dropped if `getUrl` names another
+   * hub or user. Default: `memoryStore()`.
+   */
   store?: Store;
   /**
-   * When a message is acknowledged: when `messages()` gives it out (`received`, the default), or when the application calls
-   * `message.processed()`.
+   * When a message is acknowledged: when `messages()` gives it out (`received`,
+   * the default), or when the application calls `message.processed()`.
    */
   acknowledge?: "received" | "processed";
   /**
-   * Returns the last `message.watermark` that the application has committed to its own database, if any. `start` calls it once,
-   * and the messages up to that one are not given out again. It needs `acknowledge: "processed"`.
+   * Returns the last `message.watermark` that the application has committed to
+   * its own database, if any. `start` calls it once, and the messages up to
+   * that one are not given out again. It needs `acknowledge: "processed"`.
    */
   watermark?(): string | null | undefined | Promise<string | null | undefined>;
-  /** How many requests may be without an outcome, from 1 to 512. Together they may have 2 MiB. Default: 100. */
+  /**
+   * How many requests may be without an outcome, from 1 to 512. Together they
+   * may have 2 MiB. Default: 100.
+   */
   maxOutstanding?: number;
-  /** The encoding on the wire. A resumed session keeps the one with which it began. Default: `json`. */
+  /**
+   * The encoding on the wire. A resumed session keeps the one with which it
+   * began. Default: `json`.
+   */
   protocol?: "json" | "protobuf";
-  /** The metadata key for message ids. Default: `oncewire-message-id`. Any other must be the hub's `message_id_metadata`. */
+  /**
+   * The metadata key for message ids. Default: `oncewire-message-id`. Any other
+   * must be the hub's `message_id_metadata`.
+   */
   messageIdKey?: string;
-  /** The gateway's `message_bytes_max`. The client refuses a larger request, which would end the session. Default: 1 MiB. */
+  /**
+   * The gateway's `message_bytes_max`. The client refuses a larger request,
+   * which would end the session. Default: 1 MiB.
+   */
   messageBytesMax?: number;
   /**
-   * How late a response may be before the client pings, and how long it then waits before it replaces the socket, in
-   * milliseconds. It also pings after 3 times this much silence, and redials if an ack takes 6 times as long. Default: 5000.
+   * How late a response may be before the client pings, and how long it then
+   * waits before it replaces the socket, in milliseconds. It also pings after 3
+   * times this much silence, and redials if an ack takes 6 times as long.
+   * Default: 5000.
    */
   responseTimeoutMs?: number;
 }
 
 export interface StateOption {
-  /** Any JSON value. It is stored in the same write as the request, and the next `start` returns the latest one. */
+  /**
+   * Any JSON value. It is stored in the same write as the request, and the next
+   * `start` returns the latest one.
+   */
   state?: unknown;
 }
 
@@ -53,26 +76,40 @@ export interface MessageOptions {
   metadata?: Metadata;
   /** If true, this session does not get the message. */
   noEcho?: boolean;
-  /** How long the message may wait for a member, up to 300. Default: no limit. */
+  /**
+   * How long the message may wait for a member, up to 300. Default: no limit.
+   */
   ttlSeconds?: number;
 }
 
 export interface PublishOptions extends MessageOptions, StateOption {
-  /** A message id. The hub publishes each id of this producer or user once, whichever session sends it. */
+  /**
+   * A message id. The hub publishes each id of this producer or user once,
+   * whichever session sends it.
+   */
   id?: string;
 }
 
 export interface StreamOptions extends MessageOptions, StateOption {
   /** Default: a random id. */
   id?: string;
-  /** The gateway ends the stream after this long without a part or a keepalive. From 1,000 to 3,600,000; default 300,000. */
+  /**
+   * The gateway ends the stream after this long without a part or a keepalive.
+   * From 1,000 to 3,600,000; default 300,000.
+   */
   idleTimeoutMs?: number;
-  /** The job that the stream answers. The stream ends when the job's lease does, and its own end settles the job. */
+  /**
+   * The job that the stream answers. The stream ends when the job's lease does,
+   * and its own end settles the job.
+   */
   job?: Job;
 }
 
 export interface InvokeOptions extends StateOption {
-  /** Within a session, the handler runs once for an id, and a repeat gets the stored response. Default: a random id. */
+  /**
+   * Within a session, the handler runs once for an id, and a repeat gets the
+   * stored response. Default: a random id.
+   */
   id?: string;
   metadata?: Metadata;
   /** Cancels the invocation. The handler may have run. */
@@ -80,7 +117,10 @@ export interface InvokeOptions extends StateOption {
 }
 
 export interface PublishResult {
-  /** True if the hub already had the request: an ack was lost, or the message id is known. It is a success. */
+  /**
+   * True if the hub already had the request: an ack was lost, or the message id
+   * is known. It is a success.
+   */
   duplicate: boolean;
   /** The request's place in the hub's log, if history keeps its message. */
   position?: string;
@@ -92,7 +132,10 @@ export interface JoinResult {
   position?: string;
   /** The number of earlier messages that come first. */
   rewound?: number;
-  /** The sequence id after which the rewind starts. From there on, the group's messages have no gap or repeat. */
+  /**
+   * The sequence id after which the rewind starts. From there on, the group's
+   * messages have no gap or repeat.
+   */
   rewoundAfter?: number;
   /** False if some of the messages that `rewind` asked for are gone. */
   complete?: boolean;
@@ -106,7 +149,10 @@ export interface InvokeResult {
   duplicate: boolean;
 }
 
-/** Collects the parts of a transaction: up to 100 messages, 100 jobs and one input. */
+/**
+ * Collects the parts of a transaction: up to 100 messages, 100 jobs and one
+ * input.
+ */
 export interface Transaction {
   /** A message with a known `id` is left out, and the rest takes effect. */
   publish(
@@ -115,8 +161,10 @@ export interface Transaction {
     options?: Omit<PublishOptions, "state">,
   ): void;
   /**
-   * Acknowledges the message with the transaction, which is sent once all earlier messages are processed. If it fails, the
-   * transactions of later messages wait until you have tried it again or called `message.processed()`.
+   * Acknowledges the message with the transaction, which is sent once all
+   * earlier messages are processed. If it fails, the transactions of later
+   * messages wait until you have tried it again or called
+   * `message.processed()`.
    */
   processed(message: Message): void;
   complete(job: Job): void;
@@ -146,11 +194,17 @@ export interface RequestInfo {
 }
 
 export interface StartResult {
-  /** True if the stored session continues. Otherwise the session is new, and only in the groups of its token. */
+  /**
+   * True if the stored session continues. Otherwise the session is new, and
+   * only in the groups of its token.
+   */
   resumed: boolean;
   /** The last `state` that was stored. It outlives sessions. */
   state: any;
-  /** The requests that the previous client left without an outcome. They are being resent, so don't repeat them. */
+  /**
+   * The requests that the previous client left without an outcome. They are
+   * being resent, so don't repeat them.
+   */
   pending: (RequestInfo & { result: Promise<PublishResult & InvokeResult> })[];
   /** The streams that the previous client left open in this session. */
   streams: StreamWriter[];
@@ -160,41 +214,74 @@ export interface SessionLost {
   connectionId: string;
   /** The gateway's explanation, for people. */
   reason: string;
-  /** The requests that were sent and have no outcome, in order. They are not resent. Requests that were never sent are. */
+  /**
+   * The requests that were sent and have no outcome, in order. They are not
+   * resent. Requests that were never sent are.
+   */
   unknown: RequestInfo[];
-  /** The groups that the session had joined, and those of its token. Unless `start` found the session lost, the client continues them. */
+  /**
+   * The groups that the session had joined, and those of its token. Unless
+   * `start` found the session lost, the client continues them.
+   */
   groups: string[];
-  /** The number of unread messages that were dropped, because there were as many as an outbox holds. */
+  /**
+   * The number of unread messages that were dropped, because there were as many
+   * as an outbox holds.
+   */
   dropped: number;
 }
 
-/** A frame on the wire, in the shape of the JSON subprotocol. `repeat` is true if it was sent or received before. */
+/**
+ * A frame on the wire, in the shape of the JSON subprotocol. `repeat` is true
+ * if it was sent or received before.
+ */
 export type FrameEvent =
   | { direction: "sent"; frame: Upstream; repeat: boolean }
   | { direction: "received"; frame: Downstream; repeat: boolean };
 
-/** `connecting` lasts until the first session has a socket. A client is `closed` after `close`, `suspend` or a failed `start`. */
+/**
+ * `connecting` lasts until the first session has a socket. A client is `closed`
+ * after `close`, `suspend` or a failed `start`.
+ */
 export type Status =
   "idle" | "connecting" | "connected" | "reconnecting" | "closed";
 
 export interface ClientEvents {
   /** The client's `status` has changed. */
   status: Status;
-  /** The session has a socket. For a new one whose URL asked for a rewind, the properties of `JoinResult` are set. */
+  /**
+   * The session has a socket. For a new one whose URL asked for a rewind, the
+   * properties of `JoinResult` are set.
+   */
   connected: JoinResult & {
     connectionId: string;
     userId?: string;
     resumed: boolean;
   };
-  /** A socket, or an attempt to open one, has ended. The client dials again. Without a listener, the first failure of `start` goes to the console. */
+  /**
+   * A socket, or an attempt to open one, has ended. The client dials again.
+   * Without a listener, the first failure of `start` goes to the console.
+   */
   disconnected: { code: number; reason: string };
-  /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */
+  /**
+   * The session can't be resumed, and its undelivered messages are gone. The
+   * client opens a new one.
+   */
   sessionLost: SessionLost;
-  /** The new session continues one of the lost session's groups. After a restart, it is repeated if messages of that session were unprocessed. */
+  /**
+   * The new session continues one of the lost session's groups. After a
+   * restart, it is repeated if messages of that session were unprocessed.
+   */
   rejoined: Rejoined;
-  /** The unprocessed messages have reached half of the gateway's default limit: 15,000 messages or 16 MiB. */
+  /**
+   * The unprocessed messages have reached half of the gateway's default limit:
+   * 15,000 messages or 16 MiB.
+   */
   backlog: Backlog;
-  /** The store, `getUrl` or a listener has failed, and the client carries on. Without a listener, it goes to the console. */
+  /**
+   * The store, `getUrl` or a listener has failed, and the client carries on.
+   * Without a listener, it goes to the console.
+   */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */
   frame: FrameEvent;

@@ -1,4 +1,6 @@
-/** Payloads as applications see them, and their conversion to and from the wire. */
+/**
+ * Payloads as applications see them, and their conversion to and from the wire.
+ */
 import type { Content } from "./frames.js";
 
 interface Kinds {
@@ -10,14 +12,20 @@ interface Kinds {
   protobuf: Uint8Array;
 }
 
-/** The data of a message. Exactly one property is set: `{ text }`, `{ json }`, `{ binary }` or `{ protobuf }`. */
+/**
+ * The data of a message. Exactly one property is set: `{ text }`, `{ json }`,
+ * `{ binary }` or `{ protobuf }`.
+ */
 export type Payload = {
   [K in keyof Kinds]: Pick<Kinds, K> & {
     [_ in Exclude<keyof Kinds, K>]?: undefined;
   };
 }[keyof Kinds];
 
-/** Copies a payload into a form that can be stored as JSON. Returns no properties if the payload is invalid. */
+/**
+ * Copies a payload into a form that can be stored as JSON. Returns no
+ * properties if the payload is invalid.
+ */
 export function toContent(payload: Payload): Content {
   const { text, json, binary, protobuf } = payload ?? {};
   if (
@@ -45,7 +53,10 @@ export function toPayload({ dataType, data }: Content): Payload {
   return { json: data };
 }
 
-/** Copies a value, so that later changes don't affect it. Throws a `TypeError` for a cycle or a `BigInt`. */
+/**
+ * Copies a value, so that later changes don't affect it. Throws a `TypeError`
+ * for a cycle or a `BigInt`.
+ */
 export function copyJson(value: unknown): unknown {
   const text = JSON.stringify(value);
   return text === undefined ? undefined : JSON.parse(text);

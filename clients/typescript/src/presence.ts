@@ -1,4 +1,7 @@
-/** The member lists of watched groups, built from the messages of their companion groups. */
+/**
+ * The member lists of watched groups, built from the messages of their
+ * companion groups.
+ */
 import { deferred } from "./async.js";
 import { ClosedError } from "./errors.js";
 import type { Metadata } from "./frames.js";
@@ -15,7 +18,10 @@ export interface Member {
 }
 
 export interface Presence {
-  /** Empty until the first list has arrived, and while presence is suspended. Each change makes a new array. */
+  /**
+   * Empty until the first list has arrived, and while presence is suspended.
+   * Each change makes a new array.
+   */
   readonly members: Member[];
   /** True while the group is too large for presence. */
   readonly suspended: boolean;
@@ -39,10 +45,16 @@ type PresenceMessage =
     } & WireMember)
   | { event: "suspended" | "resumed" };
 
-/** The departures that a list remembers, so that an older message which arrives later can't undo them. */
+/**
+ * The departures that a list remembers, so that an older message which arrives
+ * later can't undo them.
+ */
 const DEPARTURES_MAX = 10_000;
 
-/** Presence messages can overtake each other, so for each session the one with the largest `at` wins. */
+/**
+ * Presence messages can overtake each other, so for each session the one with
+ * the largest `at` wins.
+ */
 export class MemberList {
   suspended = false;
   readonly #present = new Map<string, { at: number; member: Member }>();
@@ -118,7 +130,10 @@ export class MemberList {
   }
 }
 
-/** A watched group. Its watchers share one membership in the companion group, and one list. */
+/**
+ * A watched group. Its watchers share one membership in the companion group,
+ * and one list.
+ */
 interface Watch {
   list: MemberList;
   members: Member[];
@@ -165,7 +180,9 @@ export class Watchers {
     return presence;
   }
 
-  /** The next session gets new lists, whose offsets may be those of another log. */
+  /**
+   * The next session gets new lists, whose offsets may be those of another log.
+   */
   onSessionLost(): void {
     for (const watch of this.#watches.values()) {
       watch.list = new MemberList();

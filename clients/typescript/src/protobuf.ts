@@ -1,10 +1,14 @@
-/** Translates frames to and from the messages of `protocol/proto/webpubsub.proto`. */
+/**
+ * Translates frames to and from the messages of
+ * `protocol/proto/webpubsub.proto`.
+ */
 import type { Codec, Content, Downstream, Upstream } from "./frames.js";
 import { toBytes } from "./payload.js";
 
 /**
- * How a property is encoded. `data` is a `MessageData`, which also takes the property `dataType`. `strings` is a repeated
- * string. An array lists the names of an enum, and a schema describes an embedded message.
+ * How a property is encoded. `data` is a `MessageData`, which also takes the
+ * property `dataType`. `strings` is a repeated string. An array lists the names
+ * of an enum, and a schema describes an embedded message.
  */
 type Type =
   | "string"
@@ -208,7 +212,9 @@ export const protobufCodec: Codec = {
   },
 };
 
-/** Whether `bytes` are a `google.protobuf.Any` as protobuf libraries encode it. */
+/**
+ * Whether `bytes` are a `google.protobuf.Any` as protobuf libraries encode it.
+ */
 export function isAny(bytes: Uint8Array): boolean {
   try {
     const again = encode(ANY, decode(ANY, bytes));
@@ -279,7 +285,10 @@ function encodeValues(
   return [value].flat().map((item) => encode(type, item));
 }
 
-/** Uses arithmetic, because ack ids have 53 bits and the bitwise operators only 32. */
+/**
+ * Uses arithmetic, because ack ids have 53 bits and the bitwise operators only
+ * 32.
+ */
 function varint(value: number): number[] {
   const bytes = [];
   for (; value > 127; value = Math.floor(value / 128)) {

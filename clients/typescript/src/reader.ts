@@ -38,11 +38,17 @@ export interface Listener {
   onJoined?(response: Response): void;
   /** Messages may be missing. */
   onGap?(): void;
-  /** The gateway has refused a join, or without an error, the client has stopped. */
+  /**
+   * The gateway has refused a join, or without an error, the client has
+   * stopped.
+   */
   onEnd?(error?: Error): void;
 }
 
-/** The messages of a rewind: those after a sequence id, up to the revision of the join. */
+/**
+ * The messages of a rewind: those after a sequence id, up to the revision of
+ * the join.
+ */
 export interface Rewind {
   after: number;
   revision: number;
@@ -102,7 +108,10 @@ export class Reader {
     return this.#state;
   }
 
-  /** A handle and its requests end with their client. `messages()` continues in the next one. */
+  /**
+   * A handle and its requests end with their client. `messages()` continues in
+   * the next one.
+   */
   get isHandle(): boolean {
     return this.kind !== "messages";
   }
@@ -111,7 +120,10 @@ export class Reader {
     return this.#rewind !== undefined;
   }
 
-  /** Tells the listener what is new in a message. `rewind` is the one that the message is part of. */
+  /**
+   * Tells the listener what is new in a message. `rewind` is the one that the
+   * message is part of.
+   */
   read(frame: MessageFrame, bytes: number, rewind: Rewind | undefined): void {
     const { sequenceId, revision } = frame;
     if (this.#state === "closed") return;
@@ -159,7 +171,8 @@ export class Reader {
       if (isFirst) this.#joinedAt = revision;
       if (previous === "waiting") this.#skipBefore(join, revision);
       if (rewound > 0) {
-        // The application has asked for these messages, even if it has had them.
+        // The application has asked for these messages, even if it has had
+        // them.
         this.cursor.overlap = undefined;
         this.#awaited += rewound;
       } else if (isFirst && !join.isRestored && !this.cursor.progress) {
@@ -192,7 +205,10 @@ export class Reader {
     this.#awaited = 0;
   }
 
-  /** Returns the rewind that continues this reader in a new session, if there is one. */
+  /**
+   * Returns the rewind that continues this reader in a new session, if there is
+   * one.
+   */
   continuation(): { rewind: string; isExact: boolean } | undefined {
     const { epoch, progress } = this.cursor;
     if (epoch === undefined) return undefined;
@@ -238,7 +254,10 @@ export class Reader {
     this.cursor.progress = progress;
   }
 
-  /** The messages that precede a join are in its rewind too, or were not asked for. */
+  /**
+   * The messages that precede a join are in its rewind too, or were not asked
+   * for.
+   */
   #skipBefore({ after, response }: AcceptedJoin, revision: number): void {
     // `messages()` may yet ask for older revisions, with another `join`.
     const wantsNoOlder = this.isHandle && !response.rewound;

@@ -1,6 +1,7 @@
 /**
- * The requests that have no outcome yet. Each is stored, then sent, and after every resume sent again: in the same order, and
- * under the same id, so that the gateway executes it once.
+ * The requests that have no outcome yet. Each is stored, then sent, and after
+ * every resume sent again: in the same order, and under the same id, so that
+ * the gateway executes it once.
  */
 import { backoff, type Deferred, deferred, ignore } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
@@ -9,16 +10,28 @@ import type { Journal, Stored } from "./journal.js";
 import { copyJson } from "./payload.js";
 import { check, validate } from "./validation.js";
 
-/** The largest `maxOutstanding`. The gateway stops reading from a session that has many more. */
+/**
+ * The largest `maxOutstanding`. The gateway stops reading from a session that
+ * has many more.
+ */
 export const OUTSTANDING_MAX = 512;
 
-/** The total size of the outstanding requests. It fits the quota of `sessionStorage`. */
+/**
+ * The total size of the outstanding requests. It fits the quota of
+ * `sessionStorage`.
+ */
 export const OUTSTANDING_BYTES_MAX = 2 * 1024 * 1024;
 
-/** A transaction's ack id is this plus the sequence id of its input, so that a second attempt at an input is a duplicate. */
+/**
+ * A transaction's ack id is this plus the sequence id of its input, so that a
+ * second attempt at an input is a duplicate.
+ */
 const INPUT_ACK_ID_BASE = 2 ** 52;
 
-/** The ids that a restart skips. A browser that crashes can lose its last writes, and an id must never be used twice. */
+/**
+ * The ids that a restart skips. A browser that crashes can lose its last
+ * writes, and an id must never be used twice.
+ */
 const RESTART_ID_GAP = 1_000_000;
 
 const KEY_PREFIX = "request/";
@@ -26,15 +39,30 @@ const NEXT_ID_KEY = "nextId";
 export const STATE_KEY = "state";
 
 export interface SubmitOptions {
-  /** The application's state, to be stored with the request. For a transaction with an input, it is stored with its success. */
+  /**
+   * The application's state, to be stored with the request. For a transaction
+   * with an input, it is stored with its success.
+   */
   state?: unknown;
-  /** Exempt from the limits. A worker must be able to settle while its publishes are held back by the queue that it drains. */
+  /**
+   * Exempt from the limits. A worker must be able to settle while its publishes
+   * are held back by the queue that it drains.
+   */
   isUrgent?: boolean;
-  /** Goes before all other requests, because it restores a group of a lost session. */
+  /**
+   * Goes before all other requests, because it restores a group of a lost
+   * session.
+   */
   isRejoin?: boolean;
-  /** How long the request is worth sending, if not for as long as the session. Such a request is not stored. */
+  /**
+   * How long the request is worth sending, if not for as long as the session.
+   * Such a request is not stored.
+   */
   scope?: "socket" | "process";
-  /** Called when the request gets its place. Changes to the journal are stored in the same write as the request. */
+  /**
+   * Called when the request gets its place. Changes to the journal are stored
+   * in the same write as the request.
+   */
   onAdmit?(): void;
   /** Called with the successful response, before the next frame is handled. */
   onSuccess?(): void;
@@ -63,7 +91,10 @@ export interface RequestsOwner {
   send(frame: Upstream, isRepeat: boolean): void;
   /** Returns the size of the frame on the wire, in bytes. */
   measure(frame: Upstream): number;
-  /** Called with the final response. Changes to the journal are stored in the same write as the request's removal. */
+  /**
+   * Called with the final response. Changes to the journal are stored in the
+   * same write as the request's removal.
+   */
   onOutcome(request: Request, response: Response): void;
 }
 
@@ -73,10 +104,16 @@ export class Requests {
   readonly #limits: { outstanding: number; messageBytes: number };
   /** The requests that have a place, in sending order. */
   #outstanding: Request[] = [];
-  /** The requests that wait for a place. Each belongs to a call that has not returned. */
+  /**
+   * The requests that wait for a place. Each belongs to a call that has not
+   * returned.
+   */
   #waiting: Request[] = [];
   #capacityWaiters: Deferred<void>[] = [];
-  /** The number and size of the outstanding requests that count against the limits. */
+  /**
+   * The number and size of the outstanding requests that count against the
+   * limits.
+   */
   #used = { count: 0, bytes: 0 };
   /** It is 0 until the store has been read. */
   #nextId = 0;
@@ -99,7 +136,10 @@ export class Requests {
     return this.#outstanding.length;
   }
 
-  /** Takes over the stored requests, and returns them. If there is a session, each may have been sent. */
+  /**
+   * Takes over the stored requests, and returns them. If there is a session,
+   * each may have been sent.
+   */
   restore(stored: Stored, hasSession: boolean): Request[] {
     const restored = stored
       .list<StoredRequest>(KEY_PREFIX)
@@ -124,7 +164,10 @@ export class Requests {
     return restored;
   }
 
-  /** Checks a request and queues it. Throws if it is invalid. Its result rejects if the gateway refuses it. */
+  /**
+   * Checks a request and queues it. Throws if it is invalid. Its result rejects
+   * if the gateway refuses it.
+   */
   submit(frame: Upstream, options: SubmitOptions = {}): Request {
     if (this.#closedBy) throw this.#closedBy;
     const bytes = this.check(frame);
@@ -149,7 +192,9 @@ export class Requests {
     return request;
   }
 
-  /** Throws if a request is invalid, and otherwise returns its size in bytes. */
+  /**
+   * Throws if a request is invalid, and otherwise returns its size in bytes.
+   */
   check(frame: Upstream): number {
     validate(frame);
     const bytes = this.#owner.measure({
@@ -206,7 +251,8 @@ export class Requests {
     );
     if (!request) return;
     const name = response.error?.name;
-    // For an event, `InternalServerError` is the failure of the application's own handler, which has been retried already.
+    // For an event, `InternalServerError` is the failure of the application's
+    // own handler, which has been retried already.
     const isTemporary =
       name === "TooManyRequests" ||
       (name === "InternalServerError" && request.frame.type !== "event");
@@ -227,7 +273,10 @@ export class Requests {
     );
   }
 
-  /** Sends a request again after a delay, in order with the others that were refused. */
+  /**
+   * Sends a request again after a delay, in order with the others that were
+   * refused.
+   */
   retry(request: Request): void {
     request.phase = "refused";
     this.#retryTimer ??= setTimeout(() => {
@@ -260,7 +309,9 @@ export class Requests {
     this.#admitWaiting();
   }
 
-  /** Ends a request without a response, whether it is outstanding or waiting. */
+  /**
+   * Ends a request without a response, whether it is outstanding or waiting.
+   */
   fail(request: Request, error: unknown): void {
     if (!this.#remove(request)) {
       this.#waiting = this.#waiting.filter((other) => other !== request);
@@ -269,7 +320,10 @@ export class Requests {
     this.#admitWaiting();
   }
 
-  /** Ends the outstanding and the waiting requests that match, and returns the outstanding ones. */
+  /**
+   * Ends the outstanding and the waiting requests that match, and returns the
+   * outstanding ones.
+   */
   failAll(matches: (request: Request) => boolean, error: unknown): Request[] {
     const outstanding = this.#outstanding.filter(matches);
     const waiting = this.#waiting.filter(matches);
@@ -283,8 +337,9 @@ export class Requests {
   }
 
   /**
-   * Fails the requests that may have taken effect in the lost session, and returns them. The others, and joins and leaves, which
-   * are safe to repeat, go to the next session. Streams end with their session.
+   * Fails the requests that may have taken effect in the lost session, and
+   * returns them. The others, and joins and leaves, which are safe to repeat,
+   * go to the next session. Streams end with their session.
    */
   onSessionLost(): Request[] {
     const isMembership = ({ frame }: Request) =>
@@ -313,14 +368,18 @@ export class Requests {
     return failed.filter((request) => isUnknown(request) && !request.scope);
   }
 
-  /** See `ConnectionOwner.ageRequests`. An event waits for its handler, and so do the requests behind it. */
+  /**
+   * See `ConnectionOwner.ageRequests`. An event waits for its handler, and so
+   * do the requests behind it.
+   */
   age(): { any: number; prompt: number } {
     const oldest = { any: 0, prompt: 0 };
     let isBehindEvent = false;
     for (const request of this.#outstanding) {
       if (request.phase !== "sent") continue;
       isBehindEvent ||= request.frame.type === "event";
-      // The wait for the handler must not count once the event has been answered.
+      // The wait for the handler must not count once the event has been
+      // answered.
       request.age = isBehindEvent ? 0 : request.age + 1;
       oldest.any = isBehindEvent ? Infinity : Math.max(oldest.any, request.age);
       if (request.frame.type !== "invoke") {
@@ -330,7 +389,10 @@ export class Requests {
     return oldest;
   }
 
-  /** Rejects all requests. With `keep`, they stay in the store for the next client. */
+  /**
+   * Rejects all requests. With `keep`, they stay in the store for the next
+   * client.
+   */
   close(error: Error, keep: boolean): void {
     this.#closedBy = error;
     clearTimeout(this.#retryTimer);
@@ -417,8 +479,10 @@ export class Requests {
   }
 
   /**
-   * The gateway keeps a refused publish's place only for a few seconds, so later ones must not rely on that. A stream's parts and
-   * end wait for the ack of its start, because their responses could not be told from those of an earlier stream with that id.
+   * The gateway keeps a refused publish's place only for a few seconds, so
+   * later ones must not rely on that. A stream's parts and end wait for the ack
+   * of its start, because their responses could not be told from those of an
+   * earlier stream with that id.
    */
   #sendReady(): void {
     let isBehindRefusal = false;

@@ -52,8 +52,9 @@ export class Session {
   }
 
   /**
-   * Returns the store's content if it is of the hub and user that the client URL
-   * names, or if there is no URL. Otherwise it drops it, and ends its session.
+   * Returns the store's content if it is of the hub and user that the client
+   * URL names, or if there is no URL. Otherwise it drops it, and ends its
+   * session.
    */
   async keepIfOwn(
     stored: Stored,
@@ -72,18 +73,25 @@ export class Session {
     return new Stored();
   }
 
-  /** Takes over the stored session, if there is one, at the address of `url`. */
+  /**
+   * Takes over the stored session, if there is one, at the address of `url`.
+   */
   restore(stored: Stored, url: ClientUrl | undefined): void {
     this.#current = stored.get(SESSION_KEY);
     if (this.#current && url) this.move(this.#current, url);
   }
 
-  /** Marks the store as that of the URL's hub and user, unless it has a session. */
+  /**
+   * Marks the store as that of the URL's hub and user, unless it has a session.
+   */
   claim(url: ClientUrl): void {
     if (!this.#current) this.#journal.set(OWNER_KEY, url.owner);
   }
 
-  /** Takes the session that `url` has opened. Changes that are made in the same step are stored with it. */
+  /**
+   * Takes the session that `url` has opened. Changes that are made in the same
+   * step are stored with it.
+   */
   begin(frame: ConnectedFrame, url: ClientUrl): void {
     const userId = frame.userId || undefined;
     this.#set({
@@ -104,7 +112,9 @@ export class Session {
     }, ignore);
   }
 
-  /** Follows a gateway to a new address, unless `session` has ended meanwhile. */
+  /**
+   * Follows a gateway to a new address, unless `session` has ended meanwhile.
+   */
   move(session: StoredSession, { endpoint }: ClientUrl): void {
     if (this.#current !== session || session.endpoint === endpoint) return;
     session.endpoint = endpoint;

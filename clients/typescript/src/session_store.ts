@@ -3,13 +3,22 @@ import { deferred, randomId } from "./async.js";
 import { StoreError, StoreLockedError } from "./errors.js";
 import { type Changes, memoryStore, type Store } from "./store.js";
 
-/** How long a lock's holder may take to release it or to answer. Only a frozen page does neither. */
+/**
+ * How long a lock's holder may take to release it or to answer. Only a frozen
+ * page does neither.
+ */
 const FROZEN_OWNER_MS = 30_000;
 
-/** Stands in for the name of a lock while no page has the store open, where there are no Web Locks. */
+/**
+ * Stands in for the name of a lock while no page has the store open, where
+ * there are no Web Locks.
+ */
 const RELEASED = "released";
 
-/** The key in `localStorage` of the tickets that are no longer valid, and how many it keeps. */
+/**
+ * The key in `localStorage` of the tickets that are no longer valid, and how
+ * many it keeps.
+ */
 const SPENT_KEY = "oncewire-client#spent";
 const SPENT_MAX = 500;
 
@@ -17,11 +26,13 @@ const SPENT_MAX = 500;
 const stores = new Map<string, Store>();
 
 /**
- * A store in the tab's `sessionStorage`, which survives a reload. `name` must be unique among the page's running clients.
+ * A store in the tab's `sessionStorage`, which survives a reload. `name` must
+ * be unique among the page's running clients.
  *
- * Duplicating a tab copies its storage. A copy is discarded if another is in use, or has been used since, so each tab has its own
- * session. For that, `localStorage` keeps a list of random numbers.
- * If the browser denies the storage, the client emits one `error`, and keeps its session in memory.
+ * Duplicating a tab copies its storage. A copy is discarded if another is in
+ * use, or has been used since, so each tab has its own session. For that,
+ * `localStorage` keeps a list of random numbers. If the browser denies the
+ * storage, the client emits one `error`, and keeps its session in memory.
  */
 export function sessionStore(name: string): Store {
   if (!stores.has(name)) stores.set(name, newSessionStore(name));
@@ -75,7 +86,10 @@ function newSessionStore(name: string): Store {
   };
 }
 
-/** One store's part of `sessionStorage`. The methods throw if the browser denies the storage. */
+/**
+ * One store's part of `sessionStorage`. The methods throw if the browser denies
+ * the storage.
+ */
 class TabStorage {
   /** The key that has the name of the lock which the store's page holds. */
   readonly #lockKey: string;
@@ -93,7 +107,10 @@ class TabStorage {
     return this.#ticket.isHeld();
   }
 
-  /** Takes the storage for this page. It discards the content if another page is using that, or has used it since. */
+  /**
+   * Takes the storage for this page. It discards the content if another page is
+   * using that, or has used it since.
+   */
   async take(): Promise<void> {
     const inherited = sessionStorage.getItem(this.#lockKey);
     let isFree = inherited === RELEASED;
@@ -150,15 +167,20 @@ class TabStorage {
 }
 
 /**
- * A random number that is stored with the session, and replaced whenever a page takes or leaves the store. Two tabs that went on
- * from the same ticket would use the same ids for different requests, and each miss the messages of the other.
+ * A random number that is stored with the session, and replaced whenever a page
+ * takes or leaves the store. Two tabs that went on from the same ticket would
+ * use the same ids for different requests, and each miss the messages of the
+ * other.
  */
 class Ticket {
   #value: string | undefined;
 
   constructor(readonly key: string) {}
 
-  /** False once the storage was cleared, or another page of the tab has taken it while this one was in the back/forward cache. */
+  /**
+   * False once the storage was cleared, or another page of the tab has taken it
+   * while this one was in the back/forward cache.
+   */
   isHeld(): boolean {
     return (
       this.#value !== undefined &&
@@ -196,7 +218,10 @@ function spentTickets(): string[] {
   }
 }
 
-/** A reload can't interrupt a synchronous function, so only a full storage could leave a part of the changes. */
+/**
+ * A reload can't interrupt a synchronous function, so only a full storage could
+ * leave a part of the changes.
+ */
 function write(prefix: string, changes: Changes): void {
   const before = new Map(
     [...changes.keys()].map((key) => [
@@ -223,9 +248,11 @@ function write(prefix: string, changes: Changes): void {
 }
 
 /**
- * Takes a Web Lock, and returns the function that releases it. Returns `undefined` if a live page holds it.
+ * Takes a Web Lock, and returns the function that releases it. Returns
+ * `undefined` if a live page holds it.
  *
- * After a reload, the previous page may hold the lock for a while longer. Unlike a live page, it does not answer questions.
+ * After a reload, the previous page may hold the lock for a while longer.
+ * Unlike a live page, it does not answer questions.
  */
 async function acquire(lockName: string): Promise<(() => void) | undefined> {
   const channel = new BroadcastChannel(lockName);

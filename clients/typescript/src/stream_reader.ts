@@ -9,14 +9,22 @@ const CHARACTERS_MAX = 32 * 1024 * 1024;
 export interface StreamText {
   readonly id: string;
   readonly group?: string;
-  /** The text parts of the current attempt. Parts of other kinds add nothing. */
+  /**
+   * The text parts of the current attempt. Parts of other kinds add nothing.
+   */
   readonly text: string;
   readonly status: "open" | "complete" | "failed";
-  /** Why it has failed. If it answers a job, another attempt can follow any error but `Cancelled`. */
+  /**
+   * Why it has failed. If it answers a job, another attempt can follow any
+   * error but `Cancelled`.
+   */
   readonly error?: StreamPosition["error"];
   /** True if the beginning of the text is missing, or any other part of it. */
   readonly truncated: boolean;
-  /** Counts from 1 how often the reader has seen the text start under this id. Until it changes, the text only grows. */
+  /**
+   * Counts from 1 how often the reader has seen the text start under this id.
+   * Until it changes, the text only grows.
+   */
   readonly attempt: number;
   readonly metadata: Metadata;
   readonly fromUserId?: string;
@@ -25,11 +33,15 @@ export interface StreamText {
 }
 
 /**
- * Follows the streams among the messages that it is given. It remembers the 1,000 that were written last, with up to 32 Mi
- * characters of the open ones. A stream that it has forgotten continues as `truncated`.
+ * Follows the streams among the messages that it is given. It remembers the
+ * 1,000 that were written last, with up to 32 Mi characters of the open ones. A
+ * stream that it has forgotten continues as `truncated`.
  */
 export class StreamReader {
-  /** The open ones by group, id and writer, in the order of their last messages. Two users can use one id at the same time. */
+  /**
+   * The open ones by group, id and writer, in the order of their last messages.
+   * Two users can use one id at the same time.
+   */
   readonly #streams = new Map<
     string,
     { state: StreamText; nextNumber: number }
@@ -38,7 +50,10 @@ export class StreamReader {
   readonly #attempts = new Map<string, number>();
   #characters = 0;
 
-  /** Returns the stream's new state, or `undefined` if the message is not of a stream, or repeats its parts. */
+  /**
+   * Returns the stream's new state, or `undefined` if the message is not of a
+   * stream, or repeats its parts.
+   */
   read({
     stream,
     group,

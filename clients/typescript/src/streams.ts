@@ -1,4 +1,7 @@
-/** Publishing streams. A stream's start, parts and end are requests, so they are stored and resent like any other. */
+/**
+ * Publishing streams. A stream's start, parts and end are requests, so they are
+ * stored and resent like any other.
+ */
 import { type Deferred, deferred, ignore, optional } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { Response, StreamFrame, Upstream } from "./frames.js";
@@ -17,17 +20,28 @@ const KEY_PREFIX = "stream/";
 export interface StreamWriter {
   readonly id: string;
   readonly group: string;
-  /** The number that the next part gets, from 1. After a restart, all earlier parts are in the hub or are being resent. */
+  /**
+   * The number that the next part gets, from 1. After a restart, all earlier
+   * parts are in the hub or are being resent.
+   */
   readonly nextPart: number;
-  /** Resolves when the stream is complete. Rejects if it ends in any other way. */
+  /**
+   * Resolves when the stream is complete. Rejects if it ends in any other way.
+   */
   readonly closed: Promise<void>;
-  /** Resolves when the hub has stored the part. Waiting is optional: if a part fails, so does `end`. */
+  /**
+   * Resolves when the hub has stored the part. Waiting is optional: if a part
+   * fails, so does `end`.
+   */
   write(data: Payload, options?: { state?: unknown }): Promise<void>;
   /** Restarts the idle timeout, if there is a socket. */
   keepAlive(): void;
   /** Ends the stream after its parts, and returns `closed`. */
   end(): Promise<void>;
-  /** Ends the stream as incomplete. Members get the error `UserError` with these details. */
+  /**
+   * Ends the stream as incomplete. Members get the error `UserError` with these
+   * details.
+   */
   abort(details?: { message?: string; userErrorCode?: string }): Promise<void>;
 }
 
@@ -42,7 +56,10 @@ export class Streams {
   readonly #requests: Requests;
   readonly #send: (frame: Upstream) => void;
   readonly #open = new Map<string, Deferred<void>>();
-  /** The streams whose start has no ack yet. Until then, a frame with such an id may be about an earlier stream. */
+  /**
+   * The streams whose start has no ack yet. Until then, a frame with such an id
+   * may be about an earlier stream.
+   */
   readonly #starting = new Set<string>();
 
   constructor(
@@ -95,7 +112,8 @@ export class Streams {
     if (error) {
       this.#close(id, new RefusedError(error.name, error.message ?? ""));
     }
-    // If the stream has ended since an earlier socket started it, the report was ignored. This brings another.
+    // If the stream has ended since an earlier socket started it, the report
+    // was ignored. This brings another.
     else if (duplicate) {
       this.#send({ type: "streamData", streamId: id });
     }
@@ -128,7 +146,9 @@ export class Streams {
     }
   }
 
-  /** Ends all streams. With `keep`, they stay in the store for the next client. */
+  /**
+   * Ends all streams. With `keep`, they stay in the store for the next client.
+   */
   closeAll(error: Error, keep = false): void {
     for (const [id, closed] of this.#open) {
       if (keep) closed.reject(error);
@@ -190,7 +210,8 @@ export class Streams {
         };
         stored = submit(frame, { group, nextPart: nextPart + 1 }, state);
       } catch (error) {
-        // The caller need not be waiting, and the stream must not look complete without this part.
+        // The caller need not be waiting, and the stream must not look complete
+        // without this part.
         end({ message: "a part was invalid" }).catch(ignore);
         throw error;
       }

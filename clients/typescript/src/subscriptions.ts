@@ -1,4 +1,7 @@
-/** Workers on durable subscriptions: their jobs, and the leases that keep those jobs from going to other workers. */
+/**
+ * Workers on durable subscriptions: their jobs, and the leases that keep those
+ * jobs from going to other workers.
+ */
 import { cancellable, deferred, ignore, Queue } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
 import type {
@@ -14,7 +17,10 @@ import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
 
-/** A lease is renewed this often within its duration, so that one late renewal does not lose it. */
+/**
+ * A lease is renewed this often within its duration, so that one late renewal
+ * does not lose it.
+ */
 const RENEWALS_PER_LEASE = 3;
 
 const REASON_BYTES_MAX = 1_024;
@@ -22,52 +28,82 @@ const REASON_BYTES_MAX = 1_024;
 export interface SubscribeOptions {
   /** How many unsettled jobs this client may have. Default: 1. */
   credit?: number;
-  /** How long a job's lease is renewed, in seconds. A job that hangs goes to another worker after that. Default: no limit. */
+  /**
+   * How long a job's lease is renewed, in seconds. A job that hangs goes to
+   * another worker after that. Default: no limit.
+   */
   renewForSeconds?: number;
-  /** A name of 1 to 128 bytes, which operators see with the jobs that this worker holds. */
+  /**
+   * A name of 1 to 128 bytes, which operators see with the jobs that this
+   * worker holds.
+   */
   worker?: string;
 }
 
 export interface DeadLetterOptions {
-  /** Why the job failed: a text, or a caught error. Operators see the last reason with the message. It is cut to 1,024 bytes. */
+  /**
+   * Why the job failed: a text, or a caught error. Operators see the last
+   * reason with the message. It is cut to 1,024 bytes.
+   */
   reason?: unknown;
 }
 
 export interface AbandonOptions extends DeadLetterOptions {
-  /** The time until the message is delivered again. Default: the subscription's backoff. */
+  /**
+   * The time until the message is delivered again. Default: the subscription's
+   * backoff.
+   */
   delaySeconds?: number;
 }
 
 /**
- * A message of a subscription, leased to this client. Settle it with one of its methods, or in a transaction. They reject with
- * the code `Stale` if the lease has ended. After any attempt to settle, the lease is no longer renewed.
+ * A message of a subscription, leased to this client. Settle it with one of its
+ * methods, or in a transaction. They reject with the code `Stale` if the lease
+ * has ended. After any attempt to settle, the lease is no longer renewed.
  */
 export interface Job extends Envelope {
   readonly subscription: string;
   /** The number of this delivery of the message, from 1. */
   readonly attempt: number;
-  /** The same for every attempt at this message. Store it with effects outside the hub, to make them happen once. */
+  /**
+   * The same for every attempt at this message. Store it with effects outside
+   * the hub, to make them happen once.
+   */
   readonly key: string;
-  /** Aborted when the lease is known to have ended, or the client stops. Another worker will get the message. */
+  /**
+   * Aborted when the lease is known to have ended, or the client stops. Another
+   * worker will get the message.
+   */
   readonly signal: AbortSignal;
   complete(): Promise<void>;
-  /** Gives the message back for another attempt. After its last attempt, it becomes a dead letter. */
+  /**
+   * Gives the message back for another attempt. After its last attempt, it
+   * becomes a dead letter.
+   */
   abandon(options?: AbandonOptions): Promise<void>;
-  /** Makes the message a dead letter. It stays in its subscription, where an operator can look at it, replay it or purge it. */
+  /**
+   * Makes the message a dead letter. It stays in its subscription, where an
+   * operator can look at it, replay it or purge it.
+   */
   deadLetter(options?: DeadLetterOptions): Promise<void>;
 }
 
 /**
- * The jobs of a subscription. Leaving the iteration early unsubscribes, abandons the jobs that it has not given out, and stops
- * renewing the one that it gave out last.
+ * The jobs of a subscription. Leaving the iteration early unsubscribes,
+ * abandons the jobs that it has not given out, and stops renewing the one that
+ * it gave out last.
  *
- * The iteration throws a `RefusedError` if the gateway refuses the worker, at first or on a new socket, or ends it: with the code
- * `NotFound` if the subscription was deleted, and `Stale` if the producer epoch was fenced. Only a new `subscribe` starts again.
+ * The iteration throws a `RefusedError` if the gateway refuses the worker, at
+ * first or on a new socket, or ends it: with the code `NotFound` if the
+ * subscription was deleted, and `Stale` if the producer epoch was fenced. Only
+ * a new `subscribe` starts again.
  */
 export interface Subscription extends AsyncIterable<Job> {
   /** Resolves when the gateway has first accepted this worker. */
   readonly ready: Promise<void>;
-  /** Asks for no more jobs. The iteration ends after those that have arrived. */
+  /**
+   * Asks for no more jobs. The iteration ends after those that have arrived.
+   */
   close(): Promise<void>;
 }
 
@@ -135,14 +171,20 @@ export class Lease {
     return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 
-  /** Starts renewing. A delivery that is not fresh may have waited in the outbox for longer than its lease. */
+  /**
+   * Starts renewing. A delivery that is not fresh may have waited in the outbox
+   * for longer than its lease.
+   */
   keep(isFresh: boolean, renewForSeconds: number): void {
     this.#renewUntil = performance.now() + renewForSeconds * 1_000;
     if (isFresh) this.#schedule();
     else this.checked = Promise.all([this.checked, this.#renew()]);
   }
 
-  /** Follows the request that settles this lease. Renewals go on meanwhile, because backpressure can hold up a transaction. */
+  /**
+   * Follows the request that settles this lease. Renewals go on meanwhile,
+   * because backpressure can hold up a transaction.
+   */
   async settleBy(outcome: Promise<Response>): Promise<void> {
     this.#isSettling = true;
     try {
@@ -160,7 +202,10 @@ export class Lease {
     this.#abort.abort(reason);
   }
 
-  /** Stops renewing. The lease is remembered while it may last, so that the client can abandon it when it closes. */
+  /**
+   * Stops renewing. The lease is remembered while it may last, so that the
+   * client can abandon it when it closes.
+   */
   letRunOut(): void {
     if (this.#hasEnded) return;
     this.#hasEnded = true;
@@ -206,10 +251,12 @@ export class Lease {
           isUrgent: true,
           scope: "process",
         }).result.promise;
-        // A duplicate was executed before the socket dropped, which may be long ago.
+        // A duplicate was executed before the socket dropped, which may be long
+        // ago.
         if (!duplicate) return this.#schedule();
       } catch (error) {
-        // A lease outlives its session. A renewal that follows the job's own settlement is refused, which means nothing.
+        // A lease outlives its session. A renewal that follows the job's own
+        // settlement is refused, which means nothing.
         if (error instanceof SessionLostError) continue;
         if (!this.#isSettling) this.end(error);
         return;
@@ -222,7 +269,10 @@ function isStale(error: unknown): boolean {
   return error instanceof RefusedError && error.code === "Stale";
 }
 
-/** Cuts a reason between two characters, because the gateway would refuse the whole settlement for a longer one. */
+/**
+ * Cuts a reason between two characters, because the gateway would refuse the
+ * whole settlement for a longer one.
+ */
 function reasonText(reason: unknown): string | undefined {
   if (reason === undefined) return undefined;
   const bytes = new Uint8Array(REASON_BYTES_MAX);
@@ -245,7 +295,10 @@ class Worker {
   readonly #owner: WorkerOwner;
   readonly #ready = deferred();
   readonly #leases = new Queue<Lease>();
-  /** True once this socket's `subscribe` is acknowledged. Deliveries before that are from an earlier socket. */
+  /**
+   * True once this socket's `subscribe` is acknowledged. Deliveries before that
+   * are from an earlier socket.
+   */
   #isSubscribed = false;
   #wasAccepted = false;
   #hasEnded = false;
@@ -278,7 +331,8 @@ class Worker {
     };
     this.#request({ ...this.#frame }, onAccepted).catch((error) => {
       if (!(error instanceof RefusedError)) return;
-      // The same request succeeded before, so the subscription, the role or the producer epoch is gone, and the leases with it.
+      // The same request succeeded before, so the subscription, the role or the
+      // producer epoch is gone, and the leases with it.
       if (this.#wasAccepted) this.#owner.onRevoked(error);
       this.#fail(error);
     });
@@ -314,7 +368,8 @@ class Worker {
   }
 
   onUnsubscribed(error: RefusedError): void {
-    // A notice that precedes the ack of this `subscribe` is about an earlier one.
+    // A notice that precedes the ack of this `subscribe` is about an earlier
+    // one.
     if (this.#isSubscribed) this.#fail(error);
   }
 
@@ -342,7 +397,8 @@ class Worker {
   async #unsubscribe(): Promise<void> {
     if (this.#owner.isAttached() && !this.#hasEnded) {
       const { subscription } = this.#frame;
-      // A worker also ends with its socket, so no failure of this request matters.
+      // A worker also ends with its socket, so no failure of this request
+      // matters.
       await this.#request({ type: "unsubscribe", subscription }).catch(ignore);
     }
     this.end();
@@ -365,7 +421,10 @@ export class Subscriptions {
   /** The leases that have not ended. The credit limits their number. */
   readonly #leases = new Set<Lease>();
   readonly #leaseOf = new WeakMap<Job, Lease>();
-  /** The deliveries that a resumed session brought before the application subscribed again. */
+  /**
+   * The deliveries that a resumed session brought before the application
+   * subscribed again.
+   */
   #unclaimed: Lease[] = [];
   #isAttached = false;
   #closingBy: Error | undefined;
@@ -377,8 +436,9 @@ export class Subscriptions {
   }
 
   /**
-   * Abandons the jobs that the previous client left, which would otherwise use up the credit until their leases run out. A
-   * settlement that it has stored goes first, and this one is then refused.
+   * Abandons the jobs that the previous client left, which would otherwise use
+   * up the credit until their leases run out. A settlement that it has stored
+   * goes first, and this one is then refused.
    */
   restore(stored: Stored): void {
     for (const [delivery, subscription] of stored.list<string>(KEY_PREFIX)) {
@@ -420,8 +480,10 @@ export class Subscriptions {
   }
 
   /**
-   * Takes a delivery, which the inbox already counts as processed. The job is given out once that is stored. So a job that
-   * crashes its worker does not come back with the session, but as a new attempt, and in the end becomes a dead letter.
+   * Takes a delivery, which the inbox already counts as processed. The job is
+   * given out once that is stored. So a job that crashes its worker does not
+   * come back with the session, but as a new attempt, and in the end becomes a
+   * dead letter.
    */
   onDelivery(envelope: Envelope, delivery: Delivery): void {
     this.#journal.set(KEY_PREFIX + delivery.id, delivery.subscription);
@@ -440,7 +502,10 @@ export class Subscriptions {
     else this.#route(lease);
   }
 
-  /** Takes the gateway's notice that the session is no longer a worker of the subscription. */
+  /**
+   * Takes the gateway's notice that the session is no longer a worker of the
+   * subscription.
+   */
   onUnsubscribed(name: string, detail: ErrorDetail): void {
     const error = new RefusedError(detail.name, detail.message ?? "");
     this.#cancelJobs(name, error);
@@ -468,7 +533,10 @@ export class Subscriptions {
     return this.#workers.size + this.#leases.size > 0;
   }
 
-  /** Cancels all jobs, and gives them back. The workers go first, or the gateway would lease the jobs to them again. */
+  /**
+   * Cancels all jobs, and gives them back. The workers go first, or the gateway
+   * would lease the jobs to them again.
+   */
   async abandonAll(error: Error): Promise<void> {
     this.#closingBy = error;
     const unsubscribed = [...this.#workers.values()].map((worker) =>
@@ -490,7 +558,10 @@ export class Subscriptions {
     for (const lease of [...this.#leases]) lease.end(error);
   }
 
-  /** Cancels the jobs of a subscription, whose leases can no longer be renewed or settled. */
+  /**
+   * Cancels the jobs of a subscription, whose leases can no longer be renewed
+   * or settled.
+   */
   #cancelJobs(name: string, error: RefusedError): void {
     for (const lease of [...this.#leases]) {
       if (lease.job.subscription === name) lease.end(error);

@@ -1,4 +1,7 @@
-/** Translates between frames and the values that the application passes and gets. */
+/**
+ * Translates between frames and the values that the application passes and
+ * gets.
+ */
 import type {
   Content,
   Metadata,

@@ -1,4 +1,7 @@
-/** Chooses the URL of each attempt to connect, and decides when to call `getUrl`. */
+/**
+ * Chooses the URL of each attempt to connect, and decides when to call
+ * `getUrl`.
+ */
 import { backoff, within } from "./async.js";
 import {
   type ClientUrl,
@@ -10,16 +13,25 @@ import { type Target, URL_IS_LATE } from "./connection.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
 import type { Settings } from "./settings.js";
 
-/** How long `start` waits for `getUrl` before it asks again, as a multiple of `responseTimeoutMs`. */
+/**
+ * How long `start` waits for `getUrl` before it asks again, as a multiple of
+ * `responseTimeoutMs`.
+ */
 const URL_TIMEOUTS = 6;
 
-/** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
+/**
+ * One in this many failed attempts to resume asks `getUrl` for the address, in
+ * case the gateway has moved.
+ */
 const RESUMES_PER_URL = 5;
 
 export interface UrlsOwner {
   /** True once the client's first session has had a socket. */
   hasStarted(): boolean;
-  /** The highest sequence ids that are stored as processed, and that were received. */
+  /**
+   * The highest sequence ids that are stored as processed, and that were
+   * received.
+   */
   sequenceIds(): { storedId: number; receivedId: number };
   /** See `Groups.rewindOfToken`. */
   rewindOfToken(groups: string[], attempt: number): string | undefined;
@@ -33,11 +45,16 @@ export class Urls {
   readonly #session: Session;
   readonly #owner: UrlsOwner;
   #latest: ClientUrl | undefined;
-  /** True if `prefetch` has called `getUrl`, and no attempt has used the result. */
+  /**
+   * True if `prefetch` has called `getUrl`, and no attempt has used the result.
+   */
   #isPrefetched = false;
   /** True if the current attempt has called `getUrl`. */
   #isFresh = false;
-  /** The rewind that the current attempt has added to its URL, and the number of attempts since the session was lost. */
+  /**
+   * The rewind that the current attempt has added to its URL, and the number of
+   * attempts since the session was lost.
+   */
   #opening: { rewind?: string; attempts: number } = { attempts: 0 };
 
   constructor(settings: Settings, session: Session, owner: UrlsOwner) {
@@ -51,12 +68,18 @@ export class Urls {
     return this.#latest;
   }
 
-  /** True if the next attempt would have nothing better to offer than the current one. */
+  /**
+   * True if the next attempt would have nothing better to offer than the
+   * current one.
+   */
   get isRefusalFinal(): boolean {
     return this.#isFresh && this.#opening.rewind === undefined;
   }
 
-  /** Calls `getUrl` until it answers, and keeps the result for the first attempt. Rejects when `failed` does. */
+  /**
+   * Calls `getUrl` until it answers, and keeps the result for the first
+   * attempt. Rejects when `failed` does.
+   */
   async prefetch(failed: Promise<unknown>): Promise<void> {
     const timeoutMs = URL_TIMEOUTS * this.#settings.responseTimeoutMs;
     for (let failures = 0; ; failures++) {
@@ -70,7 +93,10 @@ export class Urls {
     this.#isPrefetched = true;
   }
 
-  /** Begins an attempt. `failures` counts those since the last socket that worked. */
+  /**
+   * Begins an attempt. `failures` counts those since the last socket that
+   * worked.
+   */
   target(failures: number): Target {
     const { current, codec } = this.#session;
     this.#isFresh = !current || (failures + 1) % RESUMES_PER_URL === 0;
@@ -79,7 +105,10 @@ export class Urls {
     return { url, codec, isResume: current !== undefined };
   }
 
-  /** The current attempt has opened a session. Returns its URL, and the rewind that was added to it. */
+  /**
+   * The current attempt has opened a session. Returns its URL, and the rewind
+   * that was added to it.
+   */
   onOpened(): { url: ClientUrl; rewind: string | undefined } {
     const { rewind } = this.#opening;
     this.#opening = { attempts: 0 };

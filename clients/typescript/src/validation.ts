@@ -1,6 +1,8 @@
 /**
- * Checks requests before they are stored. The gateway answers a malformed frame by ending the session, which would also cost
- * the other requests and the unprocessed messages. The limits are those of `protocol/common/src/wire/limits.rs`.
+ * Checks requests before they are stored. The gateway answers a malformed frame
+ * by ending the session, which would also cost the other requests and the
+ * unprocessed messages. The limits are those of
+ * `protocol/common/src/wire/limits.rs`.
  */
 import { RefusedError } from "./errors.js";
 import type {
@@ -28,7 +30,10 @@ export function check(isValid: unknown, rule: string): asserts isValid {
   if (!isValid) throw new RefusedError("BadRequest", rule);
 }
 
-/** Throws a `RefusedError` with the code `BadRequest` if the gateway could not decode the frame. */
+/**
+ * Throws a `RefusedError` with the code `BadRequest` if the gateway could not
+ * decode the frame.
+ */
 export function validate(frame: Upstream): void {
   check(
     !isDeeper(frame, JSON_DEPTH_MAX),

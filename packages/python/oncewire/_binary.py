@@ -7,7 +7,9 @@ from pathlib import Path
 
 @functools.cache
 def binary_path() -> Path:
-    """Returns the path of the `oncewire` program, which need not be on the PATH. Raises FileNotFoundError if it is missing."""
+    """Returns the path of the `oncewire` program, which need not be on the PATH. Raises
+    FileNotFoundError if it is missing.
+    """
     try:
         files = metadata.files("oncewire") or []
     except metadata.PackageNotFoundError:

@@ -1,6 +1,7 @@
 """Runs the `oncewire fixture` command, and talks to it in lines of JSON.
 
-The protocol is described in src/bin/oncewire/commands/fixture/mod.rs of Oncewire's repository.
+The protocol is described in src/bin/oncewire/commands/fixture/mod.rs of Oncewire's
+repository.
 """
 
 from __future__ import annotations
@@ -30,22 +31,27 @@ def start_gateway(
     *,
     binary: str | os.PathLike[str] | None = None,
 ) -> Gateway:
-    """Starts a gateway on a free loopback port, with a new access key and a temporary data directory, and waits until it is ready.
+    """Starts a gateway on a free loopback port, with a new access key and a temporary
+    data directory, and waits until it is ready.
 
-    `settings` has the keys of the configuration file, such as `{"hubs": {"chat": {"anonymous": True}}}`, except for `listen`,
-    `data_dir` and `demo`. Raises GatewayError if they are invalid or the gateway can't start.
+    `settings` has the keys of the configuration file, such as
+    `{"hubs": {"chat": {"anonymous": True}}}`, except for `listen`, `data_dir` and
+    `demo`. Raises GatewayError if they are invalid or the gateway can't start.
 
-    `binary` is the path of an `oncewire` program. The default is the variable ONCEWIRE_BINARY, or else the one in this package.
+    `binary` is the path of an `oncewire` program. The default is the variable
+    ONCEWIRE_BINARY, or else the one in this package.
     """
     return Gateway(settings or {}, binary or os.environ.get("ONCEWIRE_BINARY"))
 
 
 class Gateway:
-    """A gateway for one test. It stops, and its data is removed, at `stop()`, after a `with` block, or when this process ends.
+    """A gateway for one test. It stops, and its data is removed, at `stop()`, after a
+    `with` block, or when this process ends.
 
-    `drop_socket` and `lose_next_ack` select the open sockets that match `user` and `connection_id`, by default all. They block
-    for up to 10 s until one matches, and raise GatewayError if none does.
-    If an asyncio client may still be reconnecting, use `asyncio.to_thread`.
+    `drop_socket` and `lose_next_ack` select the open sockets that match `user` and
+    `connection_id`, by default all. They block for up to 10 s until one matches, and
+    raise GatewayError if none does. If an asyncio client may still be reconnecting, use
+    `asyncio.to_thread`.
     """
 
     endpoint: str
@@ -64,7 +70,8 @@ class Gateway:
         try:
             # The test may change its directory later.
             self._binary = os.path.abspath(binary or binary_path())
-            # The child gets its own process group, so that it can clean up even if the test's whole group is killed.
+            # The child gets its own process group, so that it can clean up even if the
+            # test's whole group is killed.
             self._process: Any = subprocess.Popen(
                 [self._binary, "fixture"],
                 stdin=subprocess.PIPE,
@@ -103,7 +110,8 @@ class Gateway:
     ) -> str:
         """Returns a URL for a client SDK, with a token that is valid for an hour.
 
-        By default the client may join and send to every group. It joins `groups` when it connects.
+        By default the client may join and send to every group. It joins `groups` when
+        it connects.
         """
         if isinstance(roles, str) or isinstance(groups, str):
             raise TypeError("roles and groups are lists of strings")
@@ -129,7 +137,9 @@ class Gateway:
     def drop_socket(
         self, *, user: str | None = None, connection_id: str | None = None
     ) -> None:
-        """Drops sockets without a close frame. Once it returns, no more bytes pass through them."""
+        """Drops sockets without a close frame. Once it returns, no more bytes pass
+        through them.
+        """
         self._request(
             "drop a socket",
             json.dumps({"dropSocket": {"user": user, "connectionId": connection_id}}),
@@ -138,7 +148,8 @@ class Gateway:
     def lose_next_ack(
         self, *, user: str | None = None, connection_id: str | None = None
     ) -> None:
-        """Makes sockets lose their next ack: the next successful request is executed, and then the socket is dropped instead.
+        """Makes sockets lose their next ack: the next successful request is executed,
+        and then the socket is dropped instead.
 
         It skips clients without a subprotocol, which get no acks.
         """
@@ -152,12 +163,15 @@ class Gateway:
         self._request("crash the gateway", '"crash"')
 
     def restart(self) -> None:
-        """Kills the gateway if it is running, starts it with the same port, key and data, and waits until it is ready."""
+        """Kills the gateway if it is running, starts it with the same port, key and
+        data, and waits until it is ready.
+        """
         self._request("restart the gateway", '"restart"')
 
     def stop(self) -> None:
         """Stops the gateway and removes its data. Calling it again does nothing."""
-        # Closing the pipe would not be enough, because a forked process may have a copy of it.
+        # Closing the pipe would not be enough, because a forked process may have a copy
+        # of it.
         self._process.terminate()
         self._process.wait()
         with self._lock:
@@ -181,7 +195,8 @@ class Gateway:
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.write(f"{line}\n".encode())
                 self._process.stdin.flush()
-            # Skips the answers to calls that were interrupted, such as by Ctrl-C or a test's timeout.
+            # Skips the answers to calls that were interrupted, such as by Ctrl-C or a
+            # test's timeout.
             while self._unanswered:
                 text = self._process.stdout.readline()
                 self._unanswered -= 1

@@ -1,15 +1,20 @@
 /**
- * Publishes a canned answer as a stream, word by word, as a server would publish a language model's output.
+ * Publishes a canned answer as a stream, word by word, as a server would
+ * publish a language model's output.
  *
- * The demo has no application server, and the gateway's process gets killed, so the bot runs in the page. It has a session of
- * its own, which outlives the page: after a reload, the next page resumes it and continues the stream.
+ * The demo has no application server, and the gateway's process gets killed, so
+ * the bot runs in the page. It has a session of its own, which outlives the
+ * page: after a reload, the next page resumes it and continues the stream.
  */
 import { OncewireClient, sessionStore } from "oncewire-client";
 
 import { negotiate, reportUnlessOffline } from "../gateway.js";
 
 const USER = "Bot";
-/** Present in the storage while an answer is in progress. Only then does a page start the client by itself. */
+/**
+ * Present in the storage while an answer is in progress. Only then does a page
+ * start the client by itself.
+ */
 const BUSY_KEY = "oncewire/chat-answering";
 const PART_INTERVAL_MS = 120;
 /** If the tab is closed, the gateway ends the stream after this time. */
@@ -37,7 +42,10 @@ export class AnswerBot {
   #client: OncewireClient | undefined;
   #isBusy = false;
 
-  /** Continues the previous page's answer, if there is one. Calls `onChange` when `isBusy` changes. */
+  /**
+   * Continues the previous page's answer, if there is one. Calls `onChange`
+   * when `isBusy` changes.
+   */
   constructor(onChange: () => void) {
     this.#onChange = onChange;
     if (sessionStorage.getItem(BUSY_KEY) !== null) {
@@ -62,7 +70,10 @@ export class AnswerBot {
     this.#idle = this.#idle.then(() => this.#run(group, askedAt));
   }
 
-  /** Publishes the rest of the stored stream, or else a new one in `group` whose first part was due at `askedAt`. */
+  /**
+   * Publishes the rest of the stored stream, or else a new one in `group` whose
+   * first part was due at `askedAt`.
+   */
   async #run(group: string | undefined, askedAt: number): Promise<void> {
     const client = new OncewireClient({
       getUrl: async () => (await negotiate(USER)).url,
@@ -72,7 +83,8 @@ export class AnswerBot {
     this.#client = client;
     sessionStorage.setItem(BUSY_KEY, "true");
     try {
-      // A duplicate of this tab finds no stream, because the original still owns the store.
+      // A duplicate of this tab finds no stream, because the original still
+      // owns the store.
       const { streams, state } = await client.start();
       const startedAt: number = streams[0] ? state : askedAt;
       const stream =
@@ -84,7 +96,8 @@ export class AnswerBot {
           })));
       if (!stream) return;
       this.#setBusy(true);
-      // The clock decides which parts are due, because browsers slow down the timers of a background tab.
+      // The clock decides which parts are due, because browsers slow down the
+      // timers of a background tab.
       const timer = setInterval(() => {
         const due = Math.min(
           (Date.now() - startedAt) / PART_INTERVAL_MS + 1,
@@ -97,7 +110,8 @@ export class AnswerBot {
       }, PART_INTERVAL_MS / 2);
       await stream.closed.finally(() => clearInterval(timer));
     } catch {
-      // The session or the stream was lost. The room shows the answer as interrupted.
+      // The session or the stream was lost. The room shows the answer as
+      // interrupted.
     } finally {
       sessionStorage.removeItem(BUSY_KEY);
       await client.close();

@@ -1,5 +1,6 @@
 /**
- * The chat view: the form for name and room, the members, the messages and answers, and the buttons that inject faults.
+ * The chat view: the form for name and room, the members, the messages and
+ * answers, and the buttons that inject faults.
  */
 import { h, onClick, setText } from "../dom.js";
 import { gatewayStatus, injectFault, restartGateway } from "../gateway.js";
@@ -12,7 +13,10 @@ const USER_KEY = "oncewire/chat-user";
 /** The storage key of the room that this tab is in. */
 const ROOM_KEY = "oncewire/chat-room";
 const TUNNEL_MS = 6_000;
-/** The list follows new text only if it is scrolled to within this distance of its end. */
+/**
+ * The list follows new text only if it is scrolled to within this distance of
+ * its end.
+ */
 const FOLLOW_PIXELS = 40;
 const NAMES = [
   "Ada",
@@ -104,7 +108,8 @@ export class ChatView {
     this.#joinForm = this.#buildJoinForm();
     this.#roomPanel = this.#buildRoomPanel();
     addEventListener("pagehide", () => this.#currentRoom?.leave());
-    // The browser's back button can bring this page back without loading it again.
+    // The browser's back button can bring this page back without loading it
+    // again.
     addEventListener(
       "pageshow",
       ({ persisted }) => persisted && this.#currentRoom && void this.#enter(),
@@ -191,7 +196,8 @@ export class ChatView {
       { type: "button", id: "chat-reload" },
       "Reload the page",
     );
-    // The new tab gets a copy of this tab's storage, so it enters the same room.
+    // The new tab gets a copy of this tab's storage, so it enters the same
+    // room.
     onClick(invite, () => window.open(location.href));
     onClick(leave, () => this.#leave());
     onClick(this.#tunnel, () => void this.#goThroughTunnel());
@@ -230,7 +236,10 @@ export class ChatView {
     );
   }
 
-  /** Picks a name that no other tab uses, not even a duplicate of this one, and rejoins the room after a reload. */
+  /**
+   * Picks a name that no other tab uses, not even a duplicate of this one, and
+   * rejoins the room after a reload.
+   */
   async #restore(
     storedName: string | null,
     names: string[],
@@ -239,7 +248,8 @@ export class ChatView {
     const [navigation] = performance.getEntriesByType(
       "navigation",
     ) as PerformanceNavigationTiming[];
-    // After a reload the name is this tab's own, although the previous page may still hold its lock.
+    // After a reload the name is this tab's own, although the previous page may
+    // still hold its lock.
     if (storedName !== null && navigation?.type === "reload") {
       this.#nameLock.keep(storedName);
     } else {
@@ -304,7 +314,8 @@ export class ChatView {
     this.#send.disabled = false;
     this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
-    // If the gateway is down again, the button stays hidden until the room is next entered.
+    // If the gateway is down again, the button stays hidden until the room is
+    // next entered.
     gatewayStatus([]).then(
       ({ canRestart }) => {
         this.#kill.hidden = !canRestart;
@@ -335,7 +346,10 @@ export class ChatView {
     }
   }
 
-  /** Cuts the reader's socket, and the bot's too if this tab is publishing an answer. */
+  /**
+   * Cuts the reader's socket, and the bot's too if this tab is publishing an
+   * answer.
+   */
   #cutSockets(): void {
     for (const id of [
       this.#currentRoom?.connectionId,
@@ -424,7 +438,10 @@ export class ChatView {
     return item;
   }
 
-  /** Scrolls to the end before the next repaint, so that a burst of messages costs one layout. */
+  /**
+   * Scrolls to the end before the next repaint, so that a burst of messages
+   * costs one layout.
+   */
   #scroll(): void {
     if (!this.#isFollowing || this.#isScrollDue) return;
     this.#isScrollDue = true;

@@ -1,5 +1,6 @@
 /**
- * Tells other tabs which user name this one has, by holding a Web Lock until the page is unloaded.
+ * Tells other tabs which user name this one has, by holding a Web Lock until
+ * the page is unloaded.
  */
 export class NameLock {
   #release: (() => void) | undefined;
@@ -26,7 +27,10 @@ export class NameLock {
     return name;
   }
 
-  /** Releases the previous lock, and returns the callback that holds the next one. */
+  /**
+   * Releases the previous lock, and returns the callback that holds the next
+   * one.
+   */
   #replace(): () => Promise<void> {
     this.#release?.();
     const released = new Promise<void>((resolve) => {

@@ -1,5 +1,6 @@
 /**
- * The format and size limits of chat payloads. Anyone can publish to a room's group, so all payloads are validated.
+ * The format and size limits of chat payloads. Anyone can publish to a room's
+ * group, so all payloads are validated.
  */
 
 /** The maximum number of message ids in one receipt. */
@@ -13,7 +14,9 @@ export type ChatPayload =
   | { say: { id: string; from: string; text: string } }
   | { receipt: { by: string; ids: string[] } };
 
-/** Validates a group message. Returns `undefined` if it is not a chat payload. */
+/**
+ * Validates a group message. Returns `undefined` if it is not a chat payload.
+ */
 export function parsePayload(content: unknown): ChatPayload | undefined {
   const { say, receipt } = (content ?? {}) as {
     say?: unknown;

@@ -1,5 +1,6 @@
 /**
- * The model of a chat room: its messages, their delivery receipts, streamed answers, and its members.
+ * The model of a chat room: its messages, their delivery receipts, streamed
+ * answers, and its members.
  */
 import {
   ClosedError,
@@ -12,13 +13,19 @@ import { injectFault, negotiate, reportUnlessOffline } from "../gateway.js";
 import { randomId } from "../random.js";
 import { type ChatPayload, parsePayload, RECEIPT_IDS_MAX } from "./payload.js";
 
-/** Receipts are batched for this long, so that a burst of messages needs only one publish. */
+/**
+ * Receipts are batched for this long, so that a burst of messages needs only
+ * one publish.
+ */
 const RECEIPT_DELAY_MS = 100;
 
 /** The maximum number of recipient names recorded for one message. */
 const RECEIVED_BY_MAX = 100;
 
-/** The number of messages from history that a page asks for. A stream counts as one. */
+/**
+ * The number of messages from history that a page asks for. A stream counts as
+ * one.
+ */
 const REWIND_MESSAGES = 1_000;
 
 export interface ChatMessage {
@@ -50,7 +57,10 @@ export interface Answer {
 export interface RoomListener {
   onChange(message: ChatMessage): void;
   onAnswer(answer: Answer): void;
-  /** Called once, after the last message from the time before the room was entered. */
+  /**
+   * Called once, after the last message from the time before the room was
+   * entered.
+   */
   onHistoryEnd(): void;
   onMembers(names: string[]): void;
   onSocket(isOpen: boolean): void;
@@ -75,7 +85,8 @@ export class Room {
     // Escaped, so that no room's name ends in the suffix of presence.
     this.group = `room-${name.replace(/[%!]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}`;
     this.#listener = listener;
-    // The session is kept in memory, because a reloaded page has to get the whole conversation again anyway.
+    // The session is kept in memory, because a reloaded page has to get the
+    // whole conversation again anyway.
     this.#client = new OncewireClient({
       getUrl: async () => (await negotiate(user)).url,
     });
@@ -94,7 +105,10 @@ export class Room {
     return this.#client.connectionId;
   }
 
-  /** Opens a session, joins the room's group with its history, and watches its members. */
+  /**
+   * Opens a session, joins the room's group with its history, and watches its
+   * members.
+   */
   async enter(): Promise<void> {
     await this.#client.start();
     const [{ rewound }] = await Promise.all([
@@ -112,7 +126,9 @@ export class Room {
     void this.#receive();
   }
 
-  /** Asks the gateway to stall this connection. Resolves when the stall is over. */
+  /**
+   * Asks the gateway to stall this connection. Resolves when the stall is over.
+   */
   async freeze(milliseconds: number): Promise<void> {
     await injectFault("stall", this.#client.connectionId ?? "", milliseconds);
     await new Promise((resolve) => setTimeout(resolve, milliseconds));
@@ -154,7 +170,10 @@ export class Room {
     this.#listener.onChange(message);
   }
 
-  /** The streams may have been lost with the session. If one continues, its next part corrects this. */
+  /**
+   * The streams may have been lost with the session. If one continues, its next
+   * part corrects this.
+   */
   #interruptAnswers(): void {
     for (const answer of this.#answers.values()) {
       if (answer.state !== "streaming") continue;

@@ -1,4 +1,7 @@
-/** The lab's controls: the publish rate, the fault buttons and the choice of their target. */
+/**
+ * The lab's controls: the publish rate, the fault buttons and the choice of
+ * their target.
+ */
 import { h, onClick, setText } from "../dom.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
 
@@ -6,10 +9,14 @@ const RATES = [0, 2, 5, 20, 100];
 
 interface Fault {
   button: HTMLButtonElement;
-  /** Shows the fault's description, or the reason why the button is disabled. */
+  /**
+   * Shows the fault's description, or the reason why the button is disabled.
+   */
   hint: HTMLElement;
   description: string | (() => string);
-  /** Returns the reason why the fault can't be injected now, if there is one. */
+  /**
+   * Returns the reason why the fault can't be injected now, if there is one.
+   */
   disabledReason: () => string | undefined;
 }
 

@@ -1,10 +1,14 @@
 /**
- * Checks one subscriber's deliveries for losses, duplicates and reordering. It uses only the numbers that publishers put into
- * their payloads, so it is independent of sockets, sequence ids and client libraries.
+ * Checks one subscriber's deliveries for losses, duplicates and reordering. It
+ * uses only the numbers that publishers put into their payloads, so it is
+ * independent of sockets, sequence ids and client libraries.
  */
 import { Ranges } from "./ranges.js";
 
-/** The maximum number of publishers tracked. It is limited because anyone can publish to the group. */
+/**
+ * The maximum number of publishers tracked. It is limited because anyone can
+ * publish to the group.
+ */
 const PUBLISHERS_MAX = 1_000;
 
 /** Numbers further than this beyond the largest one received are ignored. */
@@ -18,7 +22,10 @@ interface PublisherProgress {
   largest: number;
   /** The numbers below `largest` that have not arrived. */
   missing: Ranges;
-  /** The numbers that were never acknowledged to the publisher, and so need not arrive. */
+  /**
+   * The numbers that were never acknowledged to the publisher, and so need not
+   * arrive.
+   */
   optional: Ranges;
   /** Missing numbers up to this one count as lost. */
   finalizedUpTo: number;
@@ -107,7 +114,10 @@ export class DeliveryChecker {
     );
   }
 
-  /** Starts tracking a publisher at the number after `number`. Does nothing if it is already tracked. */
+  /**
+   * Starts tracking a publisher at the number after `number`. Does nothing if
+   * it is already tracked.
+   */
   expectAfter(publisher: string, number: number): void {
     if (
       this.#publishers.has(publisher) ||
@@ -125,7 +135,10 @@ export class DeliveryChecker {
     });
   }
 
-  /** Returns the first number expected from a publisher, or `undefined` if it is not tracked. */
+  /**
+   * Returns the first number expected from a publisher, or `undefined` if it is
+   * not tracked.
+   */
   first(publisher: string): number | undefined {
     return this.#publishers.get(publisher)?.first;
   }
@@ -167,7 +180,10 @@ export class DeliveryChecker {
     return "late";
   }
 
-  /** Marks a number as not acknowledged, so that it doesn't count as lost if it never arrives. */
+  /**
+   * Marks a number as not acknowledged, so that it doesn't count as lost if it
+   * never arrives.
+   */
   markOptional(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
     if (progress === undefined) return;
@@ -176,7 +192,10 @@ export class DeliveryChecker {
     }
   }
 
-  /** Counts the missing numbers up to `number` as lost. Call it once a message published after the recovery has arrived. */
+  /**
+   * Counts the missing numbers up to `number` as lost. Call it once a message
+   * published after the recovery has arrived.
+   */
   finalize(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
     if (progress !== undefined) {
@@ -184,7 +203,10 @@ export class DeliveryChecker {
     }
   }
 
-  /** Like {@link finalize}, for all numbers received from all publishers, including those that have left. */
+  /**
+   * Like {@link finalize}, for all numbers received from all publishers,
+   * including those that have left.
+   */
   finalizeAll(): void {
     for (const progress of this.#publishers.values()) {
       progress.finalizedUpTo = Math.max(
@@ -202,7 +224,10 @@ export class DeliveryChecker {
   }
 }
 
-/** Restores a checker from its serialized state. Returns `undefined` if the text is invalid. */
+/**
+ * Restores a checker from its serialized state. Returns `undefined` if the text
+ * is invalid.
+ */
 export function parseChecker(text: string): DeliveryChecker | undefined {
   try {
     const state = JSON.parse(text) as CheckerState;

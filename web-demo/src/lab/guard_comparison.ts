@@ -1,5 +1,6 @@
 /**
- * Loses an ack of the official client with its default settings, in a hub without the retry guard and in a hub with it.
+ * Loses an ack of the official client with its default settings, in a hub
+ * without the retry guard and in a hub with it.
  */
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 
@@ -8,7 +9,10 @@ import { injectFault, negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
 
 const ORDERS = ["Order 1", "Order 2", "Order 3"] as const;
-/** A run that takes longer has lost its session, for example to a kill of a gateway without a disk. */
+/**
+ * A run that takes longer has lost its session, for example to a kill of a
+ * gateway without a disk.
+ */
 const RUN_MS_MAX = 45_000;
 
 export class GuardComparison {

@@ -1,6 +1,6 @@
 /**
- * An injected fault and its outcome, described in words. The outcome is the change in the counters between the fault and the
- * end of the recovery.
+ * An injected fault and its outcome, described in words. The outcome is the
+ * change in the counters between the fault and the end of the recovery.
  */
 import type { Participant, Publisher, Subscriber } from "./participants.js";
 
@@ -22,11 +22,20 @@ export class Incident {
   text: string;
   /** A summary in one or two sentences. */
   summary = "Watching what happens …";
-  /** `bad` means that messages or sessions were harmed, and `failed` that the fault could not be injected. */
+  /**
+   * `bad` means that messages or sessions were harmed, and `failed` that the
+   * fault could not be injected.
+   */
   state: "running" | "good" | "bad" | "failed" = "running";
-  /** In a cluster, the sessions' moves, such as `Subscriber 1 moved from gw-1 to gw-3`. */
+  /**
+   * In a cluster, the sessions' moves, such as
+   * `Subscriber 1 moved from gw-1 to gw-3`.
+   */
   moves: string[] = [];
-  /** The peak number of acknowledged messages that a subscriber had not received yet. */
+  /**
+   * The peak number of acknowledged messages that a subscriber had not received
+   * yet.
+   */
   #waitingPeak = 0;
   #outboxPeak = 0;
   readonly #before: Snapshot;
@@ -45,7 +54,10 @@ export class Incident {
     this.#before = this.#snapshot();
   }
 
-  /** Updates the peaks and the texts. Call it often while the incident is running. */
+  /**
+   * Updates the peaks and the texts. Call it often while the incident is
+   * running.
+   */
   watch(): void {
     if (this.state !== "running") return;
     for (const target of this.targets) {
@@ -182,7 +194,10 @@ export class Incident {
   }
 }
 
-/** Returns the number of acknowledged messages that a subscriber has not received yet. */
+/**
+ * Returns the number of acknowledged messages that a subscriber has not
+ * received yet.
+ */
 export function waitingFor(
   subscriber: Subscriber,
   publishers: readonly Publisher[],

@@ -1,5 +1,6 @@
 /**
- * The model of the reliability lab: two publishers, two subscribers, fault injection, and the state kept across a page reload.
+ * The model of the reliability lab: two publishers, two subscribers, fault
+ * injection, and the state kept across a page reload.
  */
 import { SessionLostError } from "oncewire-client";
 
@@ -25,7 +26,10 @@ import { Timeline } from "./timeline.js";
 
 export const STALL_MS = 3_000;
 export const FLOOD_MESSAGES = 2_000;
-/** The messages that each publisher sends before and after a cut, so that the cut interrupts traffic. */
+/**
+ * The messages that each publisher sends before and after a cut, so that the
+ * cut interrupts traffic.
+ */
 const CUT_BURST_MESSAGES = 8;
 const RELOAD_BURST_MESSAGES = 60;
 const TICK_MS = 50;
@@ -33,7 +37,10 @@ const FENCE_RETRY_MS = 2_000;
 const STATUS_MS = 1_000;
 const INCIDENTS_MAX = 50;
 
-/** The lab's state from before a page reload. The protobuf client stores its sessions separately. */
+/**
+ * The lab's state from before a page reload. The protobuf client stores its
+ * sessions separately.
+ */
 interface SavedLab {
   rate: number;
   official: SavedClients;
@@ -47,7 +54,10 @@ interface SavedClients {
   seen: [publisher: string, largest: number][];
   lost: number;
   duplicated: number;
-  /** The numbers that the publisher had written to a socket without receiving an ack. */
+  /**
+   * The numbers that the publisher had written to a socket without receiving an
+   * ack.
+   */
   awaitingAck: number[];
 }
 
@@ -59,9 +69,15 @@ export interface ReloadSide {
   /** Messages that the subscriber never received. */
   missed: number;
   duplicated: number;
-  /** Publishes that had no ack before the reload, and were resent and acknowledged after it. */
+  /**
+   * Publishes that had no ack before the reload, and were resent and
+   * acknowledged after it.
+   */
   sentAgain: number;
-  /** Publishes that were queued before the reload, and were first sent and acknowledged after it. */
+  /**
+   * Publishes that were queued before the reload, and were first sent and
+   * acknowledged after it.
+   */
   sentFirst: number;
   /** Publishes whose outcome is unknown. */
   uncertain: number;
@@ -73,7 +89,10 @@ export interface ReloadReport {
 }
 
 const SAVED_LAB_KEY = "oncewire/lab-legacy";
-/** The storage key of this tab's group. Sessions that survive a reload are still members of it. */
+/**
+ * The storage key of this tab's group. Sessions that survive a reload are still
+ * members of it.
+ */
 const GROUP_KEY = "oncewire/lab-group";
 
 export class Lab {
@@ -130,7 +149,8 @@ export class Lab {
       first.start(this.group),
       second.start(this.group),
     ]);
-    // On a first visit, subscribers must join before anything is published. After a reload, all clients reconnect at once.
+    // On a first visit, subscribers must join before anything is published.
+    // After a reload, all clients reconnect at once.
     if (this.#saved === undefined) await subscribed;
     const published = await Promise.all(
       this.publishers.map((publisher) => publisher.start(this.group)),
@@ -192,7 +212,10 @@ export class Lab {
     });
   }
 
-  /** Kills the gateway that serves a participant. Requires {@link knowsGateways}. */
+  /**
+   * Kills the gateway that serves a participant. Requires {@link
+   * knowsGateways}.
+   */
   kill(target: Participant): Promise<Incident> {
     return this.isCluster ? this.#killGatewayOf(target) : this.#killGateway();
   }
@@ -225,7 +248,10 @@ export class Lab {
     });
   }
 
-  /** In a cluster, kills the gateway that has a participant's socket, and records where its sessions move. */
+  /**
+   * In a cluster, kills the gateway that has a participant's socket, and
+   * records where its sessions move.
+   */
   async #killGatewayOf({ node, connectionId }: Participant): Promise<Incident> {
     const affected = this.participants.filter(
       (participant) => participant.node === node,
@@ -311,8 +337,9 @@ export class Lab {
   }
 
   /**
-   * Publishes one more message from each publisher, and waits until all subscribers have it. Sessions deliver in order, so any
-   * earlier message that is still missing is lost.
+   * Publishes one more message from each publisher, and waits until all
+   * subscribers have it. Sessions deliver in order, so any earlier message that
+   * is still missing is lost.
    */
   async #fence(): Promise<void> {
     const passed = this.publishers.map(async (publisher) => {
@@ -326,12 +353,16 @@ export class Lab {
         checker.finalize(publisher.id, number);
       }
     });
-    // A subscriber whose session was replaced may miss that message. Any later one serves the same purpose.
+    // A subscriber whose session was replaced may miss that message. Any later
+    // one serves the same purpose.
     const timer = setInterval(() => this.#publish(1), FENCE_RETRY_MS);
     await Promise.all(passed).finally(() => clearInterval(timer));
   }
 
-  /** Publishes messages until one is acknowledged, and returns its number. Throws if a publish is refused. */
+  /**
+   * Publishes messages until one is acknowledged, and returns its number.
+   * Throws if a publish is refused.
+   */
   async #publishAcked(publisher: Publisher): Promise<number> {
     for (;;) {
       const number = publisher.publish(1);
@@ -496,7 +527,8 @@ export class Lab {
           status?.sockets.includes(participant.connectionId ?? "");
         if (isOnGateway) participant.node = status?.node ?? undefined;
       }
-      // Each response comes from one gateway of a cluster, so it takes several requests to locate a socket.
+      // Each response comes from one gateway of a cluster, so it takes several
+      // requests to locate a socket.
       const isSearching =
         this.isCluster && open.some(({ node }) => node === undefined);
       await new Promise((resolve) =>
@@ -535,7 +567,8 @@ export class Lab {
     await this.#runIncident(incident, async () => {});
     if (incident.state === "failed") return;
     const { acked } = await this.publishers[1].restoredPublishes();
-    // Publishers that ended with the previous page can't send a fence. All their messages precede the other publishers' fences.
+    // Publishers that ended with the previous page can't send a fence. All
+    // their messages precede the other publishers' fences.
     for (const { checker } of this.subscribers) checker.finalizeAll();
     const awaitingAck = new Set(saved.protobuf.awaitingAck);
     const sentAgain = acked.filter((number) => awaitingAck.has(number)).length;
@@ -592,12 +625,13 @@ export class Lab {
   }
 
   /**
-   * Counts the messages missed between two sessions. `seen` has the first one's largest numbers, and `checker` checks the
-   * second.
+   * Counts the messages missed between two sessions. `seen` has the first one's
+   * largest numbers, and `checker` checks the second.
    */
   #missedBetween(seen: SavedClients["seen"], checker: DeliveryChecker): number {
     return seen.reduce((missed, [id, largest]) => {
-      // For a publisher that ended with the previous page, take its last number from a session that survived.
+      // For a publisher that ended with the previous page, take its last number
+      // from a session that survived.
       const next =
         checker.first(id) ??
         Math.max(

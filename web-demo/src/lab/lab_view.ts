@@ -1,5 +1,6 @@
 /**
- * The view of the reliability lab. It refreshes from the model several times a second.
+ * The view of the reliability lab. It refreshes from the model several times a
+ * second.
  */
 import { h, onClick, setText } from "../dom.js";
 import { Card } from "./cards.js";

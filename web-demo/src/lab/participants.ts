@@ -1,5 +1,6 @@
 /**
- * The lab's publishers and subscribers. Each has a client, counters and a socket state.
+ * The lab's publishers and subscribers. Each has a client, counters and a
+ * socket state.
  */
 import { SessionLostError, type StartResult } from "oncewire-client";
 
@@ -16,7 +17,10 @@ import { negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
 import { DeliveryChecker, parseChecker } from "./delivery_checker.js";
 
-/** The maximum number of publishes in flight per publisher. Further ones wait in its backlog. */
+/**
+ * The maximum number of publishes in flight per publisher. Further ones wait in
+ * its backlog.
+ */
 const IN_FLIGHT_MAX = 500;
 
 /** The maximum number of rejected publishes that a publisher remembers. */
@@ -31,7 +35,10 @@ export interface Numbered {
   number: number;
 }
 
-/** Validates a group message, since anyone can publish to the group. Returns `undefined` if it is not a lab payload. */
+/**
+ * Validates a group message, since anyone can publish to the group. Returns
+ * `undefined` if it is not a lab payload.
+ */
 export function asNumbered(content: unknown): Numbered | undefined {
   const { publisher, number } = (content ?? {}) as Partial<Numbered>;
   if (
@@ -176,7 +183,9 @@ export class Publisher extends Participant {
   sentAgain = 0;
   /** The number of `Duplicate` acks received. */
   answeredDuplicate = 0;
-  /** All numbers up to this one are acknowledged, since acks arrive in order. */
+  /**
+   * All numbers up to this one are acknowledged, since acks arrive in order.
+   */
   ackedUpTo = 0;
   #state: PublisherState = {
     id: randomId(3),
@@ -193,9 +202,15 @@ export class Publisher extends Participant {
     resolve: () => void;
     reject: (error: unknown) => void;
   }[] = [];
-  /** The numbers written to a socket since the page loaded, and not yet acknowledged. */
+  /**
+   * The numbers written to a socket since the page loaded, and not yet
+   * acknowledged.
+   */
   readonly #awaitingAck = new Set<number>();
-  /** The numbers passed to the client, but not written to a socket since the page loaded. */
+  /**
+   * The numbers passed to the client, but not written to a socket since the
+   * page loaded.
+   */
   readonly #unsent = new Set<number>();
   #rejected: number[] = [];
   #restoredOutcomes: Promise<boolean>[] = [];
@@ -226,7 +241,10 @@ export class Publisher extends Participant {
     return this.#state.nextNumber;
   }
 
-  /** The number of distinct messages written to a socket, including those before a reload. */
+  /**
+   * The number of distinct messages written to a socket, including those before
+   * a reload.
+   */
   get sent(): number {
     return this.#state.nextNumber - 1 - this.#unsent.size;
   }
@@ -241,7 +259,10 @@ export class Publisher extends Participant {
     );
   }
 
-  /** The number of publishes whose session ended before their ack, so that their outcome is unknown. */
+  /**
+   * The number of publishes whose session ended before their ack, so that their
+   * outcome is unknown.
+   */
   get uncertain(): number {
     return this.#state.uncertain;
   }
@@ -295,7 +316,10 @@ export class Publisher extends Participant {
     return started;
   }
 
-  /** Publishes `count` more messages, as fast as the window allows. Returns the last one's number. */
+  /**
+   * Publishes `count` more messages, as fast as the window allows. Returns the
+   * last one's number.
+   */
   publish(count: number): number {
     this.#backlog += count;
     const last = this.#state.nextNumber + this.#backlog - 1;
@@ -303,7 +327,10 @@ export class Publisher extends Participant {
     return last;
   }
 
-  /** Waits until the gateway has acknowledged a number. Throws if that publish is rejected. */
+  /**
+   * Waits until the gateway has acknowledged a number. Throws if that publish
+   * is rejected.
+   */
   async ackOf(number: number): Promise<void> {
     if (number <= this.ackedUpTo) return;
     await new Promise<void>((resolve, reject) =>
@@ -336,7 +363,10 @@ export class Publisher extends Participant {
     }
   }
 
-  /** Waits for a publish to finish and updates the counters. Returns true if it was acknowledged. */
+  /**
+   * Waits for a publish to finish and updates the counters. Returns true if it
+   * was acknowledged.
+   */
   async #awaitOutcome(
     number: number,
     published: Promise<unknown>,
@@ -378,7 +408,10 @@ export class Subscriber extends Participant {
   checker = new DeliveryChecker();
   /** True if the checker's state was restored after a reload. */
   isRestored = false;
-  /** The number of redelivered frames that the client dropped by their sequence id. */
+  /**
+   * The number of redelivered frames that the client dropped by their sequence
+   * id.
+   */
   suppressed = 0;
   #waiters: { publisher: string; number: number; resolve: () => void }[] = [];
 
@@ -407,7 +440,10 @@ export class Subscriber extends Participant {
     return started;
   }
 
-  /** Waits until a publisher's message with this number, or a later one, was delivered. */
+  /**
+   * Waits until a publisher's message with this number, or a later one, was
+   * delivered.
+   */
   async deliveryOf(publisher: string, number: number): Promise<void> {
     if (number <= this.checker.largest(publisher)) return;
     await new Promise<void>((resolve) =>

@@ -1,6 +1,12 @@
-/** A set of integers, stored as ranges so that a wide gap costs no more than a narrow one. */
+/**
+ * A set of integers, stored as ranges so that a wide gap costs no more than a
+ * narrow one.
+ */
 export class Ranges {
-  /** The first and last number of each range. Ranges are ascending and don't overlap. */
+  /**
+   * The first and last number of each range. Ranges are ascending and don't
+   * overlap.
+   */
   readonly #ranges: [first: number, last: number][];
 
   constructor(pairs: readonly (readonly [number, number])[] = []) {
@@ -34,7 +40,10 @@ export class Ranges {
     }
   }
 
-  /** Adds a range, which must not overlap the set. Does nothing if `last` is below `first`. */
+  /**
+   * Adds a range, which must not overlap the set. Does nothing if `last` is
+   * below `first`.
+   */
   add(first: number, last: number): void {
     if (last < first) return;
     const after = this.#ranges.findIndex((range) => range[0] > last);

@@ -1,5 +1,6 @@
 /**
- * The timeline's data: recent events and outages. A `lane` is the index of a participant's row in the drawing.
+ * The timeline's data: recent events and outages. A `lane` is the index of a
+ * participant's row in the drawing.
  */
 
 /** The maximum number of entries. The oldest are dropped first. */
@@ -51,7 +52,9 @@ export interface Outage {
 export class Timeline {
   readonly entries: Entry[] = [];
   readonly outages: Outage[] = [];
-  /** The time when each message was first published, by publisher and number. */
+  /**
+   * The time when each message was first published, by publisher and number.
+   */
   readonly #published = new Map<string, number>();
   readonly #acked = new Set<string>();
 

@@ -1,6 +1,7 @@
 /**
- * Draws the live timeline: publishers above, subscribers below, time from left to right. Its text alternative is the canvas's
- * label and a list of the latest events.
+ * Draws the live timeline: publishers above, subscribers below, time from left
+ * to right. Its text alternative is the canvas's label and a list of the latest
+ * events.
  */
 import { cssValue, h, isMotionReduced, onClick } from "../dom.js";
 import { onThemeChange } from "../theme.js";
@@ -17,9 +18,15 @@ const BAND_Y = 130;
 const BAND_HEIGHT = 20;
 /** With more visible entries than this, lines and numbers are omitted. */
 const DENSE_ENTRIES = 1_200;
-/** A delivery that takes longer than this is drawn as having waited at the gateway. */
+/**
+ * A delivery that takes longer than this is drawn as having waited at the
+ * gateway.
+ */
 const WAITED_MS = 250;
-/** The pause after each frame, per entry drawn. It leaves CPU time for the clients when the timeline is busy. */
+/**
+ * The pause after each frame, per entry drawn. It leaves CPU time for the
+ * clients when the timeline is busy.
+ */
 const PAUSE_MS_PER_ENTRY = 0.15;
 const TEXT_ENTRIES = 14;
 
@@ -189,7 +196,10 @@ class Drawing {
     private readonly labels: readonly string[],
   ) {}
 
-  /** Draws the frame. Symbols that need the legend are drawn only while it is shown. */
+  /**
+   * Draws the frame. Symbols that need the legend are drawn only while it is
+   * shown.
+   */
   draw(
     visible: readonly Entry[],
     start: number,
@@ -237,7 +247,10 @@ class Drawing {
     }
   }
 
-  /** Draws the line from a publish to its delivery, in a stronger colour if the message had to wait. */
+  /**
+   * Draws the line from a publish to its delivery, in a stronger colour if the
+   * message had to wait.
+   */
   #wire(entry: Entry & { kind: "deliver" }): void {
     if (entry.publishedAt === undefined) return;
     const { context } = this;
@@ -326,7 +339,8 @@ class Drawing {
     x: number,
     y: number,
   ): void {
-    // On a subscriber's lane, the numbers of both publishers together would look out of order.
+    // On a subscriber's lane, the numbers of both publishers together would
+    // look out of order.
     if (entry.kind === "deliver" && entry.publisher !== 0) return;
     const key = `${entry.kind}${entry.lane}`;
     const last = this.#lastNumberX.get(key) ?? -Infinity;

@@ -1,5 +1,6 @@
 /**
- * The connection interface that the lab uses, independent of the client library.
+ * The connection interface that the lab uses, independent of the client
+ * library.
  */
 import type { StartResult } from "oncewire-client";
 
@@ -17,7 +18,10 @@ export interface PublishResult {
 export interface LinkListener {
   /** Called once for each message. */
   onMessage(group: string, content: unknown): void;
-  /** Called when a session starts. `isFirst` is false if it replaces a lost session. */
+  /**
+   * Called when a session starts. `isFirst` is false if it replaces a lost
+   * session.
+   */
   onSession(connectionId: string, isFirst: boolean): void;
   trace?: TraceListener;
 }
@@ -25,10 +29,16 @@ export interface LinkListener {
 export interface Link {
   readonly kind: LinkKind;
   readonly connectionId: string | undefined;
-  /** Connects. Resolves when the session is established, to what the link has found from before a reload. */
+  /**
+   * Connects. Resolves when the session is established, to what the link has
+   * found from before a reload.
+   */
   start(): Promise<StartResult | undefined>;
   join(group: string): Promise<void>;
-  /** Publishes JSON. Resolves when it is acknowledged, even if that takes several reconnects. */
+  /**
+   * Publishes JSON. Resolves when it is acknowledged, even if that takes
+   * several reconnects.
+   */
   publish(group: string, content: unknown): Promise<PublishResult>;
   stop(): void;
 }

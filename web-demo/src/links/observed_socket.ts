@@ -1,10 +1,14 @@
 /**
- * A WebSocket subclass that observes JSON frames without changing them. The official client has no API for its socket events,
- * so this is the only way to trace it.
+ * A WebSocket subclass that observes JSON frames without changing them. The
+ * official client has no API for its socket events, so this is the only way to
+ * trace it.
  */
 import type { TraceEvent, TraceListener } from "./trace.js";
 
-/** A query parameter that associates a socket with its observer. The gateway ignores it. */
+/**
+ * A query parameter that associates a socket with its observer. The gateway
+ * ignores it.
+ */
 const OBSERVER_PARAMETER = "observer";
 
 const observers = new Map<string, Observer>();

@@ -1,5 +1,6 @@
 /**
- * A link that uses the unmodified official client. It resumes after a dropped socket, but not after a page reload.
+ * A link that uses the unmodified official client. It resumes after a dropped
+ * socket, but not after a page reload.
  */
 import { SendMessageError, WebPubSubClient } from "@azure/web-pubsub-client";
 
@@ -31,7 +32,8 @@ export class OfficialLink implements Link {
     const credential = {
       getClientAccessUrl: async () => observe(await getUrl(), name, trace),
     };
-    // The client's own retries would use a new ack id each time, so the outbox retries instead.
+    // The client's own retries would use a new ack id each time, so the outbox
+    // retries instead.
     this.#client = new WebPubSubClient(credential, {
       messageRetryOptions: { maxRetries: 0 },
     });
@@ -57,11 +59,13 @@ export class OfficialLink implements Link {
     const connected = new Promise<void>((resolve) => {
       this.#onConnected = resolve;
     });
-    // The client reconnects by itself only after its first successful connection.
+    // The client reconnects by itself only after its first successful
+    // connection.
     while (!this.#isStopped) {
       try {
         await this.#client.start();
-        // The client ignores `stop()` while it is connecting, so repeat the call.
+        // The client ignores `stop()` while it is connecting, so repeat the
+        // call.
         if (this.#isStopped) this.#client.stop();
         else await connected;
         return;

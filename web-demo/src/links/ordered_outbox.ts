@@ -1,7 +1,9 @@
 /**
- * Publishes through the official client in order, and exactly once for as long as the session lasts. Each message keeps its
- * ack id across retries, and after a drop, unacknowledged messages are resent before any new one. A replacement session
- * doesn't know the earlier ack ids, so a message without an ack may then be published twice.
+ * Publishes through the official client in order, and exactly once for as long
+ * as the session lasts. Each message keeps its ack id across retries, and after
+ * a drop, unacknowledged messages are resent before any new one. A replacement
+ * session doesn't know the earlier ack ids, so a message without an ack may
+ * then be published twice.
  */
 import type { PublishResult } from "./link.js";
 
@@ -11,10 +13,15 @@ const IN_FLIGHT_MAX = 256;
 /** The delay before a retry, unless `socketOpened` is called sooner. */
 const RETRY_DELAY_MS = 250;
 
-/** Lower ack ids are left for the client's own requests, such as joins after a lost session. */
+/**
+ * Lower ack ids are left for the client's own requests, such as joins after a
+ * lost session.
+ */
 const FIRST_ACK_ID = 1_001;
 
-/** Sends a message once. Rejects if the socket is lost before the ack arrives. */
+/**
+ * Sends a message once. Rejects if the socket is lost before the ack arrives.
+ */
 export type Attempt = (
   group: string,
   content: unknown,
@@ -36,7 +43,10 @@ interface Entry {
 
 export class OrderedOutbox {
   readonly #attempt: Attempt;
-  /** The unacknowledged messages, in order. The first `#inFlight` of them have been sent. */
+  /**
+   * The unacknowledged messages, in order. The first `#inFlight` of them have
+   * been sent.
+   */
   readonly #entries: Entry[] = [];
   #inFlight = 0;
   /** The number of attempts that have not finished. */

@@ -1,5 +1,6 @@
 /**
- * A link that uses Oncewire's own client with protobuf. Its session survives a page reload.
+ * A link that uses Oncewire's own client with protobuf. Its session survives a
+ * page reload.
  */
 import {
   type FrameEvent,
@@ -16,7 +17,10 @@ import type { TraceEvent } from "./trace.js";
 const OUTSTANDING_MAX = 512;
 
 export interface ProtobufLinkListener extends LinkListener {
-  /** Returns the application state, which is stored together with each publish and each processed message. */
+  /**
+   * Returns the application state, which is stored together with each publish
+   * and each processed message.
+   */
   saveState(): string;
   /** Receives the stored application state, before any message. */
   restoreState(application: string): void;

@@ -1,4 +1,6 @@
-/** One question: its subscription, two workers, and the reader of their answers. */
+/**
+ * One question: its subscription, two workers, and the reader of their answers.
+ */
 import { OncewireClient, type StreamText } from "oncewire-client";
 
 import { createQueue } from "../gateway.js";
@@ -9,12 +11,18 @@ export const WORKER_NAMES = ["Worker A", "Worker B"];
 
 export class Question {
   workers: Supervisor[] = [];
-  /** The latest state of each stream that the reader has seen, in order. Only the gateway's messages change it. */
+  /**
+   * The latest state of each stream that the reader has seen, in order. Only
+   * the gateway's messages change it.
+   */
   readonly attempts: StreamText[] = [];
   #failure: string | undefined;
   #reader: OncewireClient | undefined;
 
-  /** Asks the question. The reader stays until `stop`, so that it would also see a second answer. */
+  /**
+   * Asks the question. The reader stays until `stop`, so that it would also see
+   * a second answer.
+   */
   constructor(private readonly onChange: () => void) {
     this.#ask().catch((error: Error) => {
       this.#failure = error.message;

@@ -1,4 +1,7 @@
-/** What the page and its workers' threads share: the canned conversation, and their messages to each other. */
+/**
+ * What the page and its workers' threads share: the canned conversation, and
+ * their messages to each other.
+ */
 
 export const QUESTION = "What happens if you die while you answer me?";
 
@@ -7,7 +10,10 @@ If I am killed or frozen, the lease runs out, and the gateway ends the stream as
 whose text replaces mine. Should I wake up and carry on, my words are refused. The end of a stream also completes its job, in \
 the same step. So however often you try, exactly one answer is complete: this one.`;
 
-/** Longer than a lease and the pause before a retry, so that a frozen worker wakes up during the next attempt. */
+/**
+ * Longer than a lease and the pause before a retry, so that a frozen worker
+ * wakes up during the next attempt.
+ */
 export const FREEZE_SECONDS = 6;
 
 export type Command =

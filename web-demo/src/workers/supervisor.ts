@@ -18,7 +18,10 @@ export class Supervisor {
     this.#start();
   }
 
-  /** Ends the thread between two instructions. Its client gets no chance to tell the gateway. */
+  /**
+   * Ends the thread between two instructions. Its client gets no chance to tell
+   * the gateway.
+   */
   kill(): void {
     this.stop();
     this.#restartTimer = setTimeout(

@@ -1,4 +1,7 @@
-/** A worker that answers a subscription's jobs. It runs in a thread of its own, which the page can kill at any moment. */
+/**
+ * A worker that answers a subscription's jobs. It runs in a thread of its own,
+ * which the page can kill at any moment.
+ */
 import { type Job, OncewireClient, RefusedError } from "oncewire-client";
 
 import {
@@ -31,7 +34,8 @@ async function work(url: string, queue: string, name: string): Promise<void> {
   while (true) {
     const jobs = client.subscribe(queue, { worker: name });
     for await (const job of jobs) {
-      // A frozen worker keeps its socket. If it stayed subscribed, the retry could go to it again.
+      // A frozen worker keeps its socket. If it stayed subscribed, the retry
+      // could go to it again.
       await jobs.close();
       try {
         await answer(client, job, name);
@@ -69,7 +73,10 @@ async function answer(
   await stream.end();
 }
 
-/** Blocks the thread, as a long pause of a garbage collector would. The client can neither renew the lease nor learn of its end. */
+/**
+ * Blocks the thread, as a long pause of a garbage collector would. The client
+ * can neither renew the lease nor learn of its end.
+ */
 function freeze(): void {
   shouldFreeze = false;
   report("frozen", "Its socket is open, but it does nothing.");

@@ -1,4 +1,7 @@
-/** The view in which the visitor kills or freezes a worker in the middle of its answer. */
+/**
+ * The view in which the visitor kills or freezes a worker in the middle of its
+ * answer.
+ */
 import type { StreamText } from "oncewire-client";
 
 import { h, onClick, setText } from "../dom.js";
@@ -6,7 +9,10 @@ import { Question, WORKER_NAMES } from "./question.js";
 import { ANSWER, FREEZE_SECONDS, QUESTION } from "./script.js";
 import type { Supervisor } from "./supervisor.js";
 
-/** The attempt that can no longer be broken. After 10, the job would become a dead letter. */
+/**
+ * The attempt that can no longer be broken. After 10, the job would become a
+ * dead letter.
+ */
 const ATTEMPTS_MAX = 6;
 
 interface Verdict {

@@ -1,11 +1,16 @@
-/** Turns the states of an answer into the chunks of the AI SDK. It does no I/O. */
+/**
+ * Turns the states of an answer into the chunks of the AI SDK. It does no I/O.
+ */
 import type { UIMessageChunk } from "ai";
 
 import { GAP } from "../react/entries.js";
 import { AnswerError } from "./errors.js";
 import { isAwaited, textOf, type Turn } from "./turns.js";
 
-/** The chunks of one response. It remembers how much of the answer it has given out. */
+/**
+ * The chunks of one response. It remembers how much of the answer it has given
+ * out.
+ */
 export class Chunks {
   readonly #answerId: string;
   readonly #replacesAttempts: boolean;
@@ -19,7 +24,10 @@ export class Chunks {
     this.#replacesAttempts = replacesAttempts;
   }
 
-  /** Returns the next chunk, or `undefined` if nothing has changed. Throws if the answer has ended without being complete. */
+  /**
+   * Returns the next chunk, or `undefined` if nothing has changed. Throws if
+   * the answer has ended without being complete.
+   */
   next(turn: Turn | undefined): UIMessageChunk | undefined {
     // The question was asked again, and has another answer now.
     if (!turn) throw abortError();

@@ -7,12 +7,18 @@ export class ChatRequestError extends Error {
   }
 }
 
-/** An attempt to answer has failed. The job may be tried again, and `resumeStream()` then replaces the half answer. */
+/**
+ * An attempt to answer has failed. The job may be tried again, and
+ * `resumeStream()` then replaces the half answer.
+ */
 export class AnswerError extends Error {
   override readonly name = "AnswerError";
 
   constructor(
-    /** The name of the stream's error, such as `Stale`, `UserError` or `IdleTimeout`. `Gap` means that the page has missed how it went on. */
+    /**
+     * The name of the stream's error, such as `Stale`, `UserError` or
+     * `IdleTimeout`. `Gap` means that the page has missed how it went on.
+     */
     readonly code: string,
     message = "the answer was interrupted",
   ) {

@@ -1,4 +1,7 @@
-/** Holds back the questions that are asked before a chat has loaded, such as by an effect of its first render. */
+/**
+ * Holds back the questions that are asked before a chat has loaded, such as by
+ * an effect of its first render.
+ */
 import { useCallback, useEffect, useRef, useState } from "react";
 
 import { type Deferred, deferred } from "../async.js";
@@ -6,7 +9,10 @@ import { type Deferred, deferred } from "../async.js";
 interface Gate {
   /** True while a call of `wait` is pending. */
   readonly isWaiting: boolean;
-  /** Resolves to true after the next render in which the gate is open, or to false if `cancel` comes first. */
+  /**
+   * Resolves to true after the next render in which the gate is open, or to
+   * false if `cancel` comes first.
+   */
   wait(): Promise<boolean>;
   cancel(): void;
 }

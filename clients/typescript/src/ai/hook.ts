@@ -1,4 +1,7 @@
-/** `useChat` runs this user's requests. The messages come from the group, so that all pages agree and text can be replaced. */
+/**
+ * `useChat` runs this user's requests. The messages come from the group, so
+ * that all pages agree and text can be replaced.
+ */
 import { Chat, useChat, type UseChatHelpers } from "@ai-sdk/react";
 import type { ChatInit, ChatStatus } from "ai";
 import {
@@ -42,7 +45,10 @@ export interface ChatOptions
   id: string;
 }
 
-/** `status` is that of this user's last question. `regenerate` asks that question again, unless it is given a `messageId`. */
+/**
+ * `status` is that of this user's last question. `regenerate` asks that
+ * question again, unless it is given a `messageId`.
+ */
 export interface ChatResult
   extends
     Pick<
@@ -50,13 +56,22 @@ export interface ChatResult
       "id" | "status" | "error" | "clearError" | "sendMessage" | "regenerate"
     >,
     Omit<MessagesResult, "messages" | "error"> {
-  /** Everybody's questions, each followed by its answer. An answer has no parts until its text begins. */
+  /**
+   * Everybody's questions, each followed by its answer. An answer has no parts
+   * until its text begins.
+   */
   readonly messages: ChatMessage[];
-  /** Cancels this user's jobs, also while they wait for a worker. It never rejects: a failure sets `error`. */
+  /**
+   * Cancels this user's jobs, also while they wait for a worker. It never
+   * rejects: a failure sets `error`.
+   */
   stop(): Promise<void>;
 }
 
-/** `useChat` for a group. It resumes after a reload, and a worker's retry replaces the half answer. */
+/**
+ * `useChat` for a group. It resumes after a reload, and a worker's retry
+ * replaces the half answer.
+ */
 export function useOncewireChat({
   id,
   rewind = DEFAULT_REWIND,
@@ -74,7 +89,8 @@ export function useOncewireChat({
   const options = useLatest({ ...request, replacesAttempts: true });
   const callbacks = useLatest({ onFinish, onError });
   const previous = useRef<ChatMessage[]>([]);
-  // A chat that `useChat` makes itself always uses the latest transport, and so could post a question to the next room.
+  // A chat that `useChat` makes itself always uses the latest transport, and so
+  // could post a question to the next room.
   const { room, responses, instance } = useMemo(() => {
     const room = new Room(client, id, rewind, () => options.current);
     const responses = new Responses(room);
@@ -121,7 +137,10 @@ export function useOncewireChat({
   return { ...group, ...actions, id, messages, status, error };
 }
 
-/** Between attempts `useChat` still streams, and after a reload it has not resumed yet. So the room knows better. */
+/**
+ * Between attempts `useChat` still streams, and after a reload it has not
+ * resumed yet. So the room knows better.
+ */
 function statusOf(room: Room, ofChat: ChatStatus): ChatStatus {
   const last = room.own().at(-1);
   if (!last || !isAwaited(last) || room.failure()) return ofChat;
@@ -146,7 +165,10 @@ interface Actions extends Pick<
   stopError: Error | undefined;
 }
 
-/** What the user can do in a chat. `previous` has the messages of the last render. */
+/**
+ * What the user can do in a chat. `previous` has the messages of the last
+ * render.
+ */
 function useActions(
   state: ChatState,
   previous: { readonly current: ChatMessage[] },
@@ -166,7 +188,8 @@ function useActions(
   > => {
     const current = () =>
       toMessages(latest.current.room.turns(), previous.current);
-    // A question that has waited must not go to another chat, or in another user's name.
+    // A question that has waited must not go to another chat, or in another
+    // user's name.
     const waitForChat = async () => {
       if (!(await wait()) || latest.current.id !== id) return false;
       return !client || latest.current.client === client;

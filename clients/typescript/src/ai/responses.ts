@@ -7,9 +7,15 @@ import type { ChatMessage } from "./turns.js";
 
 type Request = Parameters<ChatTransport<ChatMessage>["sendMessages"]>[0];
 
-/** `useChat` passes a question on a moment after `sendMessage`. An unmount in between must not drop it, but a Stop must. */
+/**
+ * `useChat` passes a question on a moment after `sendMessage`. An unmount in
+ * between must not drop it, but a Stop must.
+ */
 export class Responses implements ChatTransport<ChatMessage> {
-  /** The number of Stops so far. A request's `metadata` must be this number as it was when the user asked. */
+  /**
+   * The number of Stops so far. A request's `metadata` must be this number as
+   * it was when the user asked.
+   */
   stops = 0;
   readonly #room: Room;
   #mounted = new AbortController();
@@ -18,7 +24,10 @@ export class Responses implements ChatTransport<ChatMessage> {
     this.#room = room;
   }
 
-  /** Returns the function that ends all responses, which would otherwise keep the page in the group. */
+  /**
+   * Returns the function that ends all responses, which would otherwise keep
+   * the page in the group.
+   */
   mount(): () => void {
     if (this.#mounted.signal.aborted) this.#mounted = new AbortController();
     return () => this.#mounted.abort();

@@ -1,4 +1,7 @@
-/** One chat: questions and Stops go to the application's server, and everything comes back through the chat's group. */
+/**
+ * One chat: questions and Stops go to the application's server, and everything
+ * comes back through the chat's group.
+ */
 import {
   type ChatRequestOptions,
   generateId,
@@ -21,20 +24,27 @@ import {
   type Turns,
 } from "./turns.js";
 
-/** The questions and the Stops of this page that a room remembers. It needs them only until the group has them. */
+/**
+ * The questions and the Stops of this page that a room remembers. It needs them
+ * only until the group has them.
+ */
 const SENT_MAX = 100;
 
 /** How long a question waits for the request of the one before it. */
 const QUESTION_ORDER_MS = 30_000;
 
-/** How long a Stop keeps the page in a chat that it has left. The stopped job may never begin, or may have had its last attempt. */
+/**
+ * How long a Stop keeps the page in a chat that it has left. The stopped job
+ * may never begin, or may have had its last attempt.
+ */
 const STOP_WATCH_MS = 600_000;
 
 /** How questions and Stops are sent to the application's server. */
 export interface RequestOptions {
   /**
-   * The URL to which a question is posted, as `{chatId, answerId, message, messages}`. A Stop is posted to `/stop` below it, as
-   * `{chatId, answerId}`. Default: `/api/chat`.
+   * The URL to which a question is posted, as
+   * `{chatId, answerId, message, messages}`. A Stop is posted to `/stop` below
+   * it, as `{chatId, answerId}`. Default: `/api/chat`.
    */
   api?: string;
   /** More headers for both requests. */
@@ -48,14 +58,19 @@ export interface RequestOptions {
 /** Whose messages in the group count. */
 export interface TrustOptions {
   /**
-   * The users under which your server or workers connect, if they publish over a WebSocket. The messages of other users are
-   * ignored, so that they can't forge questions, answers or Stops. Those without a user, as from the REST API, always count.
+   * The users under which your server or workers connect, if they publish over
+   * a WebSocket. The messages of other users are ignored, so that they can't
+   * forge questions, answers or Stops. Those without a user, as from the REST
+   * API, always count.
    */
   trustedUserIds?: readonly string[];
 }
 
 export interface RoomOptions extends RequestOptions, TrustOptions {
-  /** True if the caller shows the room's text instead of the chunks, so that a response can outlast a failed attempt. */
+  /**
+   * True if the caller shows the room's text instead of the chunks, so that a
+   * response can outlast a failed attempt.
+   */
   replacesAttempts?: boolean;
 }
 
@@ -126,8 +141,9 @@ export class Room {
   }
 
   /**
-   * The answer that needs a response. Its question may be from before a reload or from another tab, or it has gone on, or even
-   * ended, since its response has failed.
+   * The answer that needs a response. Its question may be from before a reload
+   * or from another tab, or it has gone on, or even ended, since its response
+   * has failed.
    */
   unread(): Turn | undefined {
     const own = this.own();
@@ -143,7 +159,10 @@ export class Room {
     return own.filter(isUnread).at(-1);
   }
 
-  /** Posts the last message as a question, and returns its answer. `signal` does not stop the job, because an unmount aborts it too. */
+  /**
+   * Posts the last message as a question, and returns its answer. `signal` does
+   * not stop the job, because an unmount aborts it too.
+   */
   async ask(
     messages: UIMessage[],
     signal: AbortSignal | undefined,
@@ -159,7 +178,10 @@ export class Room {
     return this.#whenLoaded(() => this.#ask(message, context, signal, request));
   }
 
-  /** Returns the whole answer of the turn that `choose` returns once the chat has loaded, or `null` if there is none or it was stopped. */
+  /**
+   * Returns the whole answer of the turn that `choose` returns once the chat
+   * has loaded, or `null` if there is none or it was stopped.
+   */
   async resume(
     signal: AbortSignal | undefined,
     choose: () => Turn | undefined,
@@ -177,7 +199,10 @@ export class Room {
     });
   }
 
-  /** Stops the user's answers that have not ended for good. If that fails, they go on. */
+  /**
+   * Stops the user's answers that have not ended for good. If that fails, they
+   * go on.
+   */
   async stop(): Promise<void> {
     if (!this.#client) return;
     await this.#whenLoaded(() => {
@@ -217,7 +242,10 @@ export class Room {
     return [...replaced, ...shown].filter((turn) => this.#isOwn(turn));
   }
 
-  /** A question without a user is everybody's, and an anonymous client takes all for its own. */
+  /**
+   * A question without a user is everybody's, and an anonymous client takes all
+   * for its own.
+   */
   #isOwn({ question, answerId }: Turn): boolean {
     const userId = this.#client?.userId;
     // The question is older than the loaded messages.
@@ -225,7 +253,10 @@ export class Room {
     return !userId || !question.userId || question.userId === userId;
   }
 
-  /** Runs `action` once the rewind has arrived or failed, and keeps the session in the group until it has ended. */
+  /**
+   * Runs `action` once the rewind has arrived or failed, and keeps the session
+   * in the group until it has ended.
+   */
   async #whenLoaded<T>(action: () => Promise<T>): Promise<T> {
     const loaded = deferred();
     const check = () => {
@@ -248,13 +279,15 @@ export class Room {
     request: ChatRequestOptions,
   ): Promise<ReadableStream<UIMessageChunk>> {
     const userId = this.#client?.userId;
-    // The prefix lets a server without a database check whose answer it is asked to write or to stop.
+    // The prefix lets a server without a database check whose answer it is
+    // asked to write or to stop.
     const answerId = userId ? `${userId}:${generateId()}` : generateId();
     const question: Question = { type: "question", answerId, userId, message };
     this.#asked = [...this.#asked, question].slice(-SENT_MAX);
     this.#followed.add(answerId);
     this.#changed();
-    // Of two requests that are under way together, the server could publish either first.
+    // Of two requests that are under way together, the server could publish
+    // either first.
     const posted = within(QUESTION_ORDER_MS, this.#lastQuestion).then(() =>
       this.#post("", { answerId, message, messages }, request),
     );
@@ -306,8 +339,9 @@ export class Room {
   }
 
   /**
-   * The gateway can cancel only an open stream, not a job that waits. So a Stop is repeated for each attempt that opens, whichever
-   * of the user's pages has sent it.
+   * The gateway can cancel only an open stream, not a job that waits. So a Stop
+   * is repeated for each attempt that opens, whichever of the user's pages has
+   * sent it.
    */
   #repeatStops(): void {
     for (const turn of this.#ownJobs()) {
@@ -324,7 +358,10 @@ export class Room {
     }
   }
 
-  /** Keeps the session in the group until a stopped job has ended, so that the Stop can be repeated. */
+  /**
+   * Keeps the session in the group until a stopped job has ended, so that the
+   * Stop can be repeated.
+   */
   #watchStop(answerId: string): void {
     const ended = deferred();
     const check = () => {
@@ -439,7 +476,10 @@ export class Room {
   }
 }
 
-/** The count alone would not do, because it starts anew when the room joins again. */
+/**
+ * The count alone would not do, because it starts anew when the room joins
+ * again.
+ */
 function attemptOf({ stream }: Turn): string {
   return `${stream?.attempt} ${stream?.position}`;
 }

@@ -10,15 +10,21 @@ const ROOMS_MAX = 100;
 
 /** The options of `OncewireChatTransport`. */
 export interface TransportOptions extends RequestOptions, TrustOptions {
-  /** The client that joins the chats' groups, such as that of `useConnection()`. */
+  /**
+   * The client that joins the chats' groups, such as that of `useConnection()`.
+   */
   client: OncewireClient;
-  /** How many of the group's last messages are searched for the answer to resume. Default: 50. */
+  /**
+   * How many of the group's last messages are searched for the answer to
+   * resume. Default: 50.
+   */
   rewind?: number;
 }
 
 /**
- * Reads answers from the group whose name is the chat's id. A transport can't take text back, so a worker's retry ends the response
- * with an `AnswerError`. `useOncewireChat` replaces the text instead.
+ * Reads answers from the group whose name is the chat's id. A transport can't
+ * take text back, so a worker's retry ends the response with an `AnswerError`.
+ * `useOncewireChat` replaces the text instead.
  */
 export class OncewireChatTransport<
   Message extends UIMessage = UIMessage,
@@ -37,7 +43,10 @@ export class OncewireChatTransport<
     this.#options = options;
   }
 
-  /** Posts the last message as a question, and returns its answer. Rejects with a `ChatRequestError`, or with the error of `fetch`. */
+  /**
+   * Posts the last message as a question, and returns its answer. Rejects with
+   * a `ChatRequestError`, or with the error of `fetch`.
+   */
   sendMessages(
     request: Parameters<ChatTransport<Message>["sendMessages"]>[0],
   ): Promise<ReadableStream<UIMessageChunk>> {
@@ -45,7 +54,10 @@ export class OncewireChatTransport<
     return this.#room(chatId).ask(messages, abortSignal, { headers, body });
   }
 
-  /** Gives the answer to the last question from its beginning, also if it was completed during the reload. */
+  /**
+   * Gives the answer to the last question from its beginning, also if it was
+   * completed during the reload.
+   */
   reconnectToStream({
     chatId,
     abortSignal,
@@ -58,8 +70,9 @@ export class OncewireChatTransport<
   }
 
   /**
-   * Cancels the job, and ends the response. The `stop` of `useChat` only ends the response, because an unmount calls it too.
-   * Rejects with a `ChatRequestError`, or with the error of `fetch`.
+   * Cancels the job, and ends the response. The `stop` of `useChat` only ends
+   * the response, because an unmount calls it too. Rejects with a
+   * `ChatRequestError`, or with the error of `fetch`.
    */
   stop(chatId: string): Promise<void> {
     return this.#room(chatId).stop();

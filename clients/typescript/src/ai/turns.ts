@@ -4,11 +4,17 @@ import type { UIMessage } from "ai";
 import type { StreamText } from "../index.js";
 import type { Entry } from "../react/entries.js";
 
-/** An answer is `waiting` until a worker begins it, and between attempts. Another attempt can follow `failed`. */
+/**
+ * An answer is `waiting` until a worker begins it, and between attempts.
+ * Another attempt can follow `failed`.
+ */
 export type AnswerStatus =
   "waiting" | "streaming" | "complete" | "stopped" | "failed";
 
-/** A question has `userId`. An answer has `status`, and `truncated` if a part of its text is missing. */
+/**
+ * A question has `userId`. An answer has `status`, and `truncated` if a part of
+ * its text is missing.
+ */
 export type ChatMessage = UIMessage<{
   userId?: string;
   status?: AnswerStatus;
@@ -41,8 +47,9 @@ export interface Turns {
 }
 
 /**
- * `entries` must be those of trusted publishers, and `gapAfter` is that of their snapshot. `asked` and `stopped` are what this page
- * has sent, and the group may not have yet.
+ * `entries` must be those of trusted publishers, and `gapAfter` is that of
+ * their snapshot. `asked` and `stopped` are what this page has sent, and the
+ * group may not have yet.
  */
 export function toTurns(
   entries: readonly Entry[],
@@ -54,7 +61,8 @@ export function toTurns(
   const streams = new Map<string, StreamText>();
   const stops = new Set(stopped);
   const askedBeforeGap = new Set<string>();
-  // The answers' ids in the order of the chat, by question. A question that is asked again keeps its place, and gets the new answer.
+  // The answers' ids in the order of the chat, by question. A question that is
+  // asked again keeps its place, and gets the new answer.
   const places = new Map<string, string>();
   const addQuestion = (question: Question) => {
     if (questions.has(question.answerId)) return;
@@ -100,12 +108,17 @@ export function isAwaited({ status }: Turn): boolean {
   return status === "waiting" || status === "streaming";
 }
 
-/** The text of a stale attempt is dropped, because the next attempt starts anew. */
+/**
+ * The text of a stale attempt is dropped, because the next attempt starts anew.
+ */
 export function textOf({ stream }: Turn): string {
   return !stream || stream.error?.name === "Stale" ? "" : stream.text;
 }
 
-/** An unchanged message stays the same object, so that `memo` can skip it. `previous` is the last result. */
+/**
+ * An unchanged message stays the same object, so that `memo` can skip it.
+ * `previous` is the last result.
+ */
 export function toMessages(
   turns: readonly Turn[],
   previous: readonly ChatMessage[],
@@ -172,7 +185,10 @@ function isSameAnswer(one: ChatMessage, other: ChatMessage): boolean {
   );
 }
 
-/** The server passes on what a user has sent, which must not break the other users' pages. */
+/**
+ * The server passes on what a user has sent, which must not break the other
+ * users' pages.
+ */
 function isQuestion(json: any): json is Question {
   if (json?.type !== "question" || typeof json.answerId !== "string") {
     return false;
@@ -189,7 +205,8 @@ function statusOf(
   isStopped: boolean,
   isBeforeGap: boolean,
 ): AnswerStatus {
-  // A Stop can come too late. A worker that finds the Stop before it begins completes an empty answer.
+  // A Stop can come too late. A worker that finds the Stop before it begins
+  // completes an empty answer.
   if (stream?.status === "complete") {
     return isStopped && stream.text === "" ? "stopped" : "complete";
   }

@@ -1,5 +1,6 @@
 /**
- * The store for Node.js: one file to which each write appends a line. A line is a checksum, a space, and the changes as JSON.
+ * The store for Node.js: one file to which each write appends a line. A line is
+ * a checksum, a space, and the changes as JSON.
  */
 import { createHash } from "node:crypto";
 import {
@@ -18,12 +19,17 @@ import { lockDirectory } from "./lock.js";
 const FILE_NAME = "session.log";
 const CHECKSUM_LENGTH = 16;
 
-/** The file is replaced by a snapshot once it has grown by this much, and to twice the size of the last snapshot. */
+/**
+ * The file is replaced by a snapshot once it has grown by this much, and to
+ * twice the size of the last snapshot.
+ */
 const GROWTH_BYTES_MAX = 1024 * 1024;
 
 /**
- * A store in a directory, which is created if it is missing. It survives `kill -9` and power failures: each write is synced to
- * the disk, and concurrent requests share a sync. One client at a time can use it. The directory must be on a local file system.
+ * A store in a directory, which is created if it is missing. It survives
+ * `kill -9` and power failures: each write is synced to the disk, and
+ * concurrent requests share a sync. One client at a time can use it. The
+ * directory must be on a local file system.
  */
 export function fileStore(directory: string): Store {
   return new FileStore(path.resolve(directory));
@@ -35,7 +41,10 @@ class FileStore implements Store {
   #entries = new Map<string, string>();
   #unlock: (() => Promise<void>) | undefined;
   #file: FileHandle | undefined;
-  /** How much may be appended before the next snapshot. It is 0 if the file may end in a partial line. */
+  /**
+   * How much may be appended before the next snapshot. It is 0 if the file may
+   * end in a partial line.
+   */
   #bytesLeft = 0;
 
   constructor(directory: string) {
@@ -58,7 +67,8 @@ class FileStore implements Store {
     this.#unlock = await lockDirectory(this.#directory);
     try {
       this.#entries = await read(this.#path);
-      // A killed owner may have written a line without syncing it. The client is about to act on that line.
+      // A killed owner may have written a line without syncing it. The client
+      // is about to act on that line.
       await this.#writeSnapshot();
     } catch (error) {
       await this.close();
@@ -120,7 +130,8 @@ async function read(file: string): Promise<Map<string, string>> {
     if (line.slice(0, CHECKSUM_LENGTH) === checksum(json)) {
       applyChanges(entries, JSON.parse(json));
     }
-    // A crash can tear only the last append, which nobody has relied on. The first line was synced before the file got its name.
+    // A crash can tear only the last append, which nobody has relied on. The
+    // first line was synced before the file got its name.
     else if (index === 0 || index < lines.length - 1) {
       throw new StoreError(`line ${index + 1} of ${file} is damaged`);
     }

@@ -1,9 +1,12 @@
 /**
- * A lock on a directory that the operating system releases when its process ends, however it ends.
+ * A lock on a directory that the operating system releases when its process
+ * ends, however it ends.
  *
- * Node.js has no `flock`, and a file with a process id is wrong once that id is reused. So the owner listens on a Unix socket in
- * the directory: a connection to it succeeds exactly as long as the owner lives, even if it is frozen. A contender first puts
- * up its own socket and then looks for others, so of two contenders at least one sees the other.
+ * Node.js has no `flock`, and a file with a process id is wrong once that id is
+ * reused. So the owner listens on a Unix socket in the directory: a connection
+ * to it succeeds exactly as long as the owner lives, even if it is frozen. A
+ * contender first puts up its own socket and then looks for others, so of two
+ * contenders at least one sees the other.
  */
 import { createHash } from "node:crypto";
 import { once } from "node:events";
@@ -24,7 +27,10 @@ import { StoreLockedError } from "../errors.js";
 
 const PREFIX = "lock-";
 
-/** Two contenders that start together may both step back, so each tries a few times. */
+/**
+ * Two contenders that start together may both step back, so each tries a few
+ * times.
+ */
 const ATTEMPTS_MAX = 4;
 
 type Unlock = () => Promise<void>;
@@ -43,7 +49,8 @@ export async function lockDirectory(directory: string): Promise<Unlock> {
 }
 
 async function trySocket(directory: string): Promise<Unlock | undefined> {
-  // The path of a socket may have only about 100 bytes, so the directory is reached through a short link.
+  // The path of a socket may have only about 100 bytes, so the directory is
+  // reached through a short link.
   const temporary = await mkdtemp(path.join(tmpdir(), "ow-"));
   const link = path.join(temporary, "d");
   const name = PREFIX + randomId().slice(0, 16);
@@ -55,7 +62,8 @@ async function trySocket(directory: string): Promise<Unlock | undefined> {
   };
   try {
     await symlink(directory, link);
-    // A socket refuses connections until it listens. Under its final name, it would be taken for that of a dead owner.
+    // A socket refuses connections until it listens. Under its final name, it
+    // would be taken for that of a dead owner.
     server = await listen(path.join(link, `new-${name}`));
     await rename(
       path.join(directory, `new-${name}`),

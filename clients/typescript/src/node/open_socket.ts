@@ -1,11 +1,16 @@
-/** Sockets on the `ws` package. Node.js 20 has no `WebSocket`, and that of later versions can't drop a connection. */
+/**
+ * Sockets on the `ws` package. Node.js 20 has no `WebSocket`, and that of later
+ * versions can't drop a connection.
+ */
 import type { Socket } from "node:net";
 
 import WebSocket from "ws";
 
 import type { OpenSocket } from "../socket.js";
 
-/** How much of a refused handshake's body goes into the reason, in characters. */
+/**
+ * How much of a refused handshake's body goes into the reason, in characters.
+ */
 const EXPLANATION_LENGTH_MAX = 500;
 
 export const openSocket: OpenSocket = (url, subprotocol, listener) => {
@@ -19,7 +24,8 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   socket.on("unexpected-response", (_, response) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
-    // The gateway explains a refusal in plain text. The error page of a proxy may quote the URL, and so the access token.
+    // The gateway explains a refusal in plain text. The error page of a proxy
+    // may quote the URL, and so the access token.
     if (!response.headers["content-type"]?.startsWith("text/plain")) {
       return socket.terminate();
     }

@@ -1,4 +1,7 @@
-/** A group's messages as a list to render, in which a stream is one entry. It does no I/O. */
+/**
+ * A group's messages as a list to render, in which a stream is one entry. It
+ * does no I/O.
+ */
 import {
   type GroupMessage,
   type Payload,
@@ -6,22 +9,33 @@ import {
   type StreamText,
 } from "../index.js";
 
-/** Beyond this, each new entry pushes the oldest out, and scrolling back ends. */
+/**
+ * Beyond this, each new entry pushes the oldest out, and scrolling back ends.
+ */
 export const ENTRIES_MAX = 10_000;
 
-/** A message, which has `data`, or a whole stream. An entry that has not changed stays the same object. */
+/**
+ * A message, which has `data`, or a whole stream. An entry that has not changed
+ * stays the same object.
+ */
 export type Entry = Pick<
   GroupMessage,
   "metadata" | "fromUserId" | "revision" | "position"
 > & {
-  /** For React's `key`. It stays the same while a stream grows, and when another attempt replaces it. */
+  /**
+   * For React's `key`. It stays the same while a stream grows, and when another
+   * attempt replaces it.
+   */
   readonly key: number;
 } & (
     | { readonly data: Payload; readonly stream?: undefined }
     | { readonly data?: undefined; readonly stream: StreamText }
   );
 
-/** The error of a stream whose further messages may have been in a gap. The gateway has no error of this name. */
+/**
+ * The error of a stream whose further messages may have been in a gap. The
+ * gateway has no error of this name.
+ */
 export const GAP = {
   name: "Gap",
   message: "the page was away for longer than history reaches back",
@@ -34,12 +48,18 @@ export function isFinal({ status, error }: StreamText): boolean {
   return status === "complete" || error?.name === "Cancelled";
 }
 
-/** The list of one group. Live messages are added at its end, and pages of history at its beginning. */
+/**
+ * The list of one group. Live messages are added at its end, and pages of
+ * history at its beginning.
+ */
 export class Entries {
   readonly #reader = new StreamReader();
   /** By key, oldest first. */
   #entries = new Map<number, Entry>();
-  /** The keys of the streams that can still change, by id. Several users can write under one id. */
+  /**
+   * The keys of the streams that can still change, by id. Several users can
+   * write under one id.
+   */
   readonly #unfinished = new Map<string, number[]>();
   #gapAfter = 0;
 
@@ -87,13 +107,17 @@ export class Entries {
     });
   }
 
-  /** Notes that messages are missing from here on. A stream whose end may be among them fails, until another part of it arrives. */
+  /**
+   * Notes that messages are missing from here on. A stream whose end may be
+   * among them fails, until another part of it arrives.
+   */
   addGap(): void {
     this.#gapAfter = lastKey;
     for (const entry of this.list()) {
       const { stream } = entry;
       if (!stream || isFinal(stream)) continue;
-      // The next attempt starts anew, so the text of a stale one is no part of the answer.
+      // The next attempt starts anew, so the text of a stale one is no part of
+      // the answer.
       const text = stream.error?.name === "Stale" ? "" : stream.text;
       this.#set({
         ...entry,
@@ -110,8 +134,9 @@ export class Entries {
   }
 
   /**
-   * Returns the position before which to read the next older page: that of the list's second revision, if it has one. The page
-   * then includes the oldest revision, because the list may begin inside a transaction.
+   * Returns the position before which to read the next older page: that of the
+   * list's second revision, if it has one. The page then includes the oldest
+   * revision, because the list may begin inside a transaction.
    */
   before(): string | undefined {
     const [oldest] = this.#entries.values();
@@ -121,7 +146,10 @@ export class Entries {
     return undefined;
   }
 
-  /** Puts the messages of a listing in front, except for those that the list has. Returns the number of new entries. */
+  /**
+   * Puts the messages of a listing in front, except for those that the list
+   * has. Returns the number of new entries.
+   */
   prepend(messages: GroupMessage[]): number {
     const page = new Entries();
     for (const message of messages) page.add(message);
@@ -130,7 +158,8 @@ export class Entries {
     const knownStreams = new Set(known.map(({ stream }) => stream?.id));
     const isAtEdge = ({ revision, stream }: Entry) =>
       revision === edge && !stream;
-    // The messages of a transaction share a revision, and the list may have only the last of them.
+    // The messages of a transaction share a revision, and the list may have
+    // only the last of them.
     let missingAtEdge =
       page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
 
@@ -144,7 +173,8 @@ export class Entries {
         if (revision === edge) missingAtEdge--;
         continue;
       }
-      // A stream with a known id is the known stream or one of its failed attempts, unless it ended before the list begins.
+      // A stream with a known id is the known stream or one of its failed
+      // attempts, unless it ended before the list begins.
       if (
         knownStreams.has(stream.id) &&
         !(isFinal(stream) && revision < edge)
@@ -159,7 +189,10 @@ export class Entries {
     return all.length - known.length;
   }
 
-  /** Returns the entry of the same writer, or else a failed one, because another worker may make a job's next attempt. */
+  /**
+   * Returns the entry of the same writer, or else a failed one, because another
+   * worker may make a job's next attempt.
+   */
   #replacedBy({ id, fromUserId }: StreamText): Entry | undefined {
     const entries = (this.#unfinished.get(id) ?? []).flatMap(
       (key) => this.#entries.get(key) ?? [],

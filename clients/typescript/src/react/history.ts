@@ -1,9 +1,15 @@
-/** Pages of history, which the application's server reads over REST and passes on. */
+/**
+ * Pages of history, which the application's server reads over REST and passes
+ * on.
+ */
 import type { Content } from "../frames.js";
 import type { GroupMessage, Metadata, StreamPosition } from "../index.js";
 import { toPayload } from "../payload.js";
 
-/** The gateway's response to `GET …/messages?last=N&before=POSITION`, with the `value` of each `nextLink` appended. */
+/**
+ * The gateway's response to `GET …/messages?last=N&before=POSITION`, with the
+ * `value` of each `nextLink` appended.
+ */
 export interface HistoryPage {
   value: (Content & {
     revision: number;
@@ -16,15 +22,23 @@ export interface HistoryPage {
   nextLink?: string | null;
 }
 
-/** Returns the page before a position, or a response whose body is that page. */
+/**
+ * Returns the page before a position, or a response whose body is that page.
+ */
 export type FetchHistory = (before: string) => Promise<Response | HistoryPage>;
 
-/** `fetchHistory` has returned an error status, or something other than a whole page. */
+/**
+ * `fetchHistory` has returned an error status, or something other than a whole
+ * page.
+ */
 export class HistoryError extends Error {
   override readonly name = "HistoryError";
 }
 
-/** Fetches the page before a position. Throws a `HistoryError`, or the error of `fetchHistory`. */
+/**
+ * Fetches the page before a position. Throws a `HistoryError`, or the error of
+ * `fetchHistory`.
+ */
 export async function readPage(
   fetchHistory: FetchHistory,
   group: string,

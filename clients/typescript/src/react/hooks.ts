@@ -16,9 +16,15 @@ import { DEFAULT_REWIND, LOADING, type Snapshot, Source } from "./timeline.js";
 
 /** The options of `useMessages`. */
 export interface MessagesOptions {
-  /** How many earlier messages come first, up to 1,000. A stream counts as one. Give 0 for a group without history. Default: 50. */
+  /**
+   * How many earlier messages come first, up to 1,000. A stream counts as one.
+   * Give 0 for a group without history. Default: 50.
+   */
   rewind?: number;
-  /** Enables `loadOlder`. If the rewind brings fewer messages than asked for, it is called at once. */
+  /**
+   * Enables `loadOlder`. If the rewind brings fewer messages than asked for, it
+   * is called at once.
+   */
   fetchHistory?: FetchHistory;
 }
 
@@ -27,13 +33,22 @@ export interface MessagesResult extends Omit<
   Snapshot,
   "failure" | "historyError" | "gapAfter"
 > {
-  /** A `RefusedError` if the gateway has refused the join, or why the last `loadOlder` has failed. */
+  /**
+   * A `RefusedError` if the gateway has refused the join, or why the last
+   * `loadOlder` has failed.
+   */
   readonly error?: Error;
-  /** Puts a page of older messages in front. It rejects only without `fetchHistory`; other failures set `error`. */
+  /**
+   * Puts a page of older messages in front. It rejects only without
+   * `fetchHistory`; other failures set `error`.
+   */
   loadOlder(): Promise<void>;
 }
 
-/** Joins a group, and returns its last messages, up to 10,000, each once and in order. */
+/**
+ * Joins a group, and returns its last messages, up to 10,000, each once and in
+ * order.
+ */
 export function useMessages(
   group: string,
   { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {},
@@ -54,7 +69,8 @@ export function useMessages(
   }, [source, latest]);
 
   const hasOlder = snapshot.hasOlder && fetchHistory !== undefined;
-  // After a short rewind there is seldom more. Asking now spares the user a button that loads nothing.
+  // After a short rewind there is seldom more. Asking now spares the user a
+  // button that loads nothing.
   const isShort = hasOlder && snapshot.messages.length < rewind;
   useEffect(() => {
     if (isShort) void loadOlder();
@@ -64,8 +80,9 @@ export function useMessages(
 }
 
 /**
- * Joins a group, and returns the latest attempt of one of its streams. `stream` is absent until its first part arrives, or if it is
- * older than the rewind. Other messages cause no render.
+ * Joins a group, and returns the latest attempt of one of its streams. `stream`
+ * is absent until its first part arrives, or if it is older than the rewind.
+ * Other messages cause no render.
  */
 export function useStream(
   group: string,
@@ -86,22 +103,27 @@ interface PresenceResult {
   readonly members: readonly Member[];
   /** True while the group is too large for presence. */
   readonly suspended: boolean;
-  /** A `RefusedError` if the group has no presence rule, a right is missing, or the metadata is invalid. */
+  /**
+   * A `RefusedError` if the group has no presence rule, a right is missing, or
+   * the metadata is invalid.
+   */
   readonly error?: Error;
 }
 
 const NOBODY: PresenceResult = { members: [], suspended: false };
 
 /**
- * Watches who is in a group. With `metadata`, it also joins the group with that state, and sends each change of it. `suffix` is
- * that of the hub's presence rule, `!presence` by default.
+ * Watches who is in a group. With `metadata`, it also joins the group with that
+ * state, and sends each change of it. `suffix` is that of the hub's presence
+ * rule, `!presence` by default.
  */
 export function usePresence(
   group: string,
   { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {},
 ): PresenceResult {
   const { client } = useConnection();
-  // Results are tagged with this, so that those of an earlier client or group are never returned.
+  // Results are tagged with this, so that those of an earlier client or group
+  // are never returned.
   const target = useMemo(
     () => ({ client, group, suffix }),
     [client, group, suffix],
@@ -132,7 +154,10 @@ export function usePresence(
   return { ...result, error: result.error ?? error };
 }
 
-/** Keeps the session in the group while there is metadata. Returns the error of the latest join or change. */
+/**
+ * Keeps the session in the group while there is metadata. Returns the error of
+ * the latest join or change.
+ */
 function useMembership(
   group: string,
   metadata: Metadata | undefined,

@@ -12,12 +12,18 @@ import {
 
 import { type ClientOptions, OncewireClient, type Status } from "../index.js";
 
-/** The client's options are read when a client is made. Only `getUrl` is always the latest. */
+/**
+ * The client's options are read when a client is made. Only `getUrl` is always
+ * the latest.
+ */
 export interface ProviderProps extends Omit<
   ClientOptions,
   "acknowledge" | "watermark"
 > {
-  /** Who is signed in. Each value gets a client of its own, and `null` or `undefined` gets none. Without accounts, give any constant. */
+  /**
+   * Who is signed in. Each value gets a client of its own, and `null` or
+   * `undefined` gets none. Without accounts, give any constant.
+   */
   user: string | number | null | undefined;
   children?: ReactNode;
 }
@@ -30,7 +36,10 @@ export interface Connection {
   readonly client?: OncewireClient;
   /** The user of the session, once it has connected. */
   readonly userId?: string;
-  /** The client's last failure, such as that of `getUrl`. It is cleared when the client connects. */
+  /**
+   * The client's last failure, such as that of `getUrl`. It is cleared when the
+   * client connects.
+   */
   readonly error?: Error;
 }
 
@@ -38,7 +47,10 @@ const IDLE: Connection = { status: "idle" };
 
 const Context = createContext<Connection | undefined>(undefined);
 
-/** Connects while it is mounted and has a user. Throws a `TypeError` without the prop `user`. */
+/**
+ * Connects while it is mounted and has a user. Throws a `TypeError` without the
+ * prop `user`.
+ */
 export function OncewireProvider(props: ProviderProps): ReactElement {
   if (!("user" in props)) {
     throw new TypeError(
@@ -59,7 +71,8 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
       getUrl: () => latest.current.getUrl(),
     });
     let isCurrent = true;
-    // StrictMode unmounts at once. Closing a client that had started would end the stored session, and drop its requests.
+    // StrictMode unmounts at once. Closing a client that had started would end
+    // the stored session, and drop its requests.
     queueMicrotask(() => {
       if (isCurrent) {
         start(
@@ -76,7 +89,8 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     };
   }, [user, latest]);
 
-  // The effect runs after the first render for a new user, which must not show the previous user's data.
+  // The effect runs after the first render for a new user, which must not show
+  // the previous user's data.
   const value = state && state.user === user ? state.connection : IDLE;
   return createElement(Context.Provider, { value }, children);
 }
@@ -98,7 +112,10 @@ function start(
   update({});
 }
 
-/** Returns the client and its state. Throws a `TypeError` outside an `OncewireProvider`, as all hooks do. */
+/**
+ * Returns the client and its state. Throws a `TypeError` outside an
+ * `OncewireProvider`, as all hooks do.
+ */
 export function useConnection(): Connection {
   const connection = useContext(Context);
   if (!connection) {

@@ -1,11 +1,17 @@
-/** A group's entries as an external store. All readers of a group that ask for the same rewind share one. */
+/**
+ * A group's entries as an external store. All readers of a group that ask for
+ * the same rewind share one.
+ */
 import { ClosedError, type Group, type OncewireClient } from "../index.js";
 import { Entries, ENTRIES_MAX, type Entry } from "./entries.js";
 import { type FetchHistory, readPage } from "./history.js";
 
 export const DEFAULT_REWIND = 50;
 
-/** Messages that arrive within this time share a render. A timer also fires in a hidden tab, unlike an animation frame. */
+/**
+ * Messages that arrive within this time share a render. A timer also fires in a
+ * hidden tab, unlike an animation frame.
+ */
 const BATCH_MS = 30;
 
 export interface Snapshot {
@@ -13,9 +19,15 @@ export interface Snapshot {
   readonly messages: readonly Entry[];
   /** True until the rewind has arrived, or has failed. */
   readonly isLoading: boolean;
-  /** False if history could not supply all of the rewind, or of the gap after a lost session. */
+  /**
+   * False if history could not supply all of the rewind, or of the gap after a
+   * lost session.
+   */
   readonly complete: boolean;
-  /** The entries up to this key were there before the last gap that history could not fill. */
+  /**
+   * The entries up to this key were there before the last gap that history
+   * could not fill.
+   */
   readonly gapAfter: number;
   /** True if `loadOlder` may bring more. */
   readonly hasOlder: boolean;
@@ -38,7 +50,10 @@ export const LOADING: Snapshot = {
 
 const timelines = new WeakMap<OncewireClient, Map<string, Timeline>>();
 
-/** Names a timeline, which exists only while it has listeners. Making a source has no effect, so a render may do it. */
+/**
+ * Names a timeline, which exists only while it has listeners. Making a source
+ * has no effect, so a render may do it.
+ */
 export class Source {
   readonly #client: OncewireClient | undefined;
   readonly #group: string;
@@ -88,7 +103,10 @@ export class Source {
   }
 }
 
-/** Reads one handle into a list of entries, and tells its listeners of each new snapshot. */
+/**
+ * Reads one handle into a list of entries, and tells its listeners of each new
+ * snapshot.
+ */
 class Timeline {
   readonly listeners = new Set<() => void>();
   snapshot = LOADING;
@@ -164,7 +182,10 @@ class Timeline {
     this.#notify();
   }
 
-  /** A page can consist of what the list has already, so this reads until there is something new. */
+  /**
+   * A page can consist of what the list has already, so this reads until there
+   * is something new.
+   */
   async #readOlder(fetchHistory: FetchHistory): Promise<void> {
     while (this.#hasOlder() && !this.#failure) {
       const before =

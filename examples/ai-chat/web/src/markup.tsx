@@ -1,4 +1,7 @@
-/** What the chat looks like. These components only show their properties; main.tsx talks to the server and the gateway. */
+/**
+ * What the chat looks like. These components only show their properties;
+ * main.tsx talks to the server and the gateway.
+ */
 import type { Member, Status } from "oncewire-client";
 import type { useOncewireChat } from "oncewire-client/ai";
 import {
@@ -238,7 +241,10 @@ const Answer = memo(({ status, text }: { status: string; text: string }) => (
   </article>
 ));
 
-/** A user id is `NAME#TAG`. Anybody can choose a name, but the server chooses the tag. */
+/**
+ * A user id is `NAME#TAG`. Anybody can choose a name, but the server chooses
+ * the tag.
+ */
 function Name({ userId }: { userId: string }) {
   return <b title={userId}>{userId.split("#")[0]}</b>;
 }
