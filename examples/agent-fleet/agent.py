@@ -53,7 +53,7 @@ def handle(job):
         else:
             try:
                 text = work(task)
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001
                 # The task comes back after the backoff. After the last attempt, it
                 # becomes a dead letter.
                 report(f"failed: {error}")

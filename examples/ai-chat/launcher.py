@@ -14,7 +14,7 @@ from pathlib import Path
 from sandbox import Sandbox, wait_until
 
 HERE = Path(__file__).resolve().parent
-PAGE_PORT = int(os.environ.get("PORT", 5173))
+PAGE_PORT = int(os.environ.get("PORT", "5173"))
 # Below the ports that the kernel gives to outgoing connections, so none is taken while
 # its server restarts.
 PORTS = range(20_000, 30_000)

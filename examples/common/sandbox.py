@@ -38,7 +38,9 @@ def find_gateway():
         "--message-format",
         "json-render-diagnostics",
     ]
-    build = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
+    build = subprocess.run(
+        command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True, check=False
+    )
     if build.returncode != 0:
         sys.exit("The gateway could not be built.")
     return next(
@@ -171,7 +173,7 @@ class Sandbox:
                 command,
                 cwd=self.directory,
                 env=environment,
-                preexec_fn=shield_from_ctrl_c,
+                preexec_fn=shield_from_ctrl_c,  # noqa: PLW1509
                 **options,
             )
             self._processes.append(process)

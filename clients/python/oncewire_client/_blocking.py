@@ -147,7 +147,7 @@ async def _handle_in_thread(handler: Callable[[Job], object], job: AsyncJob) -> 
             result = handler(Job(job))
         except Exception:
             raise
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001
             raise Fatal(error) from None
         # The body of such a handler has not run, so its job must not be completed.
         if (

@@ -223,7 +223,7 @@ async def _feed(buffer: _Buffer, chunks: Chunks) -> None:
     loop = asyncio.get_running_loop()
     try:
         await in_callers_thread(lambda: _feed_blocking(buffer, chunks, loop))
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001
         buffer.finish(error)
     else:
         buffer.finish()
@@ -237,7 +237,7 @@ async def _feed_async(buffer: _Buffer, chunks: AsyncIterable[Any]) -> None:
             async for chunk in iterator:
                 if not await buffer.put(chunk):
                     break
-    except (Exception, asyncio.CancelledError) as error:
+    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001
         buffer.finish(error)
     except BaseException as error:
         buffer.finish(as_ordinary_error(error))

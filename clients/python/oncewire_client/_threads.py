@@ -110,7 +110,7 @@ def _with_future(
             future.set_result(function())
         except StopIteration as error:
             future.set_exception(as_ordinary_error(error))
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             future.set_exception(error)
         except BaseException as error:
             future.set_exception(as_ordinary_error(error))

@@ -107,7 +107,7 @@ class Worker:
                     continue
                 for message in await self._pull(room):
                     self._start(message)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             self.stop(error)
 
     async def _pull(self, room: int) -> list[dict[str, Any]]:
@@ -157,7 +157,7 @@ class Worker:
                     )
                 )
             await result
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             return error
         return None
 

@@ -53,7 +53,7 @@ class Program:
             text=True,
             start_new_session=True,
             # A shell's background job would inherit an ignored SIGINT.
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
         )
         self.lines = []
         self._reader = threading.Thread(target=self._read, daemon=True)

@@ -16,7 +16,7 @@ class Reader:
     """Follows a page. `oncewire` is the built program on a free port, and the package is already installed."""
 
     def __init__(self, page, run, folder):
-        self.untested = re.findall(r"^```(\w+)\n(.*?)^```$", (REPOSITORY / page).read_text(), re.M | re.S)
+        self.untested = re.findall(r"^```(\w+)\n(.*?)^```$", (REPOSITORY / page).read_text(), re.MULTILINE | re.DOTALL)
         self.run = run
         self.folder = folder
         with socket.create_server(("127.0.0.1", 0)) as free:

@@ -66,7 +66,7 @@ class Gateway:
         self._lock = threading.Lock()
         self._unanswered = 0
         self._final_log: str | None = None
-        self._log_file = tempfile.TemporaryFile()
+        self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
         try:
             # The test may change its directory later.
             self._binary = os.path.abspath(binary or binary_path())
@@ -128,6 +128,7 @@ class Gateway:
             [self._binary, "token", *flags],
             env=environment,
             capture_output=True,
+            check=False,
             encoding="utf-8",
         )
         if result.returncode != 0:
@@ -180,7 +181,7 @@ class Gateway:
                 with contextlib.suppress(BrokenPipeError):
                     file.close()
 
-    def __enter__(self) -> Gateway:
+    def __enter__(self) -> Gateway:  # noqa: PYI034
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -125,7 +125,7 @@ def run_pytest(directory, body):
     (directory / "test_inner.py").write_text(f"import os, time\ndef test(oncewire_gateway):\n    {body}\n")
     environment = os.environ | {"TMPDIR": str(directory)}
     command = [sys.executable, "-m", "pytest"]
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, start_new_session=True)
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, start_new_session=True, check=False)
 
 
 def test_nothing_is_left_if_pytest_is_killed(tmp_path):

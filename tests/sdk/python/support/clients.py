@@ -6,7 +6,8 @@ The clients themselves are unmodified. Tests are asynchronous; calls of the sync
 import asyncio
 import json
 import threading
-from typing import Any, Awaitable, Callable
+from typing import Any
+from collections.abc import Awaitable, Callable
 
 from azure.messaging.webpubsubclient import WebPubSubClient as SyncSdk
 from azure.messaging.webpubsubclient import WebPubSubClientCredential as SyncCredential
@@ -141,7 +142,7 @@ class Client:
                 await request()
                 return errors
             # While there is no socket the SDK lets errors of its WebSocket library through.
-            except Exception as error:  # pylint: disable=broad-except
+            except Exception as error:  # noqa: BLE001
                 detail = error.error_detail if isinstance(error, SendMessageError) else None
                 if detail is not None and detail.name not in NOT_FROM_AN_ACK:
                     errors.append(detail.name)

@@ -44,7 +44,7 @@ async def main():
                     # The SDK leaves `no_echo` out of its retries, and the guard must recognise them anyway.
                     await call(client.send_to_group, group, str(number), "text", no_echo=True)
                     break
-                except Exception:  # pylint: disable=broad-except
+                except Exception:  # noqa: BLE001
                     say("gave up")
 
     await call(client.open)

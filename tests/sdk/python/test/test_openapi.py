@@ -42,7 +42,7 @@ def described(gateway):
 
 
 def test_the_description_equals_the_table_of_operations(gateway):
-    rows = re.search(r"= &operations! \{\n(.*?)\n\};", (SOURCE / "rest/route.rs").read_text(), re.S)[1]
+    rows = re.search(r"= &operations! \{\n(.*?)\n\};", (SOURCE / "rest/route.rs").read_text(), re.DOTALL)[1]
     rights = dict(re.findall(r'Self::(\w+) => "(.*)"', (SOURCE / "identity/caller.rs").read_text()))
     table = {}
     for row in rows.splitlines():

@@ -34,7 +34,7 @@ async def test_a_message_id_is_published_once_by_each_new_server(start_gateway, 
 async def test_a_replaced_producer_publishes_nothing(gateway, connect):
     async def start_producer():
         url = f"{gateway.endpoint}/api/hubs/chat/producers/billing/:fence?api-version=2024-12-01"
-        producer = requests.post(url, auth=Signed(), timeout=60).json()["producer"]
+        producer = requests.post(url, auth=Signed(), timeout=60).json()["producer"]  # noqa: ASYNC210
         return await connect(gateway, token={"roles": [*ALL_GROUPS, f"oncewire.producer.{producer}"]}, **NO_RETRIES)
 
     subscriber = await connect(gateway, token={"groups": ["g"]})
